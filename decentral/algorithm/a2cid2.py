@@ -15,6 +15,7 @@ from decentral.errors import Conflict, check_choice
 from decentral.optimizer.base import as_optimizer
 from decentral.protocol.base import Environment
 from decentral.protocol.delays import DelayedGossip
+from decentral.pytrees import PyTree
 
 ORDERS = ("sde", "released")
 
@@ -28,9 +29,9 @@ class A2CiD2State(NamedTuple):
         optimizer: The state of the worker's optimizer.
     """
 
-    x: Any
-    x_tilde: Any
-    optimizer: Any
+    x: PyTree
+    x_tilde: PyTree
+    optimizer: PyTree
 
 
 @pytree

@@ -38,10 +38,7 @@ class Accelerated(Algorithm):
         raise NotImplementedError
 
     def _unset(self) -> list[str]:
-        """Return the names of the algorithm's step sizes and other hyperparameters that are None and still need a default value.
-
-        The inputs from which defaults are computed, such as the problem's constants ``mu`` and ``L``, are never listed.
-        """
+        """Return the hyperparameters that still need a default, without inputs such as ``mu``."""
         names = (field.name for field in dataclasses.fields(self) if field.default is None)
         inputs = ("mu", "L", "chi", "chi_1", "feedback")
         return [name for name in names if name not in inputs and getattr(self, name) is None]
@@ -63,7 +60,8 @@ class Accelerated(Algorithm):
                 "problem, or pass dual= to from_sample_loss.",
                 problem.name,
             )
-        if environment is None and (names := self._unset()):
+        names = self._unset()
+        if environment is None and names:
             raise Conflict(
                 names[0],
                 f"{type(self).__name__} computes the default of {names[0]} from the graph, but the run has no topology. "
@@ -71,22 +69,23 @@ class Accelerated(Algorithm):
             )
         return self._filled(problem, environment)
 
+    def _problem_constant(self, problem: Any, name: str, kind: str) -> float:
+        """Return the algorithm's setting ``name``, or else the problem's constant of that name."""
+        value = getattr(self, name)
+        if value is None:
+            value = getattr(problem, name, None)
+        return known(name, value, f"Use a {kind} problem that provides {name}, or set algorithm.{name}.")
+
     def _filled(self: Own, problem: Any, environment: Environment | None) -> Own:
         if not self._unset():
             return self
-        mu, smooth = (
-            known(
-                name,
-                getattr(problem, name, None) if given is None else given,
-                f"Use a {kind} problem that provides {name}, or set algorithm.{name}.",
-            )
-            for name, given, kind in (("mu", self.mu, "strongly convex"), ("L", self.L, "smooth"))
-        )
+        mu = self._problem_constant(problem, "mu", "strongly convex")
+        smooth = self._problem_constant(problem, "L", "smooth")
         check_order(mu, smooth)
         return fill(self, mu=mu, L=smooth, **self.constants(mu, smooth, environment))
 
 
 def check_order(mu: float, smooth: float) -> None:
-    """Raise :class:`InvalidInput` if the strong convexity constant ``mu`` exceeds the smoothness constant ``smooth``."""
+    """Check that the strong convexity constant does not exceed the smoothness constant."""
     if mu > smooth * (1 + 1e-12):
         raise InvalidInput("mu", mu, f"at most L = {smooth}")

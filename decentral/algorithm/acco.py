@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -10,6 +10,7 @@ import jax.numpy as jnp
 from decentral.algorithm.base import choose, pytree, static
 from decentral.algorithm.overlapping import Overlapping, together
 from decentral.errors import check_flag
+from decentral.pytrees import PyTree
 
 
 class ACCOState(NamedTuple):
@@ -27,12 +28,12 @@ class ACCOState(NamedTuple):
         optimizer: The optimizer's state.
     """
 
-    x: Any
-    ahead: Any
-    half: Any
-    count: Any
-    rounds: Any
-    optimizer: Any
+    x: PyTree
+    ahead: PyTree
+    half: PyTree
+    count: jax.Array
+    rounds: jax.Array
+    optimizer: PyTree
 
 
 @pytree
@@ -102,9 +103,9 @@ class ACCO(Overlapping):
         return 2
 
     def init(self, params, key) -> ACCOState:
-        none = jax.tree.map(jnp.zeros_like, params)
+        zeros = jax.tree.map(jnp.zeros_like, params)
         zero = jnp.zeros((), jnp.int32)
-        return ACCOState(params, params, none, zero, zero, self.optimizer.transformation().init(params))
+        return ACCOState(params, params, zeros, zero, zero, self.optimizer.transformation().init(params))
 
     def reduce(self, state, gradient, count, key) -> ACCOState:
         estimates = state.rounds % 2 == 0

@@ -13,6 +13,7 @@ from decentral.algorithm.accelerated import TRACED, Accelerated
 from decentral.algorithm.base import known, leafwise, pytree, static
 from decentral.errors import check_integer
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class ADOMState(NamedTuple):
@@ -33,16 +34,16 @@ class ADOMState(NamedTuple):
         step: The number of mixing steps completed in this round, int32.
     """
 
-    x: Any
-    y: Any
-    z: Any
-    m: Any
-    x_f: Any
-    y_f: Any
-    z_f: Any
-    sent: Any
-    now: Any
-    step: Any
+    x: PyTree
+    y: PyTree
+    z: PyTree
+    m: PyTree
+    x_f: PyTree
+    y_f: PyTree
+    z_f: PyTree
+    sent: PyTree
+    now: PyTree
+    step: jax.Array
 
 
 @pytree
@@ -137,15 +138,15 @@ class ADOM(Accelerated):
     def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
         low, high = environment.gossip_spectrum
         steps = self._steps(environment)
-        # T mixing steps multiply the disagreement by at most (1 - 1/chi)^T, so T >= chi ln 2 gives an effective chi of 2.
-        chi = (
-            high / low
-            if self.chi is None
-            else known("chi", self.chi, "Leave chi unset to compute it from the graph.")
-        )
-        if self.chi is None and steps > 1:
+        if self.chi is not None:
+            chi = known("chi", self.chi, "Leave chi unset to compute it from the graph.")
+        elif steps > 1:
+            # T mixing steps multiply the disagreement by at most (1 - 1/chi)^T, so T >= chi ln 2 gives an effective chi of 2.
             chi = max(2.0, 1 / -math.expm1(steps * math.log1p(-low / high)))
-        tau_2, nu = math.sqrt(mu / smooth), mu / 2 if self.nu is None else self.nu
+        else:
+            chi = high / low
+        tau_2 = math.sqrt(mu / smooth)
+        nu = mu / 2 if self.nu is None else self.nu
         sigma_2 = tau_2 / (16 * chi)
         return {
             "chi": chi,
@@ -177,25 +178,28 @@ class ADOM(Accelerated):
 
     def update(self, state, gradient, key) -> ADOMState:
         # Two linear equations in (x+, y+): [[1 + eta alpha, -eta], [theta, 1 + theta beta]].
-        a, b = 1 + self.eta * self.alpha, 1 + self.theta * self.beta
+        a = 1 + self.eta * self.alpha
+        b = 1 + self.theta * self.beta
         determinant = a * b + self.eta * self.theta
 
         def leaf(gradient, x_g, x, y, z, m, y_f, z_f):
             y_g = self.sigma_1 * y + (1 - self.sigma_1) * y_f
             z_g = self.sigma_1 * z + (1 - self.sigma_1) * z_f
-            shifted, total = gradient - self.nu * x_g, y_g + z_g
-            first = x + self.eta * (self.alpha * x_g - shifted)
-            second = y + self.theta * (self.beta * shifted - total / self.nu)
-            new_x = (b * first + self.eta * second) / determinant
-            new_y = (a * second - self.theta * first) / determinant
-            x_f, y_f = x_g + self.tau_2 * (new_x - x), y_g + self.sigma_2 * (new_y - y)
+            shifted = gradient - self.nu * x_g
+            total = y_g + z_g
+            right_side_x = x + self.eta * (self.alpha * x_g - shifted)
+            right_side_y = y + self.theta * (self.beta * shifted - total / self.nu)
+            new_x = (b * right_side_x + self.eta * right_side_y) / determinant
+            new_y = (a * right_side_y - self.theta * right_side_x) / determinant
+            x_f = x_g + self.tau_2 * (new_x - x)
+            y_f = y_g + self.sigma_2 * (new_y - y)
             return new_x, new_y, x_f, y_f, z_g, self.gamma / self.nu * total + m, total
 
         trees = (gradient, self.query_point(state), state.x, state.y, state.z, state.m, state.y_f, state.z_f)
         x, y, x_f, y_f, z_g, *sent = leafwise(leaf, *trees)
         # z_f holds z_g until the round's mixing is done.
-        now = {"x": x, "y": y, "x_f": x_f, "y_f": y_f, "z_f": z_g, "sent": tuple(sent), "now": tuple(sent)}
-        return state._replace(**now, step=0 * state.step)
+        sent = tuple(sent)
+        return state._replace(x=x, y=y, x_f=x_f, y_f=y_f, z_f=z_g, sent=sent, now=sent, step=0 * state.step)
 
     def message(self, state, local, key):
         return state.now, state
@@ -203,12 +207,16 @@ class ADOM(Accelerated):
     def receive(self, state, message, mine, weight) -> ADOMState:
         share = weight * self.scale
         now = jax.tree.map(lambda s, mean, ours: s + share * (mean - ours), state.now, message, mine)
-        last = state.step + 1 == self.mixings
+        is_last = state.step + 1 == self.mixings
 
         def leaf(z, m, z_g, feedback, total, mixed_feedback, mixed_total):
-            new = z + self.gamma * self.delta * (z_g - z) - (feedback - mixed_feedback)
+            new_z = z + self.gamma * self.delta * (z_g - z) - (feedback - mixed_feedback)
             z_f = z_g - self.zeta * (total - mixed_total)
-            return jnp.where(last, new, z), jnp.where(last, mixed_feedback, m), jnp.where(last, z_f, z_g)
+            return (
+                jnp.where(is_last, new_z, z),
+                jnp.where(is_last, mixed_feedback, m),
+                jnp.where(is_last, z_f, z_g),
+            )
 
         z, m, z_f = leafwise(leaf, state.z, state.m, state.z_f, *state.sent, *now)
         return state._replace(z=z, m=m, z_f=z_f, now=now, step=state.step + 1)

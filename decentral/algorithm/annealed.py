@@ -72,8 +72,8 @@ class Annealed(Wrapper):
         return other
 
     def _at(self, state: WrapperState) -> Algorithm:
-        first = self.inner.optimizer.arguments["learning_rate"]
-        return self.with_learning_rate(first * jnp.maximum(1 - state.own, 0)).inner
+        initial_rate = self.inner.optimizer.arguments["learning_rate"]
+        return self.with_learning_rate(initial_rate * jnp.maximum(1 - state.own, 0)).inner
 
     def init(self, params, key) -> WrapperState:
         return WrapperState(self.inner.init(params, key), jnp.zeros((), jax.tree.leaves(params)[0].dtype))

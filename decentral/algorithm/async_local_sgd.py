@@ -76,13 +76,15 @@ class AsyncLocalSGD(Buffered):
         return self._delayed(server, message, self.outer_learning_rate, self.outer_momentum, self.buffer)
 
     def _delayed(self, server: ServerState, message: Versioned, rate: Any, beta: Any, n: Any) -> ServerState:
-        c, version = self.activation, server.version + 1
+        """Apply the delayed Nesterov update, whose momentum changes after every ``n`` messages."""
+        c = self.activation
+        version = server.version + 1
         change = self._discounted(message.value, server.version - message.version)
-        total, full = jax.tree.map(jnp.add, server.buffer, change), version % n == 0
+        total = jax.tree.map(jnp.add, server.buffer, change)
+        is_full = version % n == 0
         momentum = jax.tree.map(lambda m, g: beta * m + g / n, server.momentum, total)
-        momentum = choose(full, momentum, server.momentum)
-        push = beta * jnp.where(full, 1 - c * n + c, c)
-        x = jax.tree.map(lambda x, m, g: x - rate * (push * m + g / n), server.x, momentum, change)
-        return ServerState(
-            x, server.start, version, momentum, choose(full, optax.tree.zeros_like(total), total)
-        )
+        momentum = choose(is_full, momentum, server.momentum)
+        momentum_weight = beta * jnp.where(is_full, 1 - c * n + c, c)
+        x = jax.tree.map(lambda x, m, g: x - rate * (momentum_weight * m + g / n), server.x, momentum, change)
+        buffer = choose(is_full, optax.tree.zeros_like(total), total)
+        return ServerState(x, server.start, version, momentum, buffer)

@@ -18,6 +18,7 @@ from decentral.algorithm.base import State, WithOptimizer, choose, known, pytree
 from decentral.errors import Needs, check_choice
 from decentral.optimizer.base import Optimizer, as_optimizer
 from decentral.optimizer.support import check_accumulators
+from decentral.pytrees import PyTree
 
 ACCUMULATORS = ("local", "average", "reset")
 RESCALES = ("none", "realized_rate")
@@ -31,8 +32,8 @@ class Sent(NamedTuple):
         accumulators: The floating-point arrays of the optimizer's state. The list is empty unless they are averaged.
     """
 
-    x: Any
-    accumulators: Any
+    x: PyTree
+    accumulators: PyTree
 
 
 @pytree
@@ -58,7 +59,7 @@ class LocalOptimizers(WithOptimizer):
         super().__post_init__()
         check_choice("algorithm.accumulators", self.accumulators, self._accumulator_choices)
 
-    def _check_optimizer_state(self, state: Any, problem: Any) -> None:
+    def _check_optimizer_state(self, state: PyTree, problem: Any) -> None:
         check_accumulators(state, self.accumulators)
         super()._check_optimizer_state(state, problem)
 
@@ -66,21 +67,13 @@ class LocalOptimizers(WithOptimizer):
         return accumulators_of(state.optimizer) if self.accumulators == "average" else []
 
     def _next_round(self, state, received: Sequence[jax.Array] = (), rate: Any = 1.0):
-        """Return the worker's state after a synchronization, with its optimizer's state kept, reset or averaged.
-
-        The setting ``accumulators`` decides which. ``"local"`` keeps the optimizer's state and ``"reset"`` reinitializes it.
-        ``"average"`` moves its momentum and second moments toward the ``received`` ones by the fraction ``rate``.
-        """
+        """Keep or reset the optimizer's state, or move it toward ``received`` by ``rate``."""
         if self.accumulators == "reset":
             return state._replace(optimizer=self.optimizer.reset(state.x, state.optimizer))
         return state._replace(optimizer=mixed(state.optimizer, received, rate))
 
     def _next_cycle(self, state, is_last_fragment: Any):
-        """Reset a worker's optimizer once its whole model has been synchronized, and return the worker's state.
-
-        This method serves algorithms that synchronize the model in parts (fragments), one after the other. They call it after
-        every fragment. The reset happens only if ``is_last_fragment`` is true and the algorithm has ``accumulators="reset"``.
-        """
+        """Reset the optimizer, if so configured, once the model's last fragment is synchronized."""
         if self.accumulators == "local":
             return state
         # The optimizer has one step count for the whole model, so it cannot be reset separately for each fragment.
@@ -134,17 +127,7 @@ class Averaging(LocalOptimizers):
 
 
 def theory_learning_rate(optimizer: Optimizer, problem: Any, chi: float | None) -> Optimizer:
-    """Fill in an optimizer's missing learning rate with the theoretical default ``1 / (16 L (1 + chi))``.
-
-    Args:
-        optimizer: The optimizer. It is returned unchanged if it already has a learning rate.
-        problem: The problem, which provides the smoothness constant L.
-        chi: A constant that is larger for communication graphs that mix more slowly. For gossip, it is the inverse of the
-            graph's algebraic connectivity.
-
-    Returns:
-        The optimizer with a learning rate.
-    """
+    """Fill in a missing learning rate with ``1 / (16 L (1 + chi))``, for a graph constant chi."""
     if not optimizer.needs_learning_rate:
         return optimizer
     smoothness = known(
@@ -160,7 +143,7 @@ def theory_learning_rate(optimizer: Optimizer, problem: Any, chi: float | None) 
     return optimizer.with_learning_rate(1.0 / (16.0 * smoothness * (1.0 + chi)))
 
 
-def accumulators_of(optimizer: Any) -> list[jax.Array]:
+def accumulators_of(optimizer: PyTree) -> list[jax.Array]:
     """Return the floating-point arrays of an optimizer's state, such as momentum and second moments.
 
     Step counts are excluded, because Adam's bias correction must count the steps that the worker itself has taken.
@@ -168,18 +151,8 @@ def accumulators_of(optimizer: Any) -> list[jax.Array]:
     return list(filter(_is_floating, jax.tree.leaves(optimizer)))
 
 
-def mixed(optimizer: Any, accumulators: Sequence[jax.Array], rate: Any) -> Any:
-    """Average the momentum and second moments of a worker's optimizer with those received from other workers.
-
-    Args:
-        optimizer: The state of the worker's optimizer.
-        accumulators: The received arrays, one for each floating-point array of that state. The list may be empty, and then
-            nothing changes.
-        rate: The weight of the received arrays, from 0 to 1.
-
-    Returns:
-        The optimizer's new state, in which each floating-point array ``own`` is ``(1 - rate) * own + rate * received``.
-    """
+def mixed(optimizer: PyTree, accumulators: Sequence[jax.Array], rate: Any) -> PyTree:
+    """Move the floating-point arrays of an optimizer's state toward ``accumulators``, if any."""
     leaves, structure = jax.tree.flatten(optimizer)
     received = iter(accumulators)
 

@@ -24,6 +24,7 @@ from decentral.optimizer.support import check_no_own_iterate
 from decentral.optimizer.torch_groups import is_from_torch
 from decentral.protocol.base import Environment, Protocol, Requirements
 from decentral.protocol.defaults import USUAL_PROTOCOLS
+from decentral.pytrees import PyTree
 from decentral.pytrees import pytree as pytree
 from decentral.pytrees import static as static
 from decentral.topology import named
@@ -54,11 +55,11 @@ def expand_method(table: Mapping[str, Any]) -> dict[str, Any]:
     """Replace a ``kind`` of ``NAMED_METHODS`` by its settings, which the table's other keys override."""
     expanded = dict(table)
     for key, default in NAMED_METHODS.get(str(table.get("kind")), {}).items():
-        given = table.get(key)
-        if key == "kind" or given is None:
+        override = table.get(key)
+        if key == "kind" or override is None:
             expanded[key] = default
-        elif isinstance(given, Mapping) and given.get("kind", default["kind"]) == default["kind"]:
-            expanded[key] = {**default, **given}
+        elif isinstance(override, Mapping) and override.get("kind", default["kind"]) == default["kind"]:
+            expanded[key] = {**default, **override}
     return expanded
 
 
@@ -69,17 +70,11 @@ def method_name(value: Any) -> str | None:
 
 
 def with_objects(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Build the objects that an algorithm's constructor needs from their descriptions in an experiment file.
-
-    ``arguments`` holds the constructor's keyword arguments. The result is a copy with these conversions:
-
-    - ``optimizer`` and ``outer_optimizer``: A dict, a name or a learning rate becomes an ``Optimizer``.
-    - ``feedback``: A dict or a name becomes a ``Feedback``, which describes an alternative to backpropagation.
-    """
+    """Return a constructor's arguments with its optimizers and its feedback built from their specs."""
     arguments = dict(arguments)
     for name in OPTIMIZERS:
-        given = arguments.get(name)
-        if isinstance(given, Mapping | str | Real | FunctionType | partial) or is_from_torch(given):
+        value = arguments.get(name)
+        if isinstance(value, Mapping | str | Real | FunctionType | partial) or is_from_torch(value):
             arguments[name] = as_optimizer(arguments[name], name)
     if "feedback" in arguments:
         arguments["feedback"] = as_feedback(arguments["feedback"])
@@ -87,26 +82,21 @@ def with_objects(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def innermost(algorithm: Any) -> Any:
-    """Return the algorithm inside all wrappers, such as ``Annealed``. An algorithm that wraps no other is returned unchanged."""
+    """Return the algorithm inside any wrappers, such as ``Annealed``."""
     while isinstance(getattr(algorithm, "inner", None), Algorithm):
         algorithm = algorithm.inner
     return algorithm
 
 
 def name_in_messages(algorithm: Any) -> str:
-    """Return the name of an algorithm for an error message, such as ``"SGD"`` or ``"SGD (wrapped in Annealed)"``."""
-    name, inner = type(algorithm).__name__, innermost(algorithm)
+    """Return a name such as ``"SGD"`` or ``"SGD (wrapped in Annealed)"``."""
+    name = type(algorithm).__name__
+    inner = innermost(algorithm)
     return name if inner is algorithm else f"{type(inner).__name__} (wrapped in {name})"
 
 
 def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:
-    """Convert a user's description of an algorithm to an :class:`Algorithm`.
-
-    The value may be an ``Algorithm``, its class, a name such as ``"gossip"``, or a dict with ``"kind"`` and the arguments.
-
-    Raises:
-        InvalidInput: The value is none of these, or its arguments are invalid. The error's name begins with ``name``.
-    """
+    """Build an algorithm from its class, its name or a table. Errors refer to the key ``name``."""
     if isinstance(value, Algorithm):
         return value
     if isinstance(value, type) and issubclass(value, Algorithm):
@@ -332,7 +322,7 @@ class Algorithm:
         """
         return self
 
-    def init(self, params, key) -> Any:
+    def init(self, params, key) -> PyTree:
         """Return the state of a worker that starts at ``params``.
 
         The state's structure, shapes and dtypes must stay the same for the whole run, or the run raises
@@ -401,7 +391,7 @@ class Algorithm:
         """
         return self.update(state, gradient, key)
 
-    def message(self, state, local, key) -> tuple[Any, Any]:
+    def message(self, state, local, key) -> tuple[PyTree, PyTree]:
         """Return the message that a worker sends, and its state after sending it.
 
         Args:
@@ -468,7 +458,7 @@ class Algorithm:
         """
         return {}
 
-    def recovery_state(self, state) -> Any:
+    def recovery_state(self, state) -> PyTree:
         """Return the parts of a state that a worker must download to copy that state after an outage.
 
         The result is any pytree, and only its size is used. The default is the whole state. Leave out parts that
@@ -479,7 +469,7 @@ class Algorithm:
         """
         return state
 
-    def conserved(self, state) -> Any:
+    def conserved(self, state) -> PyTree:
         """Return the parts of a worker's state that a pairwise exchange conserves.
 
         A part is conserved if its sum over the two workers is the same just before and just after the exchange. In gossip
@@ -503,8 +493,8 @@ class State(NamedTuple):
         optimizer: The state of the worker's optimizer.
     """
 
-    x: Any
-    optimizer: Any
+    x: PyTree
+    optimizer: PyTree
 
 
 @pytree
@@ -525,7 +515,8 @@ class WithOptimizer(Algorithm):
         """Return a copy with an optimizer, after checking that it suits the problem and this algorithm."""
         if problem is not None:
             optimizer = optimizer.matched_to(problem)
-            if (state := optimizer.checked_state(problem)) is not None:
+            state = optimizer.checked_state(problem)
+            if state is not None:
                 self._check_optimizer_state(state, problem)
         return dataclasses.replace(self, optimizer=optimizer)
 
@@ -533,7 +524,7 @@ class WithOptimizer(Algorithm):
         """Return whether communication changes the parameters without a matching change of the optimizer's state."""
         return type(self).receive is not Algorithm.receive
 
-    def _check_optimizer_state(self, state: Any, problem: Any) -> None:
+    def _check_optimizer_state(self, state: PyTree, problem: Any) -> None:
         if self._bypasses_optimizer(problem):
             remedy = (
                 "Use it with all-reduce SGD or ACCO, as DiLoCo's outer_optimizer, or with accumulators = 'average' in "
@@ -546,7 +537,7 @@ class WithOptimizer(Algorithm):
         object.__setattr__(weighted, "optimizer", with_scaled_steps(self.optimizer, weight))
         return weighted
 
-    def init(self, params, key) -> Any:
+    def init(self, params, key) -> PyTree:
         return State(params, self.optimizer.transformation().init(params))
 
     def update(self, state, gradient, key):
@@ -566,16 +557,7 @@ class WithOptimizer(Algorithm):
 
 
 def known(name: str, value: float | None, advice: str) -> float:
-    """Return the constant ``value`` as a float, after checking that it is known, finite and positive.
-
-    Args:
-        name: The name of the constant, for the error message.
-        value: The constant, or ``None`` if it is unknown.
-        advice: A sentence for the error message that explains how to provide the constant.
-
-    Raises:
-        InvalidInput: The value is ``None``, not finite or not positive.
-    """
+    """Return a constant as a float, after checking that it is known, finite and positive."""
     if value is None:
         raise Conflict(name, f"The algorithm needs {name}, but its value is unknown (None). {advice}")
     if not value > 0 or value == float("inf"):
@@ -584,38 +566,29 @@ def known(name: str, value: float | None, advice: str) -> float:
 
 
 def fill(algorithm: Own, **constants: Any) -> Own:
-    """Return a copy of the algorithm in which unset fields have the default values that are given as keyword arguments.
-
-    For example, ``fill(algorithm, eta=0.1)`` sets ``eta`` to 0.1 if it is ``None``, and otherwise leaves it unchanged.
-    """
+    """Return a copy of the algorithm with ``constants`` in those of its fields that are None."""
     unset = {name: value for name, value in constants.items() if getattr(algorithm, name) is None}
     return dataclasses.replace(algorithm, **unset)  # type: ignore[type-var]
 
 
-def choose(condition: Any, chosen: Any, other: Any) -> Any:
-    """Return the pytree ``chosen`` if ``condition`` is true and ``other`` if not, by applying ``jnp.where`` to every leaf."""
+def choose(condition: Any, chosen: PyTree, other: PyTree) -> PyTree:
+    """Apply ``jnp.where`` to the leaves of two pytrees."""
     return jax.tree.map(lambda a, b: jnp.where(condition, a, b), chosen, other)
 
 
-def leafwise(function: Callable[..., tuple], *trees: Any) -> Any:
-    """Apply a function with several results to the corresponding leaves of several pytrees.
-
-    This is like ``jax.tree.map(function, *trees)`` for a function that returns a tuple. The result is a tuple of pytrees instead
-    of a pytree of tuples.
-    """
+def leafwise(function: Callable[..., tuple], *trees: PyTree) -> tuple[PyTree, ...]:
+    """Map a function that returns a tuple over pytrees, and return a tuple of pytrees."""
     results = [function(*leaves) for leaves in zip(*map(jax.tree.leaves, trees), strict=True)]
     structure = jax.tree.structure(trees[0])
     return tuple(jax.tree.unflatten(structure, leaves) for leaves in zip(*results, strict=True))
 
 
-def nearer(one: Any, other: Any, share: Any) -> Any:
-    """Move two pytrees toward each other, and return both.
-
-    Their mean stays the same, and their difference is multiplied by ``share``.
-    """
+def nearer(first: PyTree, second: PyTree, share: jax.Array) -> tuple[PyTree, ...]:
+    """Return two pytrees with the same mean, and their difference multiplied by ``share``."""
 
     def leaf(a, b):
-        middle, offset = (a + b) / 2, (a - b) / 2 * share
+        middle = (a + b) / 2
+        offset = (a - b) / 2 * share
         return middle + offset, middle - offset
 
-    return leafwise(leaf, one, other)
+    return leafwise(leaf, first, second)

@@ -15,6 +15,7 @@ from decentral.algorithm.compression import as_compressor, compress, contraction
 from decentral.algorithm.compressor import Compressor
 from decentral.errors import InvalidInput, check_choice, check_flag
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 from decentral.topology import Topology, spectra
 
 ORDERS = ("send_first", "mix_first")
@@ -30,10 +31,10 @@ class CHOCOState(NamedTuple):
         optimizer: The state of the worker's optimizer.
     """
 
-    x: Any
-    x_hat: Any
-    s: Any
-    optimizer: Any
+    x: PyTree
+    x_hat: PyTree
+    s: PyTree
+    optimizer: PyTree
 
 
 @pytree
@@ -116,7 +117,7 @@ class CHOCO(WithOptimizer):
         gamma = theory_gamma(self.compressor, problem, topology) if self.gamma is None else self.gamma
         return dataclasses.replace(super().resolve(problem, environment), gamma=gamma)
 
-    def init(self, params, key) -> Any:
+    def init(self, params, key) -> PyTree:
         public = params if self.warm_start else jax.tree.map(jnp.zeros_like, params)
         return CHOCOState(params, public, public, self.optimizer.transformation().init(params))
 
@@ -125,15 +126,7 @@ class CHOCO(WithOptimizer):
         return self._encode(state, jax.tree.map(jnp.subtract, state.x, state.x_hat), key)
 
     def _consensus_step(self, state, order: str):
-        """Move a worker's model toward its neighbors' models by CHOCO-SGD's consensus step, and return its new state.
-
-        The step is ``x += gamma * (s - x_hat)``. ``x_hat`` is the approximation of the model ``x`` that the neighbors know. ``s``
-        is the weighted mean of such approximations over the neighborhood.
-
-        The user's setting ``self.order`` decides whether the step comes before sending (``"mix_first"``) or after receiving
-        (``"send_first"``). This method is called at both points, with ``order`` naming the point. It does nothing at the point
-        that the user did not choose.
-        """
+        """Move the model toward its neighbors' models, if ``order`` is the configured order."""
         if order != self.order:
             return state
         x = jax.tree.map(lambda x, x_hat, s: x + self.gamma * (s - x_hat), state.x, state.x_hat, state.s)
@@ -164,11 +157,7 @@ def for_unequal_starts(algorithm: Any) -> Any:
 
 
 def undirected(environment: Environment | None) -> Topology | None:
-    """Return the run's communication graph after checking that it is undirected, or None if ``environment`` is None.
-
-    Raises:
-        InvalidInput: The topology is directed, so its mixing matrix cannot be symmetric.
-    """
+    """Return the run's graph, if it is known, after checking that it is undirected."""
     topology = None if environment is None else environment.topology
     if topology is None or isinstance(topology, Topology):
         return topology
@@ -181,11 +170,7 @@ def undirected(environment: Environment | None) -> Topology | None:
 
 
 def theory_gamma(compressor: Compressor | None, problem: Any, topology: Topology | None) -> float:
-    """Return CHOCO-SGD's theoretical consensus step size, assuming that the mixing matrix has Metropolis weights.
-
-    Raises:
-        InvalidInput: The topology or the problem is unknown, or the compressor has no contraction guarantee for this model.
-    """
+    """Return the theoretical consensus step size for Metropolis weights."""
     advice = (
         "This consensus step size has a default only if a topology and a problem are given and the compressor has"
         " a contraction guarantee. Set algorithm.gamma."
@@ -196,6 +181,7 @@ def theory_gamma(compressor: Compressor | None, problem: Any, topology: Topology
         return 1.0  # A single worker has no consensus step, so the value has no effect.
     laplacian = sp.csr_matrix(sp.identity(topology.n) - topology.metropolis())
     delta = contraction(compressor, jax.eval_shape(problem.initial, jax.random.key(0)))
-    rho, beta = topology.spectral_gap, spectra.largest_eigenvalue(laplacian)
-    below = 16 * rho + rho**2 + 4 * beta**2 + 2 * rho * beta**2 - 8 * rho * delta
-    return known("gamma", float(np.square(rho) * delta / below), advice)
+    rho = topology.spectral_gap
+    beta = spectra.largest_eigenvalue(laplacian)
+    denominator = 16 * rho + rho**2 + 4 * beta**2 + 2 * rho * beta**2 - 8 * rho * delta
+    return known("gamma", float(np.square(rho) * delta / denominator), advice)

@@ -1,9 +1,4 @@
-"""Compressors, which quantize, sparsify or sketch the pytrees that workers send to each other.
-
-Each leaf (tensor) is compressed separately into an :class:`Encoded`. This is a pytree of the transmitted arrays, with the
-compressor and the dense shape as static fields, since the receiver already knows them. The size of a message is therefore the
-size of its arrays, and compressed messages can be batched and compiled like any other pytree.
-"""
+"""The compressors by name, and the compression of whole messages."""
 
 from __future__ import annotations
 
@@ -20,6 +15,7 @@ from decentral.algorithm.sketch import Sketch
 from decentral.algorithm.sparsifiers import BlockTopK, RandomK, TopK
 from decentral.config.kinds import made
 from decentral.model.layouts import Labels
+from decentral.pytrees import PyTree
 
 COMPRESSORS: dict[str, type[Compressor]] = {
     "top_k": TopK,
@@ -37,13 +33,7 @@ COMPRESSORS: dict[str, type[Compressor]] = {
 
 
 def as_compressor(value: Any) -> Compressor | None:
-    """Convert a name or a dict such as ``{"kind": "top_k", "fraction": 0.1}`` to a :class:`Compressor`, unless it is one.
-
-    ``None``, which means no compression, is returned unchanged.
-
-    Raises:
-        InvalidInput: The kind or an argument is unknown or invalid.
-    """
+    """Build a compressor from its name or a table. None means no compression."""
     return None if value is None else made("compressor", value, COMPRESSORS, Compressor)
 
 
@@ -60,12 +50,12 @@ def with_layouts(algorithm: Any, problem: Any) -> Any:
     return bound
 
 
-def compress(compressor: Compressor | None, tree: Any, key: jax.Array) -> Any:
+def compress(compressor: Compressor | None, tree: PyTree, key: jax.Array) -> PyTree:
     """Return the compressed form of ``tree``, or ``tree`` itself if ``compressor`` is None."""
     return tree if compressor is None else compressor.compress(tree, key)
 
 
-def decompress(payload: Any) -> Any:
+def decompress(payload: PyTree) -> PyTree:
     """Return a message with its compressed leaves decoded to dense arrays. Other leaves are unchanged."""
 
     def dense(node: Any) -> Any:
@@ -83,12 +73,8 @@ def is_coarse(compressor: Compressor | None) -> bool:
     return compressor is not None and compressor.delta(size) < StochasticInt8().delta(size)
 
 
-def contraction(compressor: Compressor | None, params: Any) -> float:
-    """Return the contraction factor that the compressor guarantees for a whole model, which is the smallest over its tensors.
-
-    The contraction factor delta bounds the expected squared compression error of x by ``(1 - delta) ||x||^2``. ``params`` is a
-    pytree of arrays or of their shapes and dtypes. If ``compressor`` is None, the result is 1.
-    """
+def contraction(compressor: Compressor | None, params: PyTree) -> float:
+    """Return the smallest ``Compressor.delta`` over a model's tensors, or 1 without a compressor."""
     if compressor is None:
         return 1.0
     return min(compressor.delta(math.prod(leaf.shape)) for leaf in jax.tree.leaves(params))

@@ -1,4 +1,9 @@
-"""The base classes of compressors, and the compressed form of a tensor."""
+"""The base classes of compressors, which quantize, sparsify or sketch the pytrees that workers send.
+
+Each leaf (tensor) is compressed separately into an :class:`Encoded`. This is a pytree of the transmitted arrays, with the
+compressor and the dense shape as static fields, since the receiver already knows them. The size of a message is therefore the
+size of its arrays, and compressed messages can be batched and compiled like any other pytree.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +20,7 @@ from decentral.errors import (
     check_number,
 )
 from decentral.model.layouts import Labels, Layout, layouts_like
+from decentral.pytrees import PyTree
 
 
 class Compressor:
@@ -67,7 +73,7 @@ class Compressor:
         """
         raise NotImplementedError
 
-    def compress(self, tree: Any, key: jax.Array) -> Any:
+    def compress(self, tree: PyTree, key: jax.Array) -> PyTree:
         """Compress every tensor of a pytree.
 
         Args:
@@ -97,14 +103,7 @@ class Compressor:
 
 @pytree
 class Encoded:
-    """One compressed tensor of a message.
-
-    Attributes:
-        sent: The arrays that are transmitted.
-        compressor: The compressor that produced these arrays and can decode them.
-        layout: The layout of the original tensor, whose standard form was encoded.
-        dtype: The dtype of the original tensor.
-    """
+    """The arrays ``sent`` for the standard form of one tensor, and what is needed to decode them."""
 
     sent: tuple[jax.Array, ...]
     compressor: Compressor = static()

@@ -14,6 +14,7 @@ from decentral.algorithm.base import leafwise, nearer, pytree
 from decentral.config.kinds import as_tuples
 from decentral.errors import InvalidInput
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class ContinuizedState(NamedTuple):
@@ -25,21 +26,16 @@ class ContinuizedState(NamedTuple):
         primal: The last dual gradient, which is the worker's estimate of the solution.
     """
 
-    y: Any
-    z: Any
-    primal: Any
+    y: PyTree
+    z: PyTree
+    primal: PyTree
 
 
 class ContinuizedMessage(NamedTuple):
-    """The message that a worker of :class:`Continuized` sends in a pairwise exchange.
+    """A dual gradient and its sender's index, which selects the step size of the edge."""
 
-    Attributes:
-        gradient: The sender's dual gradient.
-        worker: The sender's index, with which the receiver looks up the step size of the edge between them.
-    """
-
-    gradient: Any
-    worker: Any
+    gradient: PyTree
+    worker: jax.Array
 
 
 @pytree
@@ -87,18 +83,8 @@ class Continuized(Accelerated):
         super().__post_init__()
         for name in ("eta", "gamma", "gamma_tilde"):
             value = getattr(self, name)
-            try:
-                is_numeric = value is None or (
-                    np.asarray(value).dtype.kind in "iuf" and np.ndim(value) in (0, 2)
-                )
-            except ValueError:  # The rows have different lengths.
-                is_numeric = False
-            if not is_numeric:
-                raise InvalidInput(
-                    name, value, "a number, or an array of shape (n, n)" if name == "gamma" else "a number"
-                )
-            if value is not None and not (np.isfinite(value).all() and np.min(value) >= 0):
-                raise InvalidInput(name, value, "finite values of at least 0")
+            if value is not None:
+                _check_step_size(name, value)
             object.__setattr__(self, name, as_tuples(value))
 
     @property
@@ -168,3 +154,15 @@ class Continuized(Accelerated):
 
     def conserved(self, state):
         return state.y, state.z
+
+
+def _check_step_size(name: str, value: Any) -> None:
+    try:
+        is_numeric = np.asarray(value).dtype.kind in "iuf" and np.ndim(value) in (0, 2)
+    except ValueError:  # The rows have different lengths.
+        is_numeric = False
+    if not is_numeric:
+        allowed = "a number, or an array of shape (n, n)" if name == "gamma" else "a number"
+        raise InvalidInput(name, value, allowed)
+    if not (np.isfinite(value).all() and np.min(value) >= 0):
+        raise InvalidInput(name, value, "finite values of at least 0")

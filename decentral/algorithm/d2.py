@@ -12,6 +12,7 @@ from decentral.algorithm.corrected import Corrected, with_rate
 from decentral.algorithm.extra import EXTRA
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class D2State(NamedTuple):
@@ -24,10 +25,10 @@ class D2State(NamedTuple):
         half: The parameters after the gradient step and before mixing.
     """
 
-    x: Any
-    previous: Any
-    gradient: Any
-    half: Any
+    x: PyTree
+    previous: PyTree
+    gradient: PyTree
+    half: PyTree
 
 
 @pytree
@@ -80,9 +81,9 @@ class D2(Corrected):
         Raises:
             InvalidInput: The default needs a constant that is unknown, or the mixing matrix has an eigenvalue of -1/3 or below.
         """
-        lowest = (
-            None if environment is None or environment.topology.n == 1 else 1 - environment.gossip_spectrum[1]
-        )
+        lowest = None
+        if environment is not None and environment.topology.n != 1:
+            lowest = 1 - environment.gossip_spectrum[1]
         if lowest is not None and lowest <= -1 / 3 + 1e-9:
             raise Conflict(
                 "protocol.mixing",

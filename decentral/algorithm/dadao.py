@@ -15,6 +15,7 @@ from decentral.algorithm.accelerated import Accelerated, check_order
 from decentral.algorithm.base import STEP_SIZES, fill, known, leafwise, pytree, static
 from decentral.errors import Conflict, check_choice, check_flag, check_number
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class DADAOState(NamedTuple):
@@ -29,12 +30,12 @@ class DADAOState(NamedTuple):
         z_tilde: The momentum counterpart of ``z``.
     """
 
-    x: Any
-    x_tilde: Any
-    y: Any
-    y_tilde: Any
-    z: Any
-    z_tilde: Any
+    x: PyTree
+    x_tilde: PyTree
+    y: PyTree
+    y_tilde: PyTree
+    z: PyTree
+    z_tilde: PyTree
 
 
 @pytree
@@ -242,10 +243,8 @@ class DADAO(Accelerated):
         mu *= known("mu_factor", self.mu_factor, "Use 1.0 to leave the problem's constant unchanged.")
         smooth *= known("L_factor", self.L_factor, "Use 1.0 to leave the problem's constant unchanged.")
         check_order(mu, smooth)
-        graph, unit = (
-            environment.delayed if self._adapts_to(environment) else environment,
-            self.time_unit or 1.0,
-        )
+        graph = environment.delayed if self._adapts_to(environment) else environment
+        unit = self.time_unit or 1.0
         chi_1 = known(
             "chi_1",
             graph.chi_1 if self.chi_1 is None and graph else self.chi_1,
@@ -284,23 +283,30 @@ class DADAO(Accelerated):
         return DADAOState(params, params, y, y, zero, zero)
 
     def flow(self, state, dt) -> DADAOState:
-        a, b, dt = 2 * self.eta, self.alpha + self.alpha_tilde, dt / self.time_unit
+        a = 2 * self.eta
+        b = self.alpha + self.alpha_tilde
+        dt = dt / self.time_unit
         omega = jnp.sqrt(self.alpha * self.theta - self.alpha**2 / 4)
-        decay_a, decay_b, decay = jnp.exp(-a * dt), jnp.exp(-b * dt), jnp.exp(-self.alpha * dt / 2)
-        cosine, sine = jnp.cos(omega * dt), jnp.sin(omega * dt) / omega
+        decay_a = jnp.exp(-a * dt)
+        decay_b = jnp.exp(-b * dt)
+        decay = jnp.exp(-self.alpha * dt / 2)
+        cosine = jnp.cos(omega * dt)
+        sine = jnp.sin(omega * dt) / omega
 
         def particular(rate):
             return self.theta / (rate - rate**2 / self.alpha - self.theta)
 
         def leaf(x, x_tilde, y, y_tilde, z, z_tilde):
-            x_mean, x_gap = (x + x_tilde) / 2, (x - x_tilde) / 2
+            x_mean = (x + x_tilde) / 2
+            x_gap = (x - x_tilde) / 2
             z_mean = (self.alpha_tilde * z + self.alpha * z_tilde) / b
             z_gap = z - z_tilde
             # y is forced by y + z + nu x_tilde = y + constant + force_a e^{-a t} + force_b e^{-b t}.
             constant = z_mean + self.nu * x_mean
             force_a = particular(a) * -self.nu * x_gap
             force_b = particular(b) * (self.alpha / b) * z_gap
-            tilde_a, tilde_b = 1 - a / self.alpha, 1 - b / self.alpha
+            tilde_a = 1 - a / self.alpha
+            tilde_b = 1 - b / self.alpha
             h = y - (-constant + force_a + force_b)
             h_tilde = y_tilde - (-constant + tilde_a * force_a + tilde_b * force_b)
             free = decay * (cosine * h + sine * self.alpha * (h_tilde - h / 2))

@@ -1,9 +1,13 @@
-"""Decoupled DiLoCo, in which a server merges the model fragments of a quorum of workers."""
+"""Decoupled DiLoCo, in which a server merges the model fragments of a quorum of workers.
+
+A *fragment* is a consecutive part of the parameters. A worker sends the *pseudo-gradient* of one fragment, the change that its
+local steps have made, and overwrites that fragment with the server's reply.
+"""
 
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -19,13 +23,11 @@ from decentral.cluster import Cluster
 from decentral.errors import check_choice
 from decentral.protocol import Federated
 from decentral.protocol.base import Environment, Protocol, Requirements
+from decentral.pytrees import PyTree
 
 
 class LearnerState(NamedTuple):
     """The state of a worker in :class:`DecoupledDiLoCo`.
-
-    The model's parameters are divided into consecutive parts, called fragments. The worker sends the change of one fragment at a
-    time to the server. It then overwrites that fragment with the values in the server's reply.
 
     Attributes:
         x: The worker's parameters.
@@ -36,19 +38,17 @@ class LearnerState(NamedTuple):
         requested: The index of the fragment that the server has asked the worker to send next, int32.
     """
 
-    x: Any
-    start: Any
-    optimizer: Any
-    steps: Any
-    requested: Any
+    x: PyTree
+    start: PyTree
+    optimizer: PyTree
+    steps: jax.Array
+    requested: jax.Array
 
 
 class FragmentSums(NamedTuple):
     """The buffer in which the server of :class:`DecoupledDiLoCo` sums the workers' messages until it applies them.
 
-    The model's parameters are divided into parts, called fragments. A message holds a pseudo-gradient, which is the change that a
-    worker's local steps made to one fragment. The sums weight each message by its number of local steps. Every array has a
-    leading axis with one entry per fragment.
+    Each message is weighted by its number of local steps. Every array has a leading axis of fragments.
 
     Attributes:
         directions: The weighted sum of the pseudo-gradients. If the algorithm has ``merge="radial"``, each tensor of a
@@ -59,17 +59,14 @@ class FragmentSums(NamedTuple):
         messages: The number of summed messages, int32.
     """
 
-    directions: Any
-    lengths: Any
-    steps: Any
-    messages: Any
+    directions: PyTree
+    lengths: PyTree
+    steps: jax.Array
+    messages: jax.Array
 
 
 class SyncerState(NamedTuple):
     """The state of the server in :class:`DecoupledDiLoCo`.
-
-    The model's parameters are divided into consecutive parts, called fragments. Each worker message holds the change of one
-    fragment. The server collects these messages, and each of its optimizer steps (outer steps) updates one fragment.
 
     Attributes:
         x: The global parameters.
@@ -80,11 +77,11 @@ class SyncerState(NamedTuple):
             in cyclic order, so this is the successor of the most recently updated one.
     """
 
-    x: Any
-    momentum: Any
+    x: PyTree
+    momentum: PyTree
     buffer: FragmentSums
-    is_due: Any
-    requested: Any
+    is_due: jax.Array
+    requested: jax.Array
 
 
 @pytree
@@ -189,13 +186,14 @@ class DecoupledDiLoCo(PseudoGradients):
             on_return=on_return,
         )
 
-    def _layout(self, params: Any) -> Fragments:
+    def _layout(self, params: PyTree) -> Fragments:
         return Fragments(params, self.fragments, self.fragment_by)
 
     def init(self, params, key) -> LearnerState:
         if self.compressor is not None:
             check_unpadded(params, self.fragments, self.fragment_by)
-        steps, optimizer = jnp.zeros(self.fragments, jnp.int32), self.optimizer.transformation().init(params)
+        steps = jnp.zeros(self.fragments, jnp.int32)
+        optimizer = self.optimizer.transformation().init(params)
         return LearnerState(params, self._layout(params).split(params), optimizer, steps, steps[0])
 
     def message(self, state, local, key):
@@ -203,11 +201,15 @@ class DecoupledDiLoCo(PseudoGradients):
         is_overdue = state.steps.max() >= 2 * self.fragments * state.steps.min()
         index = jnp.where(is_overdue, state.steps.argmax().astype(jnp.int32), state.requested)
         change = state.start[index] - self._layout(state.x).split(state.x)[index]
+        payload = compress(self.compressor, change, key)
         # One integer holds both the steps and the index, so that the size of the header does not depend on P.
-        return (compress(self.compressor, change, key), state.steps[index] * self.fragments + index), state
+        header = state.steps[index] * self.fragments + index
+        return (payload, header), state
 
     def receive(self, state, message, mine, weight):
-        (fragment, requested), index = message, mine[1] % self.fragments
+        fragment, requested = message
+        _, header = mine
+        index = header % self.fragments
         state = state._replace(
             x=self._layout(state.x).replace(state.x, index, fragment),
             start=state.start.at[index].set(fragment),
@@ -217,48 +219,44 @@ class DecoupledDiLoCo(PseudoGradients):
         return self._next_cycle(state, index == self.fragments - 1)
 
     def init_server(self, params, key) -> SyncerState:
-        zeros, counts = (
-            optax.tree.zeros_like(self._layout(params).split(params)),
-            jnp.zeros(self.fragments, jnp.int32),
-        )
+        zeros = optax.tree.zeros_like(self._layout(params).split(params))
+        counts = jnp.zeros(self.fragments, jnp.int32)
         lengths = jax.tree.map(lambda leaf: jnp.zeros(self.fragments, leaf.dtype), params)
         return SyncerState(
             params, zeros, FragmentSums(zeros, lengths, counts, counts), jnp.asarray(False), counts[0]
         )
 
     def collect(self, server, message, key) -> SyncerState:
-        layout, (change, header) = self._layout(server.x), message
+        layout = self._layout(server.x)
+        change, header = message
         steps, index = jnp.divmod(header, self.fragments)
         tensors = layout.replace(optax.tree.zeros_like(server.x), index, change)
         direction = layout.split(jax.tree.map(_unit, tensors))[index] if self.merge == "radial" else change
         lengths = jax.tree.map(lambda leaf: steps * _length(leaf), tensors)
-        new = FragmentSums(steps * direction, lengths, steps, 1)
-        buffer = jax.tree.map(lambda total, own: total.at[index].add(own), server.buffer, new)
+        terms = FragmentSums(steps * direction, lengths, steps, 1)
+        buffer = jax.tree.map(lambda total, term: total.at[index].add(term), server.buffer, terms)
         return server._replace(buffer=buffer, is_due=jnp.asarray(True))
 
-    def respond(self, server, message) -> tuple[SyncerState, Any]:
+    def respond(self, server, message) -> tuple[SyncerState, PyTree]:
         # The first reply of a quorum makes the outer step.
         server = choose(server.is_due, self._outer_step(server), server)
-        return server, (self._layout(server.x).split(server.x)[message[1] % self.fragments], server.requested)
+        _, header = message
+        fragment = self._layout(server.x).split(server.x)[header % self.fragments]
+        return server, (fragment, server.requested)
 
     def without_pending(self, server):
         return server._replace(is_due=jnp.asarray(False))
 
     def _outer_step(self, server: SyncerState) -> SyncerState:
-        """Return the server's state after an outer Nesterov step on one fragment (part of the model).
-
-        The server chooses the fragment with the largest number of waiting worker messages. Ties are broken in cyclic order,
-        starting at the fragment that the server last asked the workers to send.
-        """
+        """Take a Nesterov step on the fragment with the most messages, in a tie the next requested."""
         layout = self._layout(server.x)
         ahead = jnp.roll(server.buffer.messages, -server.requested).argmax().astype(jnp.int32)
         index = (server.requested + ahead) % self.fragments
         total, lengths, steps, _ = jax.tree.map(lambda sums: sums[index], server.buffer)
         if self.merge == "radial":
             directions = layout.replace(optax.tree.zeros_like(server.x), index, total)
-            total = layout.split(jax.tree.map(lambda d, length: length * _unit(d), directions, lengths))[
-                index
-            ]
+            rescaled = jax.tree.map(lambda leaf, length: length * _unit(leaf), directions, lengths)
+            total = layout.split(rescaled)[index]
         change = total / jnp.maximum(steps, 1)
         momentum = self.outer_momentum * server.momentum[index] + change
         step = self.outer_learning_rate * (self.outer_momentum * momentum + change)

@@ -9,6 +9,7 @@ from decentral.algorithm.pipeline import StageAlgorithm, StageState, Stash
 from decentral.errors import Conflict, check_flag
 from decentral.optical.feedback import Feedback
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 @pytree
@@ -81,11 +82,11 @@ class DFA(StageAlgorithm):
             )
         return super().resolve(problem, environment)
 
-    def forward(self, stage, state: StageState, inputs) -> tuple[Any, Stash]:
+    def forward(self, stage, state: StageState, inputs) -> tuple[PyTree, Stash]:
         weights = state.x if self.keep_weights else None
         return stage.forward(state.x, inputs), Stash(inputs, weights)
 
-    def forward_error(self, stage, state: StageState, inputs) -> tuple[Any, Stash]:
+    def forward_error(self, stage, state: StageState, inputs) -> tuple[PyTree, Stash]:
         scores, stash = self.forward(stage, state, inputs)
         return stage.error(scores), stash
 

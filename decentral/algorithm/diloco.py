@@ -17,6 +17,7 @@ from decentral.optimizer.base import Optimizer, given_optimizer
 from decentral.optimizer.iterates import is_evaluated_elsewhere
 from decentral.optimizer.support import check_no_noise
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class DiLoCoState(NamedTuple):
@@ -30,11 +31,11 @@ class DiLoCoState(NamedTuple):
         unsent: The error-feedback buffer, which holds what compression has left out so far. It is ``()`` without error feedback.
     """
 
-    x: Any
-    anchor: Any
-    outer: Any
-    optimizer: Any
-    unsent: Any = ()
+    x: PyTree
+    anchor: PyTree
+    outer: PyTree
+    optimizer: PyTree
+    unsent: PyTree = ()
 
 
 @pytree
@@ -163,11 +164,13 @@ class DiLoCo(Averaging):
     def _outer(self) -> Optimizer:
         if self.outer_optimizer is not None:
             return self.outer_optimizer
-        rate, momentum = self.outer_learning_rate, self.outer_momentum
-        return Optimizer("sgd", learning_rate=rate, momentum=momentum, nesterov=True)
+        return Optimizer(
+            "sgd", learning_rate=self.outer_learning_rate, momentum=self.outer_momentum, nesterov=True
+        )
 
     def init(self, params, key) -> DiLoCoState:
-        outer, inner = (each.transformation().init(params) for each in (self._outer, self.optimizer))
+        outer = self._outer.transformation().init(params)
+        inner = self.optimizer.transformation().init(params)
         unsent = () if self.error_feedback is None else jax.tree.map(jnp.zeros_like, params)
         return DiLoCoState(params, params, outer, inner, unsent)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -10,6 +10,7 @@ import jax.numpy as jnp
 from decentral.algorithm.base import pytree, static
 from decentral.algorithm.overlapping import Overlapping, together
 from decentral.errors import check_flag
+from decentral.pytrees import PyTree
 
 
 class DPUState(NamedTuple):
@@ -24,11 +25,11 @@ class DPUState(NamedTuple):
         optimizer: The optimizer's state.
     """
 
-    x: Any
-    mean: Any
-    count: Any
-    rounds: Any
-    optimizer: Any
+    x: PyTree
+    mean: PyTree
+    count: jax.Array
+    rounds: jax.Array
+    optimizer: PyTree
 
 
 @pytree
@@ -76,10 +77,12 @@ class DPU(Overlapping):
         return DPUState(params, mean, zero, zero, self.optimizer.transformation().init(params))
 
     def reduce(self, state, gradient, count, key) -> DPUState:
-        mean, kept, total = gradient, (), jnp.asarray(count, jnp.int32)
+        mean = gradient
+        stored_mean = ()
+        total = jnp.asarray(count, jnp.int32)
         if self.released or self.first_twice:
-            again = state.rounds % 2 == 1 if self.released else state.rounds == 1
-            mean, total = together(state.mean, jnp.where(again, state.count, 0), gradient, count)
-            kept = mean
+            reuses_previous = state.rounds % 2 == 1 if self.released else state.rounds == 1
+            mean, total = together(state.mean, jnp.where(reuses_previous, state.count, 0), gradient, count)
+            stored_mean = mean
         x, optimizer = self.optimizer.descend(state.x, mean, state.optimizer)
-        return DPUState(x, kept, total, state.rounds + 1, optimizer)
+        return DPUState(x, stored_mean, total, state.rounds + 1, optimizer)

@@ -13,6 +13,7 @@ from decentral.algorithm.base import known, pytree, static
 from decentral.algorithm.choco import CHOCO, undirected
 from decentral.errors import Needs, check_number
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class EventTriggeredState(NamedTuple):
@@ -28,13 +29,13 @@ class EventTriggeredState(NamedTuple):
         messages: The number of messages sent, counted once per neighbor.
     """
 
-    x: Any
-    x_hat: Any
-    s: Any
-    optimizer: Any
-    rounds: Any
-    broadcasts: Any
-    messages: Any
+    x: PyTree
+    x_hat: PyTree
+    s: PyTree
+    optimizer: PyTree
+    rounds: jax.Array
+    broadcasts: jax.Array
+    messages: jax.Array
 
 
 @pytree
@@ -114,7 +115,8 @@ class EventTriggered(CHOCO):
             problem: The optimization problem of the run.
             environment: The run's communication graph and rates, or None if they are unknown.
         """
-        resolved, topology = super().resolve(problem, environment), undirected(environment)
+        resolved = super().resolve(problem, environment)
+        topology = undirected(environment)
         if self.neighbors is not None:
             return resolved
         if environment is None or topology is None:
@@ -125,14 +127,14 @@ class EventTriggered(CHOCO):
         if environment.schedule is not None:
             links = environment.schedule.rounds[0].tocoo()
             degrees = np.bincount(links.col[links.row != links.col], minlength=topology.n)
-        return dataclasses.replace(
-            resolved, neighbors=np.asarray(degrees, float) if np.ptp(degrees) else float(degrees[0])
-        )
+        neighbors = np.asarray(degrees, float) if np.ptp(degrees) else float(degrees[0])
+        return dataclasses.replace(resolved, neighbors=neighbors)
 
     def init(self, params, key) -> EventTriggeredState:
-        none, messages = jnp.zeros((), jnp.int32), jnp.zeros((), jax.tree.leaves(params)[0].dtype)
+        zero = jnp.zeros((), jnp.int32)
+        messages = jnp.zeros((), jax.tree.leaves(params)[0].dtype)
         return EventTriggeredState(
-            *super().init(params, key), rounds=none, broadcasts=none, messages=messages
+            *super().init(params, key), rounds=zero, broadcasts=zero, messages=messages
         )
 
     def will_send(self, state):
@@ -142,7 +144,8 @@ class EventTriggered(CHOCO):
         return distance > self.threshold * (1 + state.rounds.astype(distance.dtype)) ** -self.decay
 
     def message(self, state, local, key):
-        sends, neighbors = self.will_send(state), jnp.asarray(self.neighbors, state.messages.dtype)
+        sends = self.will_send(state)
+        neighbors = jnp.asarray(self.neighbors, state.messages.dtype)
         state = self._consensus_step(state, "mix_first")
         # Every compressor maps zeros to zeros, so a silent worker's message needs no flag.
         difference = jax.tree.map(lambda x, x_hat: jnp.where(sends, x - x_hat, 0), state.x, state.x_hat)

@@ -11,6 +11,7 @@ from decentral.algorithm.base import leafwise, pytree
 from decentral.algorithm.corrected import Corrected, with_rate
 from decentral.errors import Needs
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class EXTRAState(NamedTuple):
@@ -23,9 +24,9 @@ class EXTRAState(NamedTuple):
             rounds, where W is the mixing matrix.
     """
 
-    x: Any
-    gradient: Any
-    correction: Any
+    x: PyTree
+    gradient: PyTree
+    correction: PyTree
 
 
 @pytree

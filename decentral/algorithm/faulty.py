@@ -11,6 +11,7 @@ from decentral.algorithm.base import pytree, static
 from decentral.algorithm.sparse_loco import SparseLoCo
 from decentral.algorithm.wrapper import Wrapper, WrapperState
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer, check_number
+from decentral.pytrees import PyTree
 
 FAULTS = ("zeros", "noise", "negated")
 _FAULT_STREAM = 0xFA017
@@ -21,32 +22,17 @@ It is large because a small one would give a key that the inner algorithm also g
 
 
 class OnWire(NamedTuple):
-    """A message in transit, together with a random seed that determines how it will be corrupted.
+    """An intact message, and the uint32 seed with which decoding corrupts it, or 0 for never."""
 
-    The algorithm wrapper :class:`Faulty` uses it to simulate a worker that sends corrupted messages. The message travels intact,
-    and the corruption is applied when it is decoded.
-
-    Attributes:
-        payload: The intact message of the wrapped algorithm.
-        draw: The uint32 seed of the corruption. The value 0 means that the message will not be corrupted.
-    """
-
-    payload: Any
-    draw: Any
+    payload: PyTree
+    draw: jax.Array
 
 
 class Arrived(NamedTuple):
-    """Two versions of one decoded message, for simulating a worker that sends corrupted messages.
+    """A decoded message: as ``received``, possibly corrupted, and as its sender ``meant`` it."""
 
-    The algorithm wrapper :class:`Faulty` needs both, because the corruption must affect only the receiver.
-
-    Attributes:
-        received: The version that the receiver uses, which may be corrupted.
-        meant: The intact version, which the sender uses in its own update.
-    """
-
-    received: Any
-    meant: Any
+    received: PyTree
+    meant: PyTree
 
 
 @pytree
@@ -116,9 +102,8 @@ class Faulty(Wrapper):
         payload, inner = self.inner.message(state.inner, local, key)
         broken = (local.worker == self.worker) & (state.own >= self.after)
         # The seed is made odd because 0 marks an intact message.
-        draw = jnp.where(
-            broken, jax.random.bits(jax.random.fold_in(key, _FAULT_STREAM), (), jnp.uint32) | 1, 0
-        )
+        seed = jax.random.bits(jax.random.fold_in(key, _FAULT_STREAM), (), jnp.uint32) | 1
+        draw = jnp.where(broken, seed, 0)
         return OnWire(payload, draw.astype(jnp.uint32)), WrapperState(inner, state.own + 1)
 
     def decode(self, message):
@@ -126,8 +111,8 @@ class Faulty(Wrapper):
         leaves, structure = jax.tree.flatten(meant)
         keys = jax.random.split(jax.random.key(message.draw), max(1, len(leaves)))
         received = [
-            jnp.where(message.draw > 0, self._broken(leaf, one), leaf) if leaf.size else leaf
-            for leaf, one in zip(leaves, keys, strict=False)
+            jnp.where(message.draw > 0, self._broken(leaf, key), leaf) if leaf.size else leaf
+            for leaf, key in zip(leaves, keys, strict=False)
         ]
         return Arrived(jax.tree.unflatten(structure, received), meant)
 

@@ -11,6 +11,7 @@ from decentral.algorithm.averaging import LocalOptimizers, Sent
 from decentral.algorithm.base import fill, pytree, static
 from decentral.errors import check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class GASLoCState(NamedTuple):
@@ -23,10 +24,10 @@ class GASLoCState(NamedTuple):
         optimizer: The state of the inner optimizer.
     """
 
-    x: Any
-    start: Any
-    before: Any
-    optimizer: Any
+    x: PyTree
+    start: PyTree
+    before: PyTree
+    optimizer: PyTree
 
 
 @pytree
@@ -114,8 +115,8 @@ class GASLoC(LocalOptimizers):
         return Sent(jax.tree.map(scaled_step, state.start, state.x), self._sent_accumulators(state)), state
 
     def receive(self, state, message, mine, weight) -> GASLoCState:
-        def leaf(mean, own, before):
-            return own + self.gossip_step * (mean - own) + self.momentum * (own - before)
+        def leaf(mean, ours, before):
+            return ours + self.gossip_step * (mean - ours) + self.momentum * (ours - before)
 
         x = jax.tree.map(leaf, message.x, mine.x, state.before)
         return self._next_round(GASLoCState(x, x, mine.x, state.optimizer), message.accumulators)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -10,6 +10,7 @@ import jax.numpy as jnp
 from decentral.algorithm.base import leafwise, pytree
 from decentral.algorithm.corrected import Corrected
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class GradientTrackingState(NamedTuple):
@@ -22,10 +23,10 @@ class GradientTrackingState(NamedTuple):
         half: The parameters after the gradient step and before mixing.
     """
 
-    x: Any
-    tracker: Any
-    gradient: Any
-    half: Any
+    x: PyTree
+    tracker: PyTree
+    gradient: PyTree
+    half: PyTree
 
 
 @pytree

@@ -108,12 +108,17 @@ class HALoS(AsyncLocalSGD):
         return dataclasses.replace(super().requirements(environment), restarts=True, steps_rounding="up")
 
     def message(self, state, local, key):
-        return (super().message(state, local, key)[0], jnp.asarray(isinstance(state, ServerState))), state
+        change, _ = super().message(state, local, key)
+        of_region = jnp.asarray(isinstance(state, ServerState))
+        return (change, of_region), state
 
     def collect(self, server, message, key) -> ServerState:
         change, of_region = message
-        above = self.global_learning_rate, self.global_momentum, self.global_buffer
-        return choose(of_region, self._delayed(server, change, *above), super().collect(server, change, key))
+        as_global = self._delayed(
+            server, change, self.global_learning_rate, self.global_momentum, self.global_buffer
+        )
+        as_regional = super().collect(server, change, key)
+        return choose(of_region, as_global, as_regional)
 
     def receive(self, state, message, mine, weight):
         share = self.merge if isinstance(state, ServerState) else 1.0

@@ -41,6 +41,5 @@ class MomentumLookAhead(PseudoGradients):
     """
 
     def collect(self, server, message, key) -> ServerState:
-        return self._nesterov(server, message.value, 1 - self.outer_momentum)._replace(
-            version=server.version + 1
-        )
+        stepped = self._nesterov(server, message.value, 1 - self.outer_momentum)
+        return stepped._replace(version=server.version + 1)

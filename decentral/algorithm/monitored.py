@@ -14,6 +14,7 @@ from decentral.algorithm.wrapper import Wrapper, WrapperState
 from decentral.errors import Conflict, InvalidInput, check_choice
 from decentral.optical.maps import Direction, as_code, as_features
 from decentral.optical.newma import Newma, as_detector
+from decentral.pytrees import PyTree
 
 STREAMS = ("gradient", "consensus")
 WINDOW = 100
@@ -21,9 +22,6 @@ WINDOW = 100
 
 class MonitorState(NamedTuple):
     """The state of the change detector with which a worker watches its own training.
-
-    The algorithm wrapper :class:`Monitored` gives each worker such a detector. The detector's input is a sequence of samples.
-    Depending on the settings, a sample is a gradient, or the difference between a received message and the worker's own.
 
     Attributes:
         detector: The detector's internal state.
@@ -34,12 +32,12 @@ class MonitorState(NamedTuple):
         last: The number of the sample that raised the latest alarm, counted from 1, int32. It is 0 before the first alarm.
     """
 
-    detector: Any
-    statistic: Any
-    threshold: Any
-    flag: Any
-    alarms: Any
-    last: Any
+    detector: PyTree
+    statistic: jax.Array
+    threshold: jax.Array
+    flag: jax.Array
+    alarms: jax.Array
+    last: jax.Array
 
 
 @pytree
@@ -97,7 +95,8 @@ class Monitored(Wrapper):
         default = {"kind": "fourier", "rows": detector.factors.features}
         features = as_features(default if self.features is None else self.features)
         optical = features.kind == "optical"
-        code = Direction(levels=4 if optical else 0) if self.code is None else as_code(self.code)
+        default_levels = 4 if optical else 0
+        code = Direction(levels=default_levels) if self.code is None else as_code(self.code)
         if optical and not code.levels:
             advice = "An optical processing unit takes only binary inputs, and levels = 0 would leave the values real."
             raise InvalidInput("algorithm.code.levels", 0, "at least 1 with optical features", advice)
@@ -108,12 +107,13 @@ class Monitored(Wrapper):
 
     def init(self, params, key) -> WrapperState:
         dtype = jnp.result_type(*jax.tree.leaves(params))
-        none, zero = jnp.zeros((), jnp.int32), jnp.zeros((), dtype)
+        zero_count = jnp.zeros((), jnp.int32)
+        zero = jnp.zeros((), dtype)
         detector = self.detector.init(self.features.outputs(self.code.outputs), dtype)
-        own = MonitorState(detector, zero, zero, jnp.zeros((), bool), none, none)
-        return WrapperState(self.inner.init(params, key), own)
+        monitor = MonitorState(detector, zero, zero, jnp.zeros((), bool), zero_count, zero_count)
+        return WrapperState(self.inner.init(params, key), monitor)
 
-    def _observe(self, own: MonitorState, sample) -> MonitorState:
+    def _observe(self, monitor: MonitorState, sample) -> MonitorState:
         leaves = [leaf for leaf in jax.tree.leaves(sample) if jnp.issubdtype(leaf.dtype, jnp.floating)]
         if not leaves:
             raise Conflict(
@@ -122,11 +122,12 @@ class Monitored(Wrapper):
                 "floating-point values. Set stream = 'gradient'.",
                 self.stream,
             )
-        vector = jnp.concatenate([leaf.reshape(-1) for leaf in leaves]).astype(own.statistic.dtype)
-        detector, seen = self.detector.step(own.detector, self.features(self.code(vector)))
-        alarm = seen.flag & ~own.flag
-        alarms, last = own.alarms + alarm.astype(jnp.int32), jnp.where(alarm, detector.count, own.last)
-        return MonitorState(detector, seen.statistic, seen.threshold, seen.flag, alarms, last)
+        vector = jnp.concatenate([leaf.reshape(-1) for leaf in leaves]).astype(monitor.statistic.dtype)
+        detector, detection = self.detector.step(monitor.detector, self.features(self.code(vector)))
+        alarm = detection.flag & ~monitor.flag
+        alarms = monitor.alarms + alarm.astype(jnp.int32)
+        last = jnp.where(alarm, detector.count, monitor.last)
+        return MonitorState(detector, detection.statistic, detection.threshold, detection.flag, alarms, last)
 
     def update(self, state, gradient, key) -> WrapperState:
         state = super().update(state, gradient, key)
@@ -145,11 +146,7 @@ class Monitored(Wrapper):
 
 
 def _difference(theirs, ours):
-    """Return ``theirs - ours``, with entries that are as small as rounding errors set to 0.
-
-    ``theirs`` is an array that a worker has received, and ``ours`` is the corresponding array that it has sent. The wrapper
-    ``Monitored`` passes their difference to a change detector.
-    """
+    """Return ``theirs - ours``, with entries that are as small as rounding errors set to 0."""
     difference = theirs - ours
     if not jnp.issubdtype(difference.dtype, jnp.floating):
         return difference

@@ -13,6 +13,7 @@ from decentral.algorithm.accelerated import TRACED, Accelerated
 from decentral.algorithm.base import leafwise, pytree
 from decentral.errors import check_integer
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class MSDAState(NamedTuple):
@@ -28,13 +29,13 @@ class MSDAState(NamedTuple):
         step: The number of mixing steps completed in this round, int32.
     """
 
-    x: Any
-    y: Any
-    primal: Any
-    now: Any
-    before: Any
-    omega: Any
-    step: Any
+    x: PyTree
+    y: PyTree
+    primal: PyTree
+    now: PyTree
+    before: PyTree
+    omega: jax.Array
+    step: jax.Array
 
 
 @pytree
@@ -140,18 +141,18 @@ class MSDA(Accelerated):
         return state.now, state
 
     def receive(self, state, message, mine, weight) -> MSDAState:
-        first = state.step == 0
-        omega = jnp.where(first, 1.0, 1 / (1 - state.omega / (2 * self.c_2) ** 2))
-        last = state.step + 1 == self.mixings
+        is_first = state.step == 0
+        omega = jnp.where(is_first, 1.0, 1 / (1 - state.omega / (2 * self.c_2) ** 2))
+        is_last = state.step + 1 == self.mixings
 
         def leaf(x, y, primal, now, before, ours, mean):
             now = omega * (now - self.c_3 * weight * (ours - mean)) - (omega - 1) * before
-            new = x - self.eta * (primal - now)
-            ahead = (1 + self.momentum) * new - self.momentum * y
-            return jnp.where(last, ahead, x), jnp.where(last, new, y), now
+            new_y = x - self.eta * (primal - now)
+            ahead = (1 + self.momentum) * new_y - self.momentum * y
+            return jnp.where(is_last, ahead, x), jnp.where(is_last, new_y, y), now
 
         x, y, now = leafwise(leaf, *state[:5], mine, message)
-        omega = jnp.where(first, state.omega, omega)
+        omega = jnp.where(is_first, state.omega, omega)
         return state._replace(x=x, y=y, now=now, before=state.now, omega=omega, step=state.step + 1)
 
     def eval_params(self, state):

@@ -11,6 +11,7 @@ from decentral.algorithm.averaging import LocalOptimizers, Sent
 from decentral.algorithm.base import fill, leafwise, pytree, static
 from decentral.errors import check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class NoLoCoState(NamedTuple):
@@ -23,10 +24,10 @@ class NoLoCoState(NamedTuple):
         optimizer: The state of the inner optimizer.
     """
 
-    x: Any
-    anchor: Any
-    momentum: Any
-    optimizer: Any
+    x: PyTree
+    anchor: PyTree
+    momentum: PyTree
+    optimizer: PyTree
 
 
 @pytree
@@ -111,9 +112,14 @@ class NoLoCo(LocalOptimizers):
 
     def receive(self, state, message, mine, weight) -> NoLoCoState:
         def leaf(x, anchor, momentum, their_anchor, their_change, my_anchor, my_change):
-            change, apart = (my_change + their_change) / 2, (my_anchor - their_anchor) / 2
-            push = self.outer_momentum * momentum + self.outer_learning_rate * change - self.coupling * apart
-            return anchor + push + (x - (my_anchor + my_change)), anchor + push, push
+            change = (my_change + their_change) / 2
+            disagreement = (my_anchor - their_anchor) / 2
+            step = (
+                self.outer_momentum * momentum
+                + self.outer_learning_rate * change
+                - self.coupling * disagreement
+            )
+            return anchor + step + (x - (my_anchor + my_change)), anchor + step, step
 
         x, anchor, momentum = leafwise(leaf, *state[:3], *message.x, *mine.x)
         state = state._replace(x=x, anchor=anchor, momentum=momentum)

@@ -28,24 +28,14 @@ class Overlapping(WithOptimizer):
         return self.reduce(state, gradient, 1, key)
 
 
-def together(mean, count, other, others):
-    """Merge the means of two groups of gradients into the mean of all these gradients.
-
-    Args:
-        mean: The mean gradient of the first group.
-        count: The number of gradients in the first group.
-        other: The mean gradient of the second group.
-        others: The number of gradients in the second group.
-
-    Returns:
-        The overall mean and the total number of gradients.
-    """
-    others = jnp.asarray(others, jnp.int32)
-    total = count + others
-    share = jnp.asarray(others, float) / total
+def together(mean, count, other_mean, other_count):
+    """Merge the means of two groups of gradients, and return the overall mean and count."""
+    other_count = jnp.asarray(other_count, jnp.int32)
+    total = count + other_count
+    share = jnp.asarray(other_count, float) / total
 
     def weighted(a, b):
         part = share.astype(a.dtype)
         return (1 - part) * a + part * b
 
-    return jax.tree.map(weighted, mean, other), total
+    return jax.tree.map(weighted, mean, other_mean), total

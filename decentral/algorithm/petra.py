@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from decentral.algorithm.base import pytree, static
 from decentral.algorithm.pipeline import StageAlgorithm, StageState, Stash
 from decentral.errors import check_choice
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class StashPolicy(NamedTuple):
@@ -49,8 +50,8 @@ class ActivationGradient(NamedTuple):
         gradient: The gradient of the loss with respect to these activations.
     """
 
-    inputs: Any
-    gradient: Any
+    inputs: PyTree
+    gradient: PyTree
 
 
 @pytree
@@ -113,10 +114,10 @@ class PETRA(StageAlgorithm):
         """
         return Requirements(patterns=("stages",), local_steps=self.accumulate)
 
-    def forward(self, stage, state: StageState, inputs) -> tuple[Any, Stash]:
-        memory = VARIANTS[self.variant]
-        kept = inputs if memory.inputs == "kept" or not stage.is_reversible else None
-        weights = None if memory.weights == "none" else state.x
+    def forward(self, stage, state: StageState, inputs) -> tuple[PyTree, Stash]:
+        policy = VARIANTS[self.variant]
+        kept = inputs if policy.inputs == "kept" or not stage.is_reversible else None
+        weights = None if policy.weights == "none" else state.x
         return stage.forward(state.x, inputs), Stash(kept, weights)
 
     def forward_backward(self, stage, state: StageState, inputs) -> tuple[StageState, ActivationGradient]:
@@ -127,13 +128,12 @@ class PETRA(StageAlgorithm):
     def backward(
         self, stage, state: StageState, activation_gradient: ActivationGradient, stash: Stash
     ) -> tuple[StageState, ActivationGradient]:
-        memory = VARIANTS[self.variant]
-        weights = state.x if memory.weights == "none" else stash.weights
+        policy = VARIANTS[self.variant]
+        weights = state.x if policy.weights == "none" else stash.weights
         inputs = stash.inputs
         if inputs is None and stage.is_reversible:
-            inputs = stage.inverse(
-                stash.weights if memory.weights == "both" else state.x, activation_gradient.inputs
-            )
+            inverse_weights = stash.weights if policy.weights == "both" else state.x
+            inputs = stage.inverse(inverse_weights, activation_gradient.inputs)
         gradient, input_gradient = stage.backward(weights, inputs, activation_gradient.gradient)
         return self.descend(stage, state, gradient), self._activation_gradient(inputs, input_gradient)
 

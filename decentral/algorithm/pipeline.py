@@ -15,6 +15,7 @@ from decentral.errors import check_integer
 from decentral.model.losses import share_of
 from decentral.model.pipeline import StagePass, add_weighted
 from decentral.protocol.base import Environment
+from decentral.pytrees import PyTree
 
 Own = TypeVar("Own", bound="StageAlgorithm")
 
@@ -29,10 +30,10 @@ class StageState(NamedTuple):
         weight: The sum of these weights, or None.
     """
 
-    x: Any
-    optimizer: Any
-    total: Any = None
-    weight: Any = None
+    x: PyTree
+    optimizer: PyTree
+    total: PyTree = None
+    weight: PyTree = None
 
 
 class Stash(NamedTuple):
@@ -43,8 +44,8 @@ class Stash(NamedTuple):
         weights: The stage's parameters at the time of the forward pass, or None if they are not kept.
     """
 
-    inputs: Any
-    weights: Any
+    inputs: PyTree
+    weights: PyTree
 
 
 @pytree
@@ -108,7 +109,7 @@ class StageAlgorithm(WithOptimizer):
         """Return the parameters of the stage whose state is ``state``."""
         return self.optimizer.eval_params(state.x, state.optimizer)
 
-    def forward(self, stage: StagePass, state, inputs) -> tuple[Any, Any]:
+    def forward(self, stage: StagePass, state, inputs) -> tuple[PyTree, PyTree]:
         """Run the forward pass of one batch through a pipeline stage other than the last.
 
         Args:
@@ -121,7 +122,7 @@ class StageAlgorithm(WithOptimizer):
         """
         raise self._lacks("forward(stage, state, inputs)")
 
-    def forward_backward(self, stage: StagePass, state, inputs) -> tuple[Any, Any]:
+    def forward_backward(self, stage: StagePass, state, inputs) -> tuple[PyTree, PyTree]:
         """Run the forward and backward passes of one batch at the last stage of a pipeline.
 
         Args:
@@ -134,7 +135,7 @@ class StageAlgorithm(WithOptimizer):
         """
         raise self._lacks("forward_backward(stage, state, inputs)")
 
-    def backward(self, stage: StagePass, state, activation_gradient, stash) -> tuple[Any, Any]:
+    def backward(self, stage: StagePass, state, activation_gradient, stash) -> tuple[PyTree, PyTree]:
         """Run the backward pass of one batch through a pipeline stage other than the last.
 
         Args:
@@ -148,7 +149,7 @@ class StageAlgorithm(WithOptimizer):
         """
         raise self._lacks("backward(stage, state, activation_gradient, stash)")
 
-    def forward_error(self, stage: StagePass, state, inputs) -> tuple[Any, Any]:
+    def forward_error(self, stage: StagePass, state, inputs) -> tuple[PyTree, PyTree]:
         """Run the forward pass of one batch at the last stage of a pipeline, and compute the output error.
 
         This method is for direct feedback alignment, in which every stage learns from the output error and there is no backward
@@ -165,7 +166,7 @@ class StageAlgorithm(WithOptimizer):
         """
         raise self._lacks("forward_error(stage, state, inputs)")
 
-    def feedback_update(self, stage: StagePass, state, error, stash) -> Any:
+    def feedback_update(self, stage: StagePass, state, error, stash) -> PyTree:
         """Return the new state of a pipeline stage after it has learned from one batch by direct feedback alignment.
 
         Args:
@@ -190,11 +191,10 @@ class StageAlgorithm(WithOptimizer):
         mean = jax.tree.map(lambda leaf: share_of(leaf, weight), total)
         x, optimizer = self.optimizer.descend(state.x, mean, state.optimizer)
         stepped = StageState(x, optimizer, *jax.tree.map(jnp.zeros_like, (total, weight)))
-        return choose(
-            (stage.count + 1) % self.accumulate == 0, stepped, state._replace(total=total, weight=weight)
-        )
+        is_due = (stage.count + 1) % self.accumulate == 0
+        return choose(is_due, stepped, state._replace(total=total, weight=weight))
 
-    def message(self, state, local, key) -> tuple[Any, Any]:
+    def message(self, state, local, key) -> tuple[PyTree, PyTree]:
         """Return the parameters as the message to send, together with the unchanged state.
 
         These messages are used in data-parallel training, in which several pipelines each train a copy of the model. A stage then

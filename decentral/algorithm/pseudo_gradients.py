@@ -1,4 +1,8 @@
-"""The base classes of methods in which a server applies the stale pseudo-gradients of its workers."""
+"""The base classes of methods in which a server applies the stale pseudo-gradients of its workers.
+
+A *pseudo-gradient* is the parameters before a worker's local steps minus those after them. It is the gradient of the server's
+*outer* optimizer. A regional server acts like a worker toward the global server.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,7 @@ from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.errors import check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 _SENT = -1
 """A special version number for the field ``start`` of a worker's state.
@@ -32,14 +37,12 @@ class Versioned(NamedTuple):
             the server had received when it sent the model.
     """
 
-    value: Any
-    version: Any
+    value: PyTree
+    version: jax.Array
 
 
 class LocalState(NamedTuple):
     """The state of a worker that takes local steps and sends pseudo-gradients to a server.
-
-    A pseudo-gradient is the parameters at the start of the local steps minus the current parameters.
 
     Attributes:
         x: The worker's parameters.
@@ -48,17 +51,14 @@ class LocalState(NamedTuple):
         steps: The number of local steps taken, int32.
     """
 
-    x: Any
+    x: PyTree
     start: Versioned
-    optimizer: Any
-    steps: Any
+    optimizer: PyTree
+    steps: jax.Array
 
 
 class ServerState(NamedTuple):
     """The state of a parameter server in asynchronous local SGD.
-
-    Workers send pseudo-gradients, which are the changes made by their local steps. The server uses them as the gradients of its
-    own (outer) optimizer. Servers may form two levels. A regional server then acts like a worker toward the global server.
 
     Attributes:
         x: The server's parameters.
@@ -69,11 +69,11 @@ class ServerState(NamedTuple):
         buffer: The pseudo-gradients that have been accumulated since the momentum was last updated.
     """
 
-    x: Any
+    x: PyTree
     start: Versioned
-    version: Any
-    momentum: Any
-    buffer: Any
+    version: jax.Array
+    momentum: PyTree
+    buffer: PyTree
 
 
 @pytree
@@ -115,13 +115,13 @@ class PseudoGradients(LocalOptimizers, QuorumAlgorithm):
         return Requirements(patterns=("sync", "quorum"), local_steps=self.local_steps, on_return="copy")
 
     def init(self, params, key) -> LocalState:
-        none = jnp.zeros((), jnp.int32)
-        return LocalState(params, Versioned(params, none), self.optimizer.transformation().init(params), none)
+        zero = jnp.zeros((), jnp.int32)
+        return LocalState(params, Versioned(params, zero), self.optimizer.transformation().init(params), zero)
 
     def update(self, state, gradient, key):
         return super().update(state, gradient, key)._replace(steps=state.steps + 1)
 
-    def message(self, state, local, key) -> tuple[Any, Any]:
+    def message(self, state, local, key) -> tuple[PyTree, PyTree]:
         change = jax.tree.map(jnp.subtract, state.start.value, state.x)
         message = Versioned(compress(self.compressor, change, key), state.start.version)
         if self.compressor is not None:
@@ -147,30 +147,22 @@ class PseudoGradients(LocalOptimizers, QuorumAlgorithm):
         return state if isinstance(state, ServerState) else super()._next_round(state, received, rate)
 
     def init_server(self, params, key) -> ServerState:
-        none = jnp.zeros((), jnp.int32)
+        zero = jnp.zeros((), jnp.int32)
         return ServerState(
             params,
-            Versioned(params, none),
-            none,
+            Versioned(params, zero),
+            zero,
             optax.tree.zeros_like(params),
             optax.tree.zeros_like(params),
         )
 
-    def respond(self, server, message) -> tuple[Any, Any]:
+    def respond(self, server, message) -> tuple[PyTree, PyTree]:
         return server, Versioned(server.x, server.version)
 
-    def _nesterov(self, server: ServerState, change: Any, entering: Any = 1.0) -> ServerState:
-        """Update the server's parameters by one step of SGD with Nesterov momentum, and return the server's new state.
-
-        The step also empties the buffer in which the server accumulates the workers' messages.
-
-        Args:
-            server: The server's state.
-            change: The gradient for this step. It is a pseudo-gradient, that is, a change made by workers' local steps.
-            entering: The factor with which ``change`` is added to the momentum:
-                ``momentum = outer_momentum * momentum + entering * change``.
-        """
-        rate, beta = self.outer_learning_rate, self.outer_momentum
+    def _nesterov(self, server: ServerState, change: PyTree, entering: Any = 1.0) -> ServerState:
+        """Take a Nesterov step, adding ``entering * change`` to the momentum, and empty the buffer."""
+        rate = self.outer_learning_rate
+        beta = self.outer_momentum
         momentum = jax.tree.map(lambda m, g: beta * m + entering * g, server.momentum, change)
         x = jax.tree.map(lambda x, m, g: x - rate * (beta * m + g), server.x, momentum, change)
         return server._replace(x=x, momentum=momentum, buffer=optax.tree.zeros_like(server.buffer))
@@ -201,5 +193,5 @@ class Buffered(PseudoGradients):
     def _default_buffer(self, n_workers: int) -> int:
         return n_workers
 
-    def _discounted(self, change: Any, age: Any) -> Any:
+    def _discounted(self, change: PyTree, age: Any) -> PyTree:
         return jax.tree.map(lambda leaf: (1 + age).astype(leaf.dtype) ** -self.discount * leaf, change)

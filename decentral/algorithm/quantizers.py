@@ -16,10 +16,7 @@ LEVELS = 127
 
 
 class _Quantizer(Compressor):
-    """The base class of quantizers, which send every entry of a tensor but with fewer bits.
-
-    The messages are dense, so an all-reduce can sum them without their size growing.
-    """
+    """The base class of quantizers, whose dense messages an all-reduce can sum."""
 
     @property
     def reducible(self) -> bool:
@@ -80,10 +77,7 @@ class StochasticInt8(_Quantizer, Ordered):
 
 
 def _rounded_at_random(leaf: jax.Array, levels: int, key: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Quantize a tensor by stochastic rounding, and return ``(integers, scale)``.
-
-    The integers are int8 values from ``-levels`` to ``levels``, and ``integers * scale`` is an unbiased estimate of the tensor.
-    """
+    """Return int8 values within ``±levels`` and a scale, whose product estimates ``leaf`` without bias."""
     scale = jnp.abs(leaf).max() / levels
     scaled = leaf / jnp.where(scale > 0, scale, 1)
     rounded = jnp.floor(scaled + jax.random.uniform(key, leaf.shape, leaf.dtype))

@@ -11,6 +11,7 @@ from decentral.algorithm.base import WithOptimizer, choose, fill, pytree, static
 from decentral.algorithm.server import ServerAlgorithm
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class PulledState(NamedTuple):
@@ -22,9 +23,9 @@ class PulledState(NamedTuple):
         number: The number of gradients in that sum, int32.
     """
 
-    x: Any
-    gradient: Any
-    number: Any
+    x: PyTree
+    gradient: PyTree
+    number: jax.Array
 
 
 class GradientSums(NamedTuple):
@@ -35,8 +36,8 @@ class GradientSums(NamedTuple):
         number: The number of gradients in each sum, int32 of shape ``(n,)``.
     """
 
-    sum: Any
-    number: Any
+    sum: PyTree
+    number: jax.Array
 
 
 class LeaderState(NamedTuple):
@@ -54,11 +55,11 @@ class LeaderState(NamedTuple):
             False in the first phase.
     """
 
-    x: Any
-    optimizer: Any
+    x: PyTree
+    optimizer: PyTree
     table: GradientSums
     later: GradientSums
-    left: Any
+    left: jax.Array
 
 
 @pytree
@@ -137,29 +138,32 @@ class Ringleader(WithOptimizer, ServerAlgorithm):
     def init_server(self, params, key) -> LeaderState:
         n = self.workers
         sums = jax.tree.map(lambda leaf: jnp.zeros((n, *leaf.shape), leaf.dtype), params)
-        none = GradientSums(sums, jnp.zeros(n, jnp.int32))
+        empty = GradientSums(sums, jnp.zeros(n, jnp.int32))
         optimizer = self.optimizer.transformation().init(params)
-        return LeaderState(params, optimizer, none, none, jnp.zeros(n, bool))
+        return LeaderState(params, optimizer, empty, empty, jnp.zeros(n, bool))
 
-    def serve(self, server, message, key) -> tuple[LeaderState, Any]:
+    def serve(self, server, message, key) -> tuple[LeaderState, PyTree]:
         gradient, number, worker = message
-        gathers = ~server.left.any()  # In the first phase, no step is taken until the table is complete.
-        counts = gathers | server.left[worker]
+        is_gathering = ~server.left.any()  # In the first phase, no step is taken until the table is complete.
+        is_for_this_round = is_gathering | server.left[worker]
 
-        def added(table: GradientSums, here) -> GradientSums:
-            sums = jax.tree.map(lambda s, g: s.at[worker].add(jnp.where(here, g, 0)), table.sum, gradient)
-            return GradientSums(sums, table.number.at[worker].add(here * number))
+        def added(table: GradientSums, condition) -> GradientSums:
+            sums = jax.tree.map(
+                lambda s, g: s.at[worker].add(jnp.where(condition, g, 0)), table.sum, gradient
+            )
+            return GradientSums(sums, table.number.at[worker].add(condition * number))
 
-        table, later = added(server.table, counts), added(server.later, ~counts)
-        steps = counts & (table.number > 0).all()
+        table = added(server.table, is_for_this_round)
+        later = added(server.later, ~is_for_this_round)
+        takes_step = is_for_this_round & (table.number > 0).all()
 
         def mean(total):
-            each = jnp.maximum(table.number, 1).astype(total.dtype)
-            return (total / each.reshape(-1, *(1,) * (total.ndim - 1))).mean(0)
+            counts_of_workers = jnp.maximum(table.number, 1).astype(total.dtype)
+            return (total / counts_of_workers.reshape(-1, *(1,) * (total.ndim - 1))).mean(0)
 
         moved = self.optimizer.descend(server.x, jax.tree.map(mean, table.sum), server.optimizer)
-        x, optimizer = choose(steps, moved, (server.x, server.optimizer))
-        left = jnp.where(steps, (server.left | gathers).at[worker].set(False), server.left)
-        over = steps & ~left.any()
-        table, later = choose(over, (later, jax.tree.map(jnp.zeros_like, later)), (table, later))
-        return LeaderState(x, optimizer, table, later, left), (x, steps)
+        x, optimizer = choose(takes_step, moved, (server.x, server.optimizer))
+        left = jnp.where(takes_step, (server.left | is_gathering).at[worker].set(False), server.left)
+        ends_round = takes_step & ~left.any()
+        table, later = choose(ends_round, (later, jax.tree.map(jnp.zeros_like, later)), (table, later))
+        return LeaderState(x, optimizer, table, later, left), (x, takes_step)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from decentral.algorithm.base import Algorithm, pytree
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 @pytree
@@ -22,7 +21,7 @@ class ServerAlgorithm(Algorithm):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("sync",))
 
-    def init_server(self, params, key) -> Any:
+    def init_server(self, params, key) -> PyTree:
         """Return the initial state of the server, whose model starts at ``params``.
 
         The default calls ``init``, so the server has the same kind of state as a worker.
@@ -39,7 +38,7 @@ class ServerAlgorithm(Algorithm):
         """
         return self.init(params, key)
 
-    def serve(self, server, message, key) -> tuple[Any, Any]:
+    def serve(self, server, message, key) -> tuple[PyTree, PyTree]:
         """Apply a worker's message at the server, and compute the server's reply.
 
         Args:
@@ -68,10 +67,10 @@ class QuorumAlgorithm(ServerAlgorithm):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("sync", "quorum"))
 
-    def serve(self, server, message, key) -> tuple[Any, Any]:
+    def serve(self, server, message, key) -> tuple[PyTree, PyTree]:
         return self.respond(self.collect(server, message, key), message)
 
-    def collect(self, server, message, key) -> Any:
+    def collect(self, server, message, key) -> PyTree:
         """Process one worker's message at the server without replying yet, and return the server's new state.
 
         Args:
@@ -81,7 +80,7 @@ class QuorumAlgorithm(ServerAlgorithm):
         """
         raise self._lacks("collect(server, message, key)")
 
-    def respond(self, server, message) -> tuple[Any, Any]:
+    def respond(self, server, message) -> tuple[PyTree, PyTree]:
         """Return the server's new state and its reply to one worker.
 
         It is called once for each worker of the quorum, after :meth:`collect` has processed all their messages.
@@ -95,7 +94,7 @@ class QuorumAlgorithm(ServerAlgorithm):
         """
         raise self._lacks("respond(server, message)")
 
-    def without_pending(self, server) -> Any:
+    def without_pending(self, server) -> PyTree:
         """Return a state from which :meth:`respond` sends the current model to a worker that only downloads it.
 
         Override this method if :meth:`respond` would otherwise apply the messages of an incomplete quorum.

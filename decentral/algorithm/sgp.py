@@ -14,6 +14,7 @@ from decentral.cluster import Cluster
 from decentral.errors import InvalidInput, check_number
 from decentral.protocol import Rounds
 from decentral.protocol.base import Environment, Protocol, Requirements
+from decentral.pytrees import PyTree
 
 SMALL_WEIGHT = 0.25
 """The push-sum weight below which a worker's gradient step is scaled down in proportion to that weight."""
@@ -28,9 +29,9 @@ class SGPState(NamedTuple):
         optimizer: The state of the worker's optimizer.
     """
 
-    x: Any
-    w: Any
-    optimizer: Any
+    x: PyTree
+    w: jax.Array
+    optimizer: PyTree
 
 
 @pytree
@@ -109,11 +110,8 @@ class SGP(WithOptimizer):
         """
         share = self.share
         if share is None:
-            share = (
-                1.0
-                if environment is not None and environment.requirements.patterns[0] in ("push_sum", "mix")
-                else 0.5
-            )
+            pattern = None if environment is None else environment.requirements.patterns[0]
+            share = 1.0 if pattern in ("push_sum", "mix") else 0.5
         return dataclasses.replace(super().resolve(problem, environment), share=float(share))
 
     def init(self, params, key) -> SGPState:

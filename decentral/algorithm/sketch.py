@@ -101,11 +101,13 @@ class Sketch(Fractional):
             )
         if self.projector == "optical" and not self.calibrated:
             raise NotCalibrated(
-                "compressor.calibrated", False, "true for an optical sketch",
+                "compressor.calibrated",
+                False,
+                "true for an optical sketch",
                 "Decoding needs the transpose of the OPU's transmission matrix, which must be measured and stored (parameters "
                 "times pixels values, the memory that the OPU was meant to save). Set calibrated = true to assume that this "
                 "was done. Norms and distances of sketches need no transpose.",
-            )  # fmt: skip
+            )
         unsupported = {"optical": "round", "hadamard": "region", "count_sketch": "region"}
         if unsupported.get(self.projector) == self.refresh:
             raise Conflict(
@@ -116,62 +118,55 @@ class Sketch(Fractional):
 
     @property
     def reducible(self) -> bool:
-        """Whether an all-reduce can sum the workers' sketches, which requires that they all use the same projection matrix.
-
-        This holds only for ``refresh="none"``. Otherwise, each worker draws its own matrix for every message.
-        """
+        """Whether all workers use the same matrix, so that an all-reduce can sum their sketches."""
         return self.refresh == "none"
 
     def kept(self, size: int) -> int:
         return min(super().kept(size), size)
 
-    def map(self, size: int, seed: Any, *, other: bool = False) -> tuple[Projection, Any]:
-        """Build the random linear map with which the sketch compresses one tensor.
+    def map(self, size: int, seed: Any, *, other: bool = False) -> tuple[Projection, jax.Array | int]:
+        """Return the projection for a message's seed, and the signs that multiply its input.
 
-        The sender and the receiver both call this method, so that the map itself need not be transmitted.
-
-        Args:
-            size: The number of entries of the tensor.
-            seed: The random seed that is sent with the message.
-            other: If True, build an unrelated map. This simulates a receiver whose matrix differs from the sender's.
-
-        Returns:
-            A pair ``(projection, signs)``. The flattened tensor is multiplied elementwise by ``signs``, and then passed to
-            ``projection``. ``signs`` is a random vector of +1 and -1 if ``refresh="signs"``, and the scalar 1 otherwise.
+        With ``other``, the projection is unrelated to the sender's.
         """
-        kept, key, sign, region = self.kept(size), words_of(self.seed + other), 1, {}
+        kept = self.kept(size)
+        key = words_of(self.seed + other)
+        sign = 1
+        region = {}
         if self.refresh == "round":
             key = fold(key, seed)
         elif self.refresh == "signs":
             sign = signs(threefry(fold(key, seed), jnp.uint32(0), counters(size))[0])
         elif self.refresh == "region":
-            pixels = (
-                optical_unit(OpticalUnit.hardware).max_outputs if self.projector == "optical" else 2**31 - 1
-            )
-            rows = self.rows or pixels
-            if rows < kept:
-                raise InvalidInput(
-                    "compressor.rows",
-                    rows,
-                    f"at least {kept}, because each message uses that many rows of the random projection matrix",
-                )
-            if rows > pixels:
-                raise InvalidInput(
-                    "compressor.rows",
-                    rows,
-                    f"at most {pixels:,}, the total number of rows that the random projection matrix can have",
-                )
-            region = {"first": seed % (rows // kept) * kept}
+            region = {"first": seed % self._n_regions(kept) * kept}
         return PROJECTIONS[self.projector](key, size, kept, **region), sign
+
+    def _n_regions(self, kept: int) -> int:
+        """Return the number of disjoint groups of ``kept`` rows in the large matrix."""
+        most_rows = 2**31 - 1
+        if self.projector == "optical":
+            most_rows = optical_unit(OpticalUnit.hardware).max_outputs
+        rows = self.rows or most_rows
+        if rows < kept:
+            allowed = (
+                f"at least {kept}, because each message uses that many rows of the random projection matrix"
+            )
+            raise InvalidInput("compressor.rows", rows, allowed)
+        if rows > most_rows:
+            allowed = (
+                f"at most {most_rows:,}, the total number of rows that the random projection matrix can have"
+            )
+            raise InvalidInput("compressor.rows", rows, allowed)
+        return rows // kept
 
     def encode(self, leaf, key):
         flat = leaf.ravel()
         if self.kept(flat.size) == flat.size:
             return (flat,)
-        draws, noise = jax.random.split(key)
-        seed = None if self.refresh == "none" else jax.random.bits(draws, dtype=jnp.uint32)
+        seed_key, noise_key = jax.random.split(key)
+        seed = None if self.refresh == "none" else jax.random.bits(seed_key, dtype=jnp.uint32)
         projection, sign = self.map(flat.size, seed)
-        return projection.apply(flat * sign, noise).astype(leaf.dtype), seed
+        return projection.apply(flat * sign, noise_key).astype(leaf.dtype), seed
 
     def decode(self, sent, shape):
         size = math.prod(shape)
@@ -184,11 +179,10 @@ class Sketch(Fractional):
         return (projection.contraction * projection.adjoint(values) * sign).reshape(shape)
 
     def delta(self, size: int) -> float:
-        """Return the sketch's contraction factor for a tensor of ``size`` entries, in expectation over the random matrix.
-
-        The contraction factor delta bounds the expected squared compression error of a tensor x by ``(1 - delta) ||x||^2``. It is
-        0 (no guarantee) if the matrix is never redrawn, or if the receiver decodes with another matrix than the sender's.
-        """
+        """Return the expected contraction factor, which is 0 for a fixed or mismatched matrix."""
         if self.kept(size) == size:
             return 1.0
-        return 0.0 if self.refresh == "none" or not self.matched else self.map(size, 0)[0].contraction
+        if self.refresh == "none" or not self.matched:
+            return 0.0
+        projection, _ = self.map(size, 0)
+        return projection.contraction

@@ -56,10 +56,7 @@ class TopK(Fractional):
 
 
 def _widened(indices: jax.Array) -> jax.Array:
-    """Return the indices in a form that takes 8 bytes each, so that a message has the size that it would have with int64.
-
-    JAX may have 64-bit types disabled, so each index becomes two int32 values (the index and 0) along a new last axis.
-    """
+    """Pad each index to 8 bytes along a new last axis, because JAX may have int64 disabled."""
     low = indices.astype(jnp.int32)
     return jnp.stack([low, jnp.zeros_like(low)], axis=-1)
 
@@ -151,31 +148,16 @@ class BlockTopK(Ordered):
         return self.joined(self.blocks(sent, shape)[0], shape)
 
     def blocks(self, sent: tuple[jax.Array, ...], shape: tuple[int, ...]) -> jax.Array:
-        """Decode the sparse top-k message of one tensor into dense blocks, and mark which entries were transmitted.
-
-        This compressor cuts a tensor into blocks, and sends only the largest entries of each block.
-
-        Args:
-            sent: The arrays of the message, which encode the selected values and their indices.
-            shape: The shape of the original tensor.
-
-        Returns:
-            The two arrays ``values`` and ``mask``, stacked into one of shape ``(2, blocks, block size)``. ``values`` is 0 where
-            nothing was transmitted. ``mask`` is 0 at the same entries, and 1 elsewhere.
-        """
+        """Decode the values and the mask of the sent entries, shape ``(2, blocks, block size)``."""
         *coded, indices = sent
         indices = indices if self.packed else indices[..., 0]
         values = self._dequantized(coded, indices.shape)
         empty = jnp.zeros((len(indices), math.prod(self._sides(shape))), values.dtype)
-        there = empty.at[jnp.arange(len(indices))[:, None], indices]
-        return jnp.stack([there.set(values), there.set(1)])
+        sent_entries = empty.at[jnp.arange(len(indices))[:, None], indices]
+        return jnp.stack([sent_entries.set(values), sent_entries.set(1)])
 
     def delta(self, size: int) -> float:
-        """Return a lower bound on the compressor's contraction factor that holds for tensors of any shape.
-
-        The contraction factor delta bounds the squared compression error of a tensor x by ``(1 - delta) ||x||^2``. If the values
-        are quantized (``bits`` is set), the result is 0, which means that there is no guarantee.
-        """
+        """Return a contraction factor that holds for any shape. It is 0 for quantized values."""
         if self.bits is not None:
             return 0.0
         if self.fraction is None:
@@ -189,24 +171,20 @@ class BlockTopK(Ordered):
         return min(count or 1, block_size)
 
     def _quantized(self, values: jax.Array) -> tuple[jax.Array, ...]:
-        """Quantize the selected top-k values to ``bits`` bits each, and return the arrays that are transmitted for them.
-
-        The result is ``(codes, mean, offsets)``. ``codes`` holds the quantization level of each value, and ``mean`` is the mean
-        of all values. ``offsets`` has one entry per level, so that a value is decoded as ``mean + offsets[code]``. If ``bits`` is
-        None, the result is ``(values,)``.
-        """
+        """Return ``(codes, mean, offsets)``, which decode as ``mean + offsets[codes]``, or ``(values,)``."""
         if self.bits is None:
             return (values,)
-        levels, mean = 2**self.bits, values.mean()
+        levels = 2**self.bits
+        mean = values.mean()
         centered = values.ravel() - mean
         spacing = 6 / levels * jnp.sqrt(jnp.sum(centered**2) / max(values.size - 1, 1))
         codes = jnp.round(centered / jnp.where(spacing > 0, spacing, 1) + levels // 2)
         codes = jnp.clip(codes, 0, levels - 1).astype(jnp.int32)
         # Sums in 16 bits would stop growing after a few hundred terms.
         wide = centered.astype(jnp.promote_types(values.dtype, jnp.float32))
-        offsets = jnp.bincount(codes, wide, length=levels) / jnp.maximum(
-            jnp.bincount(codes, length=levels), 1
-        )
+        level_sums = jnp.bincount(codes, wide, length=levels)
+        level_counts = jnp.bincount(codes, length=levels)
+        offsets = level_sums / jnp.maximum(level_counts, 1)
         codes = codes.astype(jnp.uint8)
         if self.packed:
             codes = jnp.packbits(codes[:, None] >> jnp.arange(self.bits, dtype=jnp.uint8) & 1)
@@ -222,18 +200,13 @@ class BlockTopK(Ordered):
         return mean + offsets[codes.astype(jnp.int32)].reshape(shape)
 
     def _sides(self, shape: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the height and the width of the blocks into which a tensor of this ``shape`` is divided for top-k selection."""
-        return tuple(
-            next(side for side in range(self.side, 0, -1) if length % side == 0)
-            for length in _as_matrix(shape)
-        )
+        """Return the height and the width of a tensor's blocks."""
+        return tuple(_largest_divisor(length, self.side) for length in _as_matrix(shape))
 
     def _cut(self, leaf: jax.Array) -> jax.Array:
-        """Divide a tensor into blocks for top-k selection, and return them as an array of shape ``(blocks, block size)``.
-
-        With ``transform="dct"``, the discrete cosine transform is applied to each block.
-        """
-        (rows, columns), (height, width) = _as_matrix(leaf.shape), self._sides(leaf.shape)
+        """Divide a tensor into blocks and transform them, shape ``(blocks, block size)``."""
+        rows, columns = _as_matrix(leaf.shape)
+        height, width = self._sides(leaf.shape)
         blocks = leaf.reshape(rows // height, height, columns // width, width).swapaxes(1, 2)
         if self.transform == "dct":
             blocks = precise_matmul(_cosines(height, leaf.dtype), blocks)
@@ -241,11 +214,9 @@ class BlockTopK(Ordered):
         return blocks.reshape(-1, height * width)
 
     def joined(self, blocks: jax.Array, shape: tuple[int, ...]) -> jax.Array:
-        """Reassemble a tensor of this ``shape`` from its blocks, undoing the cosine transform if it is enabled.
-
-        ``blocks`` has one flattened block in each row, so its shape is ``(blocks, block size)``.
-        """
-        (rows, columns), (height, width) = _as_matrix(shape), self._sides(shape)
+        """Reassemble a tensor from its blocks, which is the inverse of :meth:`_cut`."""
+        rows, columns = _as_matrix(shape)
+        height, width = self._sides(shape)
         blocks = blocks.reshape(rows // height, columns // width, height, width)
         if self.transform == "dct":
             blocks = precise_matmul(_cosines(height, blocks.dtype).T, blocks)
@@ -253,8 +224,14 @@ class BlockTopK(Ordered):
         return blocks.swapaxes(1, 2).reshape(shape)
 
 
+def _largest_divisor(number: int, limit: int) -> int:
+    return next(divisor for divisor in range(limit, 0, -1) if number % divisor == 0)
+
+
 def _as_matrix(shape: tuple[int, ...]) -> tuple[int, int]:
-    return (1, math.prod(shape)) if len(shape) < 2 else (math.prod(shape[:-1]), shape[-1])
+    if len(shape) < 2:
+        return 1, math.prod(shape)
+    return math.prod(shape[:-1]), shape[-1]
 
 
 def _cosines(size: int, dtype: Any) -> jax.Array:

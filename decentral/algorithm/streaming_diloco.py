@@ -14,6 +14,7 @@ from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.fragments import Fragments, check_fragments, check_unpadded
 from decentral.errors import InvalidInput, check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class StreamingState(NamedTuple):
@@ -32,13 +33,13 @@ class StreamingState(NamedTuple):
         optimizer: The state of the inner optimizer.
     """
 
-    x: Any
-    anchor: Any
-    momentum: Any
-    in_flight: Any
-    round: Any
-    steps: Any
-    optimizer: Any
+    x: PyTree
+    anchor: PyTree
+    momentum: PyTree
+    in_flight: jax.Array
+    round: jax.Array
+    steps: jax.Array
+    optimizer: PyTree
 
 
 @pytree
@@ -129,13 +130,14 @@ class StreamingDiLoCo(LocalOptimizers):
             gathered=self.compressor is not None and not self.compressor.reducible,
         )
 
-    def _layout(self, params: Any) -> Fragments:
+    def _layout(self, params: PyTree) -> Fragments:
         return Fragments(params, self.fragments, self.fragment_by)
 
     def init(self, params, key) -> StreamingState:
         if self.compressor is not None:
             check_unpadded(params, self.fragments, self.fragment_by)
-        anchor, zero = self._layout(params).split(params), jnp.zeros((), jnp.int32)
+        anchor = self._layout(params).split(params)
+        zero = jnp.zeros((), jnp.int32)
         in_flight = jnp.zeros((math.ceil(self.delay / self._round_steps), anchor.shape[1]), anchor.dtype)
         inner = self.optimizer.transformation().init(params)
         return StreamingState(params, anchor, jnp.zeros_like(anchor), in_flight, zero, zero, inner)
@@ -146,34 +148,24 @@ class StreamingDiLoCo(LocalOptimizers):
         return state._replace(momentum=()) if self.outer_momentum == 0 else state
 
     def _pseudo_gradient(self, state: StreamingState) -> jax.Array:
-        """Return the pseudo-gradient of the fragment (part of the model) that is sent in this round.
-
-        It is the fragment's global parameters minus the worker's own.
-        """
+        """Return the global minus the local parameters of this round's fragment."""
         index = state.round % self.fragments
         return state.anchor[index] - self._layout(state.x).split(state.x)[index]
 
     def _send(self, state: StreamingState) -> jax.Array:
-        """Store the message that the worker sends in this round, and return the updated buffer ``state.in_flight``.
-
-        The message is the global minus the local parameters of one part of the model. Its all-reduce is applied only ``delay``
-        steps later, so the message must be kept until then. The buffer has one row per message, and reuses its rows cyclically.
-        """
+        """Return the ring buffer ``state.in_flight`` with this round's message stored in it."""
         return state.in_flight.at[state.round % len(state.in_flight)].set(self._pseudo_gradient(state))
 
     def update(self, state, gradient, key):
         state = super().update(state, gradient, key)._replace(steps=state.steps + 1)
-        if steps_after_sending := self.delay % self._round_steps:
+        steps_after_sending = self.delay % self._round_steps
+        if steps_after_sending:
             is_due = state.steps == self._round_steps - steps_after_sending
             state = state._replace(in_flight=jnp.where(is_due, self._send(state), state.in_flight))
         return state
 
     def _sent_in(self, state: StreamingState) -> jax.Array:
-        """Return the starting round of the all-reduce whose result is due next.
-
-        In Streaming DiLoCo, a worker starts an all-reduce on one part of the model in every round. It keeps training, and applies
-        the result ``delay`` local steps later, which may be in a later round. A negative number means that no result is due yet.
-        """
+        """Return the round whose all-reduce is due next. It is negative if none is due yet."""
         return state.round - self.delay // self._round_steps
 
     def message(self, state, local, key):
@@ -187,13 +179,14 @@ class StreamingDiLoCo(LocalOptimizers):
         return decompress(message)
 
     def receive(self, state, message, mine, weight) -> StreamingState:
-        layout, sent_in = self._layout(state.x), self._sent_in(state)
+        layout = self._layout(state.x)
+        sent_in = self._sent_in(state)
         index = sent_in % self.fragments
         # While no fragment is due, the message and the momentum are zero, so the outer step changes nothing.
         momentum = self.outer_momentum * state.momentum[index] + message
         anchor = state.anchor[index] - self.outer_learning_rate * (message + self.outer_momentum * momentum)
-        own = layout.split(state.x)[index]
-        merged = jnp.where(sent_in >= 0, self.keep * own + (1 - self.keep) * anchor, own)
+        local = layout.split(state.x)[index]
+        merged = jnp.where(sent_in >= 0, self.keep * local + (1 - self.keep) * anchor, local)
         state = state._replace(
             x=layout.replace(state.x, index, merged),
             anchor=state.anchor.at[index].set(anchor),

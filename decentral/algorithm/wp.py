@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from decentral.algorithm.base import pytree
 from decentral.algorithm.overlapping import Overlapping
+from decentral.pytrees import PyTree
 
 
 class WPState(NamedTuple):
@@ -17,9 +18,9 @@ class WPState(NamedTuple):
         optimizer: The optimizer's state.
     """
 
-    x: Any
-    ahead: Any
-    optimizer: Any
+    x: PyTree
+    ahead: PyTree
+    optimizer: PyTree
 
 
 @pytree

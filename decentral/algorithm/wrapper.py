@@ -13,6 +13,7 @@ from decentral.algorithm.server import ServerAlgorithm
 from decentral.errors import Conflict
 from decentral.optical.feedback import as_feedback
 from decentral.protocol.base import Environment, Requirements
+from decentral.pytrees import PyTree
 
 
 class WrapperState(NamedTuple):
@@ -23,8 +24,8 @@ class WrapperState(NamedTuple):
         own: The additional state that the wrapper keeps, such as a message counter or a change detector.
     """
 
-    inner: Any
-    own: Any
+    inner: PyTree
+    own: PyTree
 
 
 def _inner(name: str) -> Any:
@@ -50,11 +51,14 @@ class Wrapper(Algorithm):
         super().__post_init__()
         inner = as_algorithm(self.inner, "algorithm.inner")
         object.__setattr__(self, "inner", inner)
-        alone = self.watches_messages and type(inner).message is Algorithm.message
-        served = isinstance(inner, ServerAlgorithm)
-        if alone or served or isinstance(inner, StageAlgorithm):
-            reason = "synchronizes with a server" if served else "trains a pipeline"
-            reason = "sends no messages between workers" if alone else reason
+        reason = None
+        if self.watches_messages and type(inner).message is Algorithm.message:
+            reason = "sends no messages between workers"
+        elif isinstance(inner, ServerAlgorithm):
+            reason = "synchronizes with a server"
+        elif isinstance(inner, StageAlgorithm):
+            reason = "trains a pipeline"
+        if reason is not None:
             raise Conflict(
                 "algorithm.inner",
                 f"{type(self).__name__} cannot wrap {type(inner).__name__}, which {reason}. Use an algorithm whose workers "

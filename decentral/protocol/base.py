@@ -74,8 +74,17 @@ def _alternatives(names: Iterable[str]) -> str:
 
 
 def kind_of(name: str) -> str:
-    """Return the name that a spec uses for a protocol class, such as ``"all_reduce"`` for ``"AllReduce"``."""
+    """Convert a class name such as ``AllReduce`` to its kind in a spec, ``all_reduce``."""
     return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()
+
+
+def _as_spec_setting(call: str) -> str:
+    """Convert ``Pipeline(schedule='dfa')`` to ``'pipeline' with schedule = 'dfa'``."""
+    class_name, _, arguments = call.rstrip(")").partition("(")
+    kind = repr(kind_of(class_name))
+    if not arguments:
+        return kind
+    return f"{kind} with {arguments.replace('=', ' = ')}"
 
 
 @dataclass(frozen=True)
@@ -175,21 +184,21 @@ class Requirements:
         for pattern in self.patterns:
             if pattern in offered:
                 return pattern
+        raise self._unsupported(protocol, detail)
+
+    def _unsupported(self, protocol: str, detail: str) -> Conflict:
+        """Return the error for an unsuitable protocol, which lists the suitable ones."""
         one_sided = ("push",) if self.conserved_sum else ()  # check_sum would reject this pattern.
         patterns = [name for name in self.patterns if name not in one_sided]
         compatible = dict.fromkeys(call for name in patterns for call in _OFFERED_BY[name])
         if self.independent_clocks:
             compatible = {"Poisson()": None}
-        kinds = []
-        for call in compatible:
-            kind, _, arguments = call.rstrip(")").partition("(")
-            kind = repr(kind_of(kind))
-            kinds.append(f"{kind} with {arguments.replace('=', ' = ')}" if arguments else kind)
+        kinds = map(_as_spec_setting, compatible)
         needed = ", or ".join(COMMUNICATION_PATTERNS[name] for name in patterns)
-        given = f"the protocol {protocol!r} {detail}".rstrip()
-        raise Conflict(
+        rejected = f"the protocol {protocol!r} {detail}".rstrip()
+        return Conflict(
             "protocol",
-            f"{self.algorithm_name} cannot run on {given}, because it needs {needed}. "
+            f"{self.algorithm_name} cannot run on {rejected}, because it needs {needed}. "
             f"Use {_alternatives(compatible)}. In a spec, set protocol.kind to {_alternatives(kinds)}.",
             got=protocol,
         )
@@ -353,9 +362,8 @@ class Environment:
         """
         if self.nominal_topology is None:
             return DelayedGossip(self, self.costs.message_bytes)
-        nominal = dataclasses.replace(
-            self, topology=self.nominal_topology
-        )  # The weights are those of the nominal rates.
+        # The weights are those of the nominal rates.
+        nominal = dataclasses.replace(self, topology=self.nominal_topology)
         return DelayedGossip(nominal, self.costs.message_bytes, realized=self.undirected)
 
     def for_seed(self, seed: int) -> Environment:
@@ -367,9 +375,9 @@ class Environment:
         """
         cluster = self.cluster_or_default
         is_random = cluster.speed_sigma or cluster.slow_workers or cluster.links.latency_sigma
-        return (
-            dataclasses.replace(self, seed=seed) if is_random and self.exchanges_overlap is not None else self
-        )
+        if is_random and self.exchanges_overlap is not None:
+            return dataclasses.replace(self, seed=seed)
+        return self
 
     def __post_init__(self) -> None:
         if self.cluster is not None:
@@ -443,9 +451,8 @@ class Environment:
         if self.cluster is None or self.cluster.faults == Faults():
             requirements = dataclasses.replace(requirements, common_state=False, on_return="keep")
         costs = self.costs
-        keeps_own_model = self.on_return != "copy" and not {"gradient", "batches"} & set(
-            requirements.patterns
-        )
+        has_global_model = "gradient" in requirements.patterns or "batches" in requirements.patterns
+        keeps_own_model = self.on_return != "copy" and not has_global_model
         if keeps_own_model or not self.cluster_or_default.faults.outage:
             costs = dataclasses.replace(costs, state_bytes=0)
         if self.cluster is None:  # Messages take no time, so their sizes do not matter.

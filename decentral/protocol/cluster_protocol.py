@@ -28,7 +28,7 @@ PIECE_EVENTS = 2**18
 
 
 def horizon_of(horizon_s: float) -> int:
-    """Convert the end time of a run from seconds to integer nanoseconds, rounded so that it is not later than ``horizon_s``."""
+    """Convert the end of a run to the last nanosecond that is not after it."""
     horizon_ns = to_ns("stop", horizon_s)
     return horizon_ns - (horizon_ns / 1e9 > horizon_s)
 
@@ -107,7 +107,8 @@ class ClusterProtocol:
         Raises:
             InvalidInput: The algorithm does not support this protocol's communication pattern.
         """
-        name, cluster = kind_of(type(self).__name__), Cluster() if cluster is None else cluster
+        name = kind_of(type(self).__name__)
+        cluster = Cluster() if cluster is None else cluster
         requirements.choose(name, (self.pattern,))
         requirements.check_sum(cluster, name if self.pattern == "push" else "")
         rate = gradient_rate(topology, costs.service, cluster)
@@ -150,7 +151,8 @@ class ClusterProtocol:
             if keeps and not self.waits:
                 n = environment.topology.n
                 all_down_s = environment.cluster_or_default.faults.all_down_s(n).clip(max=horizon_s)
-                draws = (horizon_s - np.diff(all_down_s).sum()) * environment.gradients_per_s * n
+                working_s = horizon_s - np.diff(all_down_s).sum()
+                draws = working_s * environment.gradients_per_s * n
                 check_draws(
                     "stop", stop, draws, "To run without storing the events, set record.trace = false."
                 )
@@ -162,26 +164,36 @@ class ClusterProtocol:
 
 
 @dataclass(frozen=True)
+class _Digest:
+    """The length of a trace, and checksums of its columns."""
+
+    events: int = 0
+    times: int = 0
+    ops: int = 0
+    workers: int = 0
+
+    def extended(self, piece: Trace) -> _Digest:
+        return _Digest(
+            events=self.events + len(piece),
+            times=zlib.crc32(piece.time_s.tobytes(), self.times),
+            ops=zlib.crc32(piece.op.tobytes(), self.ops),
+            workers=zlib.crc32(piece.operands[:, 0].tobytes(), self.workers),
+        )
+
+
+@dataclass(frozen=True)
 class Pieces:
-    """A lazy trace (the sequence of a run's events), which repeats the simulation each time that it is read.
+    """A lazy trace, which is simulated again and yielded piece by piece whenever it is read.
 
-    The events are yielded in consecutive chunks, called pieces, so a long run need not fit in memory. Memory use then grows only
-    with the workers' outages (16 bytes each) and with queued messages. The class implements
-    :class:`~decentral.trace.stream.Source`.
-
-    Args:
-        run: A function ``run(end time in seconds, events per piece)`` that simulates the run and yields the pieces.
-        seed: The seed of the run.
-        keeps: Whether to store the events after all, so that they are simulated only once.
-        completes_rounds: Whether :meth:`up_to`, which cuts the trace after a number of gradients, keeps the communication that
-            follows the last gradient.
-        until_s: The time in seconds up to which the run is simulated.
-        horizon_s: The time in seconds at which the trace ends. It can be earlier than ``until_s`` if the trace was cut.
-        events: The number of events that remain after the cut, or None if the trace was not cut.
-        held: The stored trace, or None.
-        warned: The warnings issued so far, so that none is repeated.
-        passes: The event count and checksums of the first simulation, keyed by ``(until_s, events)``. They are used to check that
-            repeated simulations give the same events.
+    Attributes:
+        run: The simulation, as a function of the end time in seconds and the events per piece.
+        keeps: Whether to store the events in ``held``, so that they are simulated only once.
+        completes_rounds: Whether a cut keeps the communication after the last gradient.
+        until_s: The time up to which the run is simulated.
+        horizon_s: The end of the trace, which is before ``until_s`` if it was cut.
+        events: The number of events before the cut, or None.
+        warned: The warnings issued so far.
+        passes: The digest of the first simulation for each ``(until_s, events)``.
     """
 
     run: Callable[[float, int], Generator[Trace, None, str | None]]
@@ -193,74 +205,73 @@ class Pieces:
     events: int | None = None
     held: Trace | None = None
     warned: set[str] = field(default_factory=set)
-    passes: dict[tuple, tuple[int, list[int]]] = field(default_factory=dict)
+    passes: dict[tuple[float, int | None], _Digest] = field(default_factory=dict)
 
     def whole(self) -> Trace:
         """Return all events as one trace."""
         return joined(list(self.pieces(PIECE_EVENTS))) if self.held is None else self.held
 
     def up_to(self, gradients: int) -> tuple[int, Pieces]:
-        """Cut the run's trace of events after ``gradients`` gradients. A trace with fewer gradients stays whole.
-
-        Returns:
-            The number of gradients that were kept, and a ``Pieces`` object that yields the kept events.
-        """
-        taken, earlier, held, found, is_complete = 0, 0, [], self, False
+        """Keep at most ``gradients`` gradients, and return their number and the kept events."""
+        n_gradients = 0
+        earlier_events = 0
+        stored_pieces = []
+        truncated = self
+        is_complete = False
         for piece in self.pieces(PIECE_EVENTS):
             if is_complete:  # Simulate to the end anyway, because the protocol reports its warnings there.
                 continue
-            held += [piece] if self.keeps else []
-            end = 0
-            if taken < gradients:
-                number, first = piece.up_to(gradients - taken)
-                taken, end = taken + number, len(first)
-            if taken >= gradients:
-                # The communication of the last round may continue in the next piece.
-                is_complete = not self.completes_rounds or piece.gradients_of_events[end:].any()
-                end = piece.end_of_communication(end) if self.completes_rounds else end
+            if self.keeps:
+                stored_pieces.append(piece)
+            end = 0  # the number of events of this piece that precede the cut
+            if n_gradients < gradients:
+                new_gradients, head = piece.up_to(gradients - n_gradients)
+                n_gradients += new_gradients
+                end = len(head)
+            if n_gradients >= gradients:
+                if self.completes_rounds:
+                    # Unless a further gradient follows, the communication may continue in the next piece.
+                    is_complete = piece.gradients_of_events[end:].any()
+                    end = piece.end_of_communication(end)
+                else:
+                    is_complete = True
                 if end:
-                    found = dataclasses.replace(
-                        self, horizon_s=float(piece.time_s[end - 1]), events=earlier + end
-                    )
-            earlier += len(piece)
-        if self.keeps and taken >= gradients:
-            events = found.events or 0
-            starts = np.cumsum([0, *map(len, held[:-1])]).tolist()
-            kept = [
-                piece.part(0, events - start)
-                for piece, start in zip(held, starts, strict=True)
-                if start < events
-            ]
-            found = dataclasses.replace(found, held=found._labeled(joined(kept)))
-        return taken, found
+                    end_s = float(piece.time_s[end - 1])
+                    truncated = dataclasses.replace(self, horizon_s=end_s, events=earlier_events + end)
+            earlier_events += len(piece)
+        if self.keeps and n_gradients >= gradients:
+            truncated = truncated._holding(stored_pieces)
+        return n_gradients, truncated
+
+    def _holding(self, pieces: list[Trace]) -> Pieces:
+        """Return a copy that stores the events of ``pieces`` up to the cut."""
+        events_left = self.events or 0
+        kept = []
+        for piece in pieces:
+            if events_left > 0:
+                kept.append(piece.part(0, events_left))
+            events_left -= len(piece)
+        return dataclasses.replace(self, held=self._labeled(joined(kept)))
 
     def pieces(self, events: int) -> Iterator[Trace]:
-        """Yield the trace in consecutive parts of about ``events`` events each. At least one part is yielded.
-
-        Raises:
-            ProtocolError: The events differ from those of an earlier simulation with the same seed.
-        """
+        """Yield at least one piece, and check that the events equal those of earlier readings."""
         if self.held is not None:
             yield from self.held.pieces(events)
             return
-        first_pass, count, checksums = self.passes.get((self.until_s, self.events)), 0, [0, 0, 0]
+        key = (self.until_s, self.events)
+        first_pass = self.passes.get(key)
+        digest = _Digest()
         for piece in self._run(events):
-            piece = piece.part(0, None if self.events is None else self.events - count)
-            count += len(piece)
-            columns = piece.time_s, piece.op, piece.operands[:, 0]
-            checksums = [
-                zlib.crc32(column.tobytes(), so_far)
-                for column, so_far in zip(columns, checksums, strict=True)
-            ]
+            events_left = None if self.events is None else self.events - digest.events
+            piece = piece.part(0, events_left)
+            digest = digest.extended(piece)
             # A reader stops at the number of events that it expects, so the check cannot wait for the end of the run.
-            if first_pass is not None and count >= first_pass[0]:
-                _require_equal(first_pass, (count, checksums))
+            if first_pass is not None and digest.events >= first_pass.events:
+                _require_equal(first_pass, digest)
             yield self._labeled(piece)
-            if count == self.events:
+            if digest.events == self.events:
                 break
-        _require_equal(
-            self.passes.setdefault((self.until_s, self.events), (count, checksums)), (count, checksums)
-        )
+        _require_equal(self.passes.setdefault(key, digest), digest)
 
     def _labeled(self, trace: Trace) -> Trace:
         return dataclasses.replace(trace, replicas=(Replica(self.seed, self.horizon_s),))
@@ -272,7 +283,7 @@ class Pieces:
             warnings.warn(warning, stacklevel=7)
 
 
-def _require_equal(first_pass: tuple, later_pass: tuple) -> None:
+def _require_equal(first_pass: _Digest, later_pass: _Digest) -> None:
     if first_pass != later_pass:
         raise ProtocolError(
             "The protocol produced different events when it was simulated again with the same seed. Draw random numbers "

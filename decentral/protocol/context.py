@@ -44,7 +44,11 @@ class Message:
     __slots__ = ("_state", "lost", "sender", "sent_ns", "slot", "tag")
 
     def __init__(self, sender: int, slot: Slot | None, tag: Any, sent_ns: int, lost: bool) -> None:
-        self.sender, self.slot, self.tag, self.sent_ns, self.lost = sender, slot, tag, sent_ns, lost
+        self.sender = sender
+        self.slot = slot
+        self.tag = tag
+        self.sent_ns = sent_ns
+        self.lost = lost
         self._state = "new"
 
     @property
@@ -67,7 +71,8 @@ class Timer:
     __slots__ = ("canceled", "tag")
 
     def __init__(self, tag: Any) -> None:
-        self.tag, self.canceled = tag, False
+        self.tag = tag
+        self.canceled = False
 
     def cancel(self) -> None:
         """Prevent the timer from firing. This has no effect if it has fired already."""
@@ -75,10 +80,7 @@ class Timer:
 
 
 class Handlers(Protocol):
-    """The interface of a protocol's node: the event handlers that the simulator or a live run calls.
-
-    :class:`~decentral.Node` implements and documents these methods.
-    """
+    """The event handlers of a node, which :class:`~decentral.Node` documents."""
 
     def on_start(self) -> None: ...  # noqa: D102
     def on_gradient_done(self) -> None: ...  # noqa: D102
@@ -91,10 +93,7 @@ class Handlers(Protocol):
 
 
 class ProtocolRules(Protocol):
-    """The interface that the simulator and live runs (real processes) need from a protocol.
-
-    :class:`~decentral.NodeProtocol` implements and documents these methods.
-    """
+    """The methods of :class:`~decentral.NodeProtocol` that simulations and live runs call."""
 
     pattern: ClassVar[str]
 
@@ -108,16 +107,17 @@ class ProtocolRules(Protocol):
 
 
 class SharedContext:
-    """The data of a run that all nodes in one process share, such as the protocol, the cluster and the links.
+    """The data of a run that all nodes in one process share.
 
-    Attributes:
-        gradients_left: The number of gradients that may still finish before the run stops. The simulator counts it down from
-            ``environment.gradient_budget``. Once it is 0, gradients still start but never finish.
+    Once ``gradients_left`` has counted down to 0, gradients still start but never finish.
     """
 
     def __init__(self, protocol: ProtocolRules, environment: Environment, seed: int) -> None:
-        self.protocol, self.environment, self.seed = protocol, environment, seed
-        self.cluster, self.n_workers = environment.cluster_or_default, environment.topology.n
+        self.protocol = protocol
+        self.environment = environment
+        self.seed = seed
+        self.cluster = environment.cluster_or_default
+        self.n_workers = environment.topology.n
         self.partitions = Partitions(self.cluster.faults, self.n_workers)
         self.places = [*range(self.n_workers), *protocol.server_places(environment)]
         self.gradients_left = environment.gradient_budget
@@ -125,11 +125,11 @@ class SharedContext:
 
     @cached_property
     def transport(self) -> Transport:
-        """The simulated network, which holds the protocol's links and tracks the messages that are being transmitted on them."""
+        """The simulated network of the protocol's links."""
         return Transport(self.protocol.links(self.environment, self.seed), self.cluster, self.seed)
 
     def neighbors_of(self, rank: int) -> tuple[int, ...]:
-        """Return the workers that the worker ``rank`` can send to, in ascending order. For a server, the result is empty."""
+        """Return the workers that ``rank`` can send to, in ascending order. A server has none."""
         if not 0 <= rank < self.n_workers:
             return ()
         return tuple(self._neighbors[self._first[rank] : self._first[rank + 1]].tolist())
@@ -155,13 +155,13 @@ class Context(ABC):
     node: Handlers
 
     def __init__(self, shared: SharedContext, rank: int) -> None:
-        self.shared, self.rank = shared, rank
-        self.protocol, self.environment, self.n_workers = (
-            shared.protocol,
-            shared.environment,
-            shared.n_workers,
-        )
-        self.is_up, self.is_computing = True, False
+        self.shared = shared
+        self.rank = rank
+        self.protocol = shared.protocol
+        self.environment = shared.environment
+        self.n_workers = shared.n_workers
+        self.is_up = True
+        self.is_computing = False
         self._computes_after_outage = False
         self._overdue: tuple[Timer, ...] = ()
         self._links: dict[int, Link] = {}
@@ -362,7 +362,9 @@ class Context(ABC):
             is_rank = isinstance(to, int | np.integer) and 0 <= to < 2**31
             link = self.shared.transport.open(self.rank, int(to)) if is_rank else None
         if link is None:
-            shown = ", ".join(map(str, self.neighbors[:10])) + ", ..." * (len(self.neighbors) > 10)
+            shown = ", ".join(map(str, self.neighbors[:10]))
+            if len(self.neighbors) > 10:
+                shown += ", ..."
             raise ProtocolError(f"There is no link to {to!r}. The neighbors are: {shown or 'none'}.")
         self._links[link.target] = link
         return link
@@ -604,19 +606,17 @@ class Context(ABC):
         self.node.on_start()
 
     def _crash(self, interrupted: bool) -> None:
-        """Mark this worker as down, call its handler ``on_crash``, and cancel its gradient in progress.
-
-        ``interrupted`` is true if the crash interrupts a gradient that was started with :meth:`compute`. The worker then starts a
-        new gradient when it recovers.
-        """
-        self.is_up, self._computes_after_outage = False, interrupted
+        """Take this worker down. An ``interrupted`` gradient starts again when it recovers."""
+        self.is_up = False
+        self._computes_after_outage = interrupted
         self.node.on_crash()
         self.stop_gradient()
 
     def _recover(self) -> None:
         self.is_up = True
         self.node.on_recovery()
-        overdue, self._overdue = self._overdue, ()
+        overdue = self._overdue
+        self._overdue = ()
         for timer in overdue:
             self._fire(timer)
         if self._computes_after_outage:
@@ -625,13 +625,7 @@ class Context(ABC):
 
 
 def plain_copy(value: Any) -> Any:
-    """Return a deep copy of the data that a node attaches to a message (its tag), so that nodes never share mutable data.
-
-    NumPy scalars are converted to Python scalars.
-
-    Raises:
-        ProtocolError: The value contains something that a live run could not send.
-    """
+    """Deep-copy a message's tag, rejecting the types that a live run could not send."""
     kind = type(value)
     if value is None or kind in (bool, int, float, str):
         return value

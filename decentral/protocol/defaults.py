@@ -47,7 +47,7 @@ def changed_settings(protocol: Protocol) -> dict[str, object]:
 
 
 def describe_protocol(protocol: Protocol) -> str:
-    """Return text such as ``"Rounds(local_steps=4)"``, which omits default settings and abbreviates large ones."""
+    """Return text such as ``"Rounds(local_steps=4)"``, which omits default settings."""
     settings = [
         f"{name}={value!r}" if isinstance(value, _Scalar) else f"{name}=..."
         for name, value in changed_settings(protocol).items()

@@ -11,7 +11,7 @@ import dataclasses
 import itertools
 import math
 from collections.abc import Generator, Iterator
-from typing import Any
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
@@ -31,11 +31,16 @@ _BLOCK_TICKS = 1024
 """The number of ticks that the coordinator draws at a time, unless the graph has more edges."""
 
 
-class ClockedWorker(ExchangeWorker):
-    """A worker of the Poisson protocol on a cluster, which computes gradients back to back.
+class Clocks(Protocol):
+    """Poisson clocks whose ticks are read in consecutive spans of time."""
 
-    Meanwhile it exchanges messages with a neighbor whenever the Poisson clock of their edge ticks.
-    """
+    def until(self, border_ns: int, expected: float, /) -> tuple[np.ndarray, np.ndarray]:
+        """Return the times and the clocks of the ticks since the previous call."""
+        ...
+
+
+class ClockedWorker(ExchangeWorker):
+    """A worker that computes back to back, and exchanges whenever one of its edges ticks."""
 
     def on_start(self) -> None:
         """Start the first gradient, unless the run is gossip without gradients."""
@@ -44,19 +49,16 @@ class ClockedWorker(ExchangeWorker):
             self.ctx.compute()
 
     def on_crash(self) -> None:
-        """Notify the node that starts exchanges (the coordinator) that this worker is down, so that it is left out of them."""
+        """Tell the coordinator that this worker is down."""
         self.announce()
 
     def on_recovery(self) -> None:
-        """Notify the node that starts exchanges (the coordinator) that this worker can take part in them again."""
+        """Tell the coordinator that this worker is up."""
         self.announce()
 
 
 class EdgeClocks(ExchangeCoordinator):
-    """The coordinator of the Poisson protocol, which holds the Poisson clocks of all edges.
-
-    When an edge's clock ticks, it starts an exchange if both workers of the edge are up and can reach each other.
-    """
+    """The coordinator, which starts an exchange at each tick if both workers are reachable."""
 
     def __init__(self, ctx: Context) -> None:
         super().__init__(ctx)
@@ -69,13 +71,10 @@ class EdgeClocks(ExchangeCoordinator):
         topology = environment.undirected
         if topology.n == 1:
             return
-        clocks, count = (
-            self.protocol.edge_clocks(environment, self.ctx.shared.seed),
-            max(_BLOCK_TICKS, topology.n),
-        )
-        span_ns = _span_ns(
-            max(count, len(topology.edges) // 4), topology.total_rate / environment.time_unit_s
-        )
+        clocks = self.protocol.edge_clocks(environment, self.ctx.shared.seed)
+        count = max(_BLOCK_TICKS, topology.n)
+        ticks_per_s = topology.total_rate / environment.time_unit_s
+        span_ns = _span_ns(max(count, len(topology.edges) // 4), ticks_per_s)
         for border_ns in _borders(span_ns, LONGEST_NS):
             ticks_ns, edge = _in_order(*clocks.until(border_ns, count))
             yield from zip(ticks_ns.tolist(), topology.edges[edge].tolist(), strict=True)
@@ -86,38 +85,32 @@ class EdgeClocks(ExchangeCoordinator):
             self.ctx.call_at(time_ns, self._tick, ends)
 
     def _tick(self, ends: list[int]) -> None:
-        ctx, (low, high) = self.ctx, ends
+        ctx = self.ctx
+        low, high = ends
         is_separated = ctx.shared.partitions.intervals and ctx.healed_ns(low, high) > ctx.now_ns
         if self.is_up[low] and self.is_up[high] and not is_separated:
             self.pair(low, high)
-        if (following := next(self._ticks, None)) is not None:
-            ctx.call_at(following[0], self._tick, following[1])
+        next_tick = next(self._ticks, None)
+        if next_tick is not None:
+            time_ns, next_ends = next_tick
+            ctx.call_at(time_ns, self._tick, next_ends)
 
 
 def can_generate_in_bulk(environment: Environment) -> bool:
-    """Return whether a run has no faults other than independent losses, and no gradients that queue for a service."""
+    """Return whether a run has no OPUs, and no faults other than independent losses."""
     other_faults = dataclasses.replace(environment.cluster_or_default.faults, loss=0.0)
     return other_faults == Faults() and environment.costs.service is None
 
 
 def bulk_pieces(
-    protocol: ProtocolRules, environment: Environment, seed: int, clocks: Any, horizon_s: float, events: int
+    protocol: ProtocolRules,
+    environment: Environment,
+    seed: int,
+    clocks: Clocks,
+    horizon_s: float,
+    events: int,
 ) -> Generator[Trace, None, str | None]:
-    """Generate the trace of the Poisson protocol with array operations, and yield it in consecutive parts.
-
-    If :func:`can_generate_in_bulk` holds, the events are the same as those of the discrete-event simulator.
-
-    Args:
-        protocol: The protocol, which gives the links and the event types.
-        environment: The topology, the cluster and the edge rates.
-        seed: The seed of the run's random streams.
-        clocks: The edge clocks, which are read like :class:`~decentral.cluster.PoissonClocks`.
-        horizon_s: The end of the run in simulated seconds.
-        events: The approximate number of events in each part.
-
-    Returns:
-        The text of a warning about a saturated link or NIC, or None.
-    """
+    """Yield the trace in pieces of about ``events`` events, and return any saturation warning."""
     topology = environment.undirected
     horizon_ns = horizon_of(horizon_s)
     ops = protocol.ops(environment)
@@ -151,22 +144,21 @@ _ROW = np.dtype([("time_ns", np.int64), ("took_ns", np.int64), ("operands", np.i
 
 def _rows(op: int, time_ns: np.ndarray, took_ns: np.ndarray | int, *operands: np.ndarray) -> np.ndarray:
     rows = np.empty(len(time_ns), _ROW)
-    rows["time_ns"], rows["took_ns"], rows["op"] = time_ns, took_ns, op
+    rows["time_ns"] = time_ns
+    rows["took_ns"] = took_ns
+    rows["op"] = op
     for k in range(4):
         rows["operands"][:, k] = operands[k] if k < len(operands) else -1
     return rows
 
 
 def _slots(first: int, count: int) -> np.ndarray:
-    """Return ``count`` consecutive identifiers for the buffers of gradients or messages, beginning with ``first``.
-
-    They wrap around to 0 in very long runs, because a trace stores them as 32-bit integers.
-    """
+    """Return consecutive slots, which wrap around because a trace stores them in 32 bits."""
     return np.arange(first, first + count) & 0x7FFFFFFF
 
 
 def _span_ns(count: int, rate_per_s: float) -> int:
-    """Return the time in nanoseconds in which about ``count`` events happen, at ``rate_per_s`` events per second."""
+    """Return the time in which about ``count`` events happen."""
     return math.ceil(min(1e9 * count / rate_per_s, LONGEST_NS)) if rate_per_s else LONGEST_NS
 
 
@@ -174,81 +166,108 @@ def _borders(span_ns: int, last_ns: int) -> Iterator[int]:
     return itertools.chain(range(span_ns, last_ns, span_ns), [last_ns])
 
 
+def _cumsum_by_group(values: np.ndarray, sizes: np.ndarray, initial: np.ndarray | int = 0) -> np.ndarray:
+    """Return cumulative sums that restart from ``initial`` in each group of consecutive values."""
+    # Differences of the cumulative sum are exact even if the sum itself overflows.
+    total = np.cumsum(values)
+    before_group = np.append(0, total[np.cumsum(sizes)[:-1] - 1])
+    return total + np.repeat(initial - before_group, sizes)
+
+
 def _in_order(keys: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     order = np.argsort(keys, kind="stable")
     return keys[order], values[order]
+
+
+class _DrawnGradients(NamedTuple):
+    """Gradients whose compute times are known, with one array entry per gradient."""
+
+    end_ns: np.ndarray
+    took_ns: np.ndarray
+    worker: np.ndarray
+
+    def select(self, index: np.ndarray) -> _DrawnGradients:
+        return _DrawnGradients(self.end_ns[index], self.took_ns[index], self.worker[index])
 
 
 class _Gradients:
     """A vectorized generator of the gradient events of workers that compute back to back."""
 
     def __init__(self, environment: Environment, seed: int, ops: tuple[Op, ...], horizon_s: float) -> None:
-        n, cluster = environment.topology.n, environment.cluster_or_default
-        self._compute, self._seed, self._n, self._horizon_s = cluster.compute, seed, n, horizon_s
+        n = environment.topology.n
+        cluster = environment.cluster_or_default
+        self._compute = cluster.compute
+        self._seed = seed
+        self._n = n
+        self._horizon_s = horizon_s
         self._speeds = cluster.speed_of(n, seed)
-        self._start, self._commit = ops.index(GRADIENT_START), ops.index(GRADIENT_COMMIT)
+        self._start = ops.index(GRADIENT_START)
+        self._commit = ops.index(GRADIENT_COMMIT)
         self._workers = np.arange(n if environment.gradients_per_s else 0)
-        self._drawn, self._drawn_until_ns = np.zeros((2, len(self._workers)), np.int64)
-        self._open_slot, self._started = self._workers.copy(), 0
-        self._pending = [np.zeros(0, np.int64)] * 3
+        self._drawn = np.zeros(len(self._workers), np.int64)
+        self._drawn_until_ns = np.zeros(len(self._workers), np.int64)
+        self._open_slot = self._workers.copy()
+        self._started = 0
+        self._pending = _DrawnGradients(*np.zeros((3, 0), np.int64))
 
-    def _draw(self, workers: np.ndarray, border_ns: int) -> list[np.ndarray]:
-        """Draw further compute times for ``workers``, very likely enough to keep each of them busy until ``border_ns``.
-
-        Each worker computes its gradients back to back, continuing after the last one that was drawn for it.
-
-        Returns:
-            Three arrays ``[end_ns, duration_ns, worker]``, each with one entry per new gradient.
-        """
+    def _draw(self, workers: np.ndarray, border_ns: int) -> _DrawnGradients:
+        """Draw the next gradients of ``workers``, very likely enough to last until ``border_ns``."""
         left_s = (border_ns - self._drawn_until_ns[workers]) / 1e9
         counts = (1.02 * left_s * self._speeds[workers] / self._compute.mean_s).astype(np.int64) + 4
         worker = np.repeat(workers, counts)
         draws_s = self._compute.draw(self._seed, workers, self._drawn[workers], counts, self._n)
         took_ns = duration_ns(draws_s, self._speeds[worker])
-        # Differences of the cumulative sum are exact even if the sum itself overflows.
-        total_ns, last = np.cumsum(took_ns), np.cumsum(counts) - 1
-        end_ns = total_ns + np.repeat(
-            self._drawn_until_ns[workers] - np.append(0, total_ns[last[:-1]]), counts
-        )
-        if (too_late := end_ns > LONGEST_NS).any():  # A worker's later sums may have overflowed.
-            seen = np.cumsum(too_late)
-            end_ns[seen > np.repeat(np.append(0, seen[last[:-1]]), counts)] = AFTER_ANY_RUN_NS
+        end_ns = _cumsum_by_group(took_ns, counts, self._drawn_until_ns[workers])
+        is_too_late = end_ns > LONGEST_NS
+        if is_too_late.any():  # A worker's later sums may have overflowed.
+            end_ns[_cumsum_by_group(is_too_late, counts) > 0] = AFTER_ANY_RUN_NS
         self._drawn[workers] += counts
-        self._drawn_until_ns[workers] = end_ns[last]
+        self._drawn_until_ns[workers] = end_ns[np.cumsum(counts) - 1]
         check_surprise(self._compute, self._speeds, self._drawn.sum(), self._horizon_s)
-        return [end_ns, took_ns, worker]
+        return _DrawnGradients(end_ns, took_ns, worker)
 
     def until(self, border_ns: int) -> tuple[np.ndarray, np.ndarray]:
-        """Return the gradient events between the previous call and the time ``border_ns``.
+        """Return the commits and the starts since the previous call, both sorted by time."""
+        due = self._take_due(border_ns)
+        by_time = np.argsort(due.end_ns, kind="stable")
+        unstarted = self._workers[self._started :]  # all workers in the first call, and later none
+        self._started += len(unstarted)
+        opened_slots = np.empty(len(by_time), np.int64)
+        opened_slots[by_time] = _slots(self._started, len(by_time))
+        self._started += len(by_time)
+        closed_slots = self._replace_slots(due.worker, opened_slots)
 
-        Returns:
-            The events at which gradients are applied, and the events at which gradients start. Both arrays are sorted by time.
-        """
+        due = due.select(by_time)
+        commits = _rows(self._commit, due.end_ns, due.took_ns, due.worker, closed_slots[by_time])
+        starts = _rows(self._start, due.end_ns, 0, due.worker, opened_slots[by_time])
+        if len(unstarted):
+            at_time_zero = _rows(self._start, np.zeros_like(unstarted), 0, unstarted, unstarted)
+            starts = np.concatenate([at_time_zero, starts])
+        return commits, starts
+
+    def _take_due(self, border_ns: int) -> _DrawnGradients:
+        """Return the next gradients that end by ``border_ns``, sorted by worker and then time."""
         parts = [self._pending]
-        while len(behind := self._workers[self._drawn_until_ns <= border_ns]):
+        while True:
+            behind = self._workers[self._drawn_until_ns <= border_ns]
+            if len(behind) == 0:
+                break
             parts.append(self._draw(behind, border_ns))
-        columns = [np.concatenate(column) for column in zip(*parts, strict=True)]
-        is_due = columns[0] <= border_ns
-        self._pending = [column[~is_due] for column in columns]
+        drawn = _DrawnGradients(*map(np.concatenate, zip(*parts, strict=True)))
+        is_due = drawn.end_ns <= border_ns
+        self._pending = drawn.select(~is_due)
         due = np.flatnonzero(is_due)
-        due = due[np.argsort(columns[2][due], kind="stable")]
-        end_ns, took_ns, worker = (column[due] for column in columns)
+        by_worker = np.argsort(drawn.worker[due], kind="stable")
+        return drawn.select(due[by_worker])
 
-        first = self._workers[self._started :]  # All workers start at time 0.
-        order, slot = np.argsort(end_ns, kind="stable"), np.empty(len(due), np.int64)
-        slot[order] = _slots(self._started + len(first), len(due))
-        self._started += len(first) + len(due)
-        # A commit closes the slot that its worker opened at the previous commit.
-        closed, is_first = np.roll(slot, 1), np.diff(worker, prepend=-1) != 0
-        closed[is_first] = self._open_slot[worker[is_first]]
+    def _replace_slots(self, worker: np.ndarray, opened: np.ndarray) -> np.ndarray:
+        """Return the slot that each commit closes, which its worker opened at its previous commit."""
+        is_first = np.diff(worker, prepend=-1) != 0
         is_last = np.roll(is_first, -1)
-        self._open_slot[worker[is_last]] = slot[is_last]
-
-        end_ns, worker = end_ns[order], worker[order]
-        starts = _rows(self._start, end_ns, 0, worker, slot[order])
-        if len(first):
-            starts = np.concatenate([_rows(self._start, 0 * first, 0, first, first), starts])
-        return _rows(self._commit, end_ns, took_ns[order], worker, closed[order]), starts
+        closed = np.roll(opened, 1)
+        closed[is_first] = self._open_slot[worker[is_first]]
+        self._open_slot[worker[is_last]] = opened[is_last]
+        return closed
 
 
 class _Exchanges:
@@ -282,7 +301,7 @@ class _Exchanges:
         if cluster.links == Links():  # Instant links need no table, which is large on dense graphs.
             return
         table = protocol.links(environment, seed)
-        self._table_rows = np.empty(len(table), np.int64)
+        self._table_rows = np.empty(len(table), np.int64)  # the row in the table of each link
         self._table_rows[np.lexsort((self._target, source))] = np.lexsort((table.target, table.source))
         self._latency_ns = table.latency_ns[self._table_rows]
         self._is_limited = table.transmission_ns[self._table_rows] > 0
@@ -292,60 +311,71 @@ class _Exchanges:
     def until(
         self, border_ns: int, ticks_ns: np.ndarray, edge: np.ndarray
     ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Generate the events of the next pairwise gossip exchanges, up to the time ``border_ns``.
+        """Start an exchange at each tick, and return the events up to ``border_ns``.
 
-        Each exchange gives three events: its start, and the arrival of each of its two messages. An arrival is a
-        cancellation if either message is lost, and otherwise a commit.
-
-        Args:
-            border_ns: The time up to which events are returned. Later arrivals are kept for the next call.
-            ticks_ns: The start time of each new exchange.
-            edge: The index of the edge of each new exchange.
-
-        Returns:
-            Three arrays of events: the arrivals that come first at their instant, the starts together with the arrivals
-            of messages without delay, and the arrivals that come last at their instant.
+        The three arrays hold the arrivals that come first at their instant, the starts together with
+        the arrivals of instant messages, and the arrivals that come last at their instant.
         """
+        first_new = len(self._in_flight)
         links = np.column_stack([2 * edge, 2 * edge + 1]).ravel()
+        sent_ns = np.repeat(ticks_ns, 2)
+        starts = self._send(links, sent_ns)
+        substep = self._transfer(border_ns, links, sent_ns)
+
+        arrivals = self._in_flight
+        is_due = arrivals["time_ns"] <= border_ns
+        self._in_flight = arrivals.compress(~is_due)
+        self._in_flight_numbers = self._in_flight_numbers[~is_due]
+        self._in_flight_latency_ns = self._in_flight_latency_ns[~is_due]
+
+        is_instant = (arrivals["took_ns"] == 0) & (substep == 0)
+        if is_instant.any():  # An instant message must be applied before the next exchange starts.
+            by_exchange = np.column_stack([starts, arrivals[first_new:].reshape(-1, 2)])
+            is_kept = np.column_stack([np.ones(len(edge), bool), is_instant[first_new:].reshape(-1, 2)])
+            starts = by_exchange.compress(is_kept.ravel())
+        is_first = is_due & ~is_instant & (substep == 0)
+        last = np.flatnonzero(substep)
+        last = last[np.argsort(substep[last], kind="stable")]
+        return arrivals.compress(is_first), starts, arrivals[last]
+
+    def _send(self, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
+        """Put two messages per exchange in flight, and return the events that start the exchanges."""
         numbers = self._messages + np.arange(len(links))
         slots = _slots(self._messages, len(links))
         self._messages += len(links)
-        sent_ns = np.repeat(ticks_ns, 2)
         target = self._target[links]
         latency_ns = self._latency_ns[links]
-        begun = _rows(self._start, ticks_ns, 0, target[::2], target[1::2], slots[::2], slots[1::2])
-        sent = _rows(self._commit, sent_ns + latency_ns, latency_ns, target, slots)
+        arrivals = _rows(self._commit, sent_ns + latency_ns, latency_ns, target, slots)
         if self._losses is not None:
             is_lost = self._losses.draw(links)
-            sent["op"][np.repeat(is_lost[::2] | is_lost[1::2], 2)] = self._cancel
+            exchange_fails = is_lost[::2] | is_lost[1::2]
+            arrivals["op"][np.repeat(exchange_fails, 2)] = self._cancel
+        self._in_flight = np.concatenate([self._in_flight, arrivals])
+        self._in_flight_numbers = np.concatenate([self._in_flight_numbers, numbers])
+        self._in_flight_latency_ns = np.concatenate([self._in_flight_latency_ns, latency_ns])
+        return _rows(self._start, sent_ns[::2], 0, target[::2], target[1::2], slots[::2], slots[1::2])
 
-        first_new = len(self._in_flight)
-        arrivals = np.concatenate([self._in_flight, sent])
-        all_numbers = np.concatenate([self._in_flight_numbers, numbers])
-        all_latency_ns = np.concatenate([self._in_flight_latency_ns, latency_ns])
-        substep = np.zeros(len(arrivals), np.int64)
-        if self._transfers is not None:
-            limited = np.flatnonzero(self._is_limited[links])
-            table_rows = self._table_rows[links[limited]]
-            ends = self._transfers.until(border_ns, sent_ns[limited], table_rows, numbers[limited])
-            # The end of a transfer can depend on later messages, so it stays in flight until its arrival is known.
-            _reschedule(arrivals, first_new + limited, AFTER_ANY_RUN_NS)
-            positions = np.searchsorted(all_numbers, ends.number)
-            remaining_ns = np.minimum(all_latency_ns[positions], AFTER_ANY_RUN_NS - ends.time_ns)
-            _reschedule(arrivals, positions, ends.time_ns + remaining_ns)
-            substep[positions] = np.where(remaining_ns == 0, ends.substep, 0)
+    def _transfer(self, border_ns: int, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
+        """Delay the messages in flight by their transmissions, given the links and times of the newest.
 
-        is_due = arrivals["time_ns"] <= border_ns
-        self._in_flight = arrivals.compress(~is_due)
-        self._in_flight_numbers = all_numbers[~is_due]
-        self._in_flight_latency_ns = all_latency_ns[~is_due]
-        is_instant = (arrivals["took_ns"] == 0) & (substep == 0)
-        if is_instant.any():  # An instant message must be applied before the next exchange starts.
-            is_kept = np.column_stack([np.ones(len(edge), bool), is_instant[first_new:].reshape(-1, 2)])
-            begun = np.column_stack([begun, arrivals[first_new:].reshape(-1, 2)]).compress(is_kept.ravel())
-        last = np.flatnonzero(substep)
-        last = last[np.argsort(substep[last], kind="stable")]
-        return arrivals.compress(is_due & ~is_instant & (substep == 0)), begun, arrivals[last]
+        The result is each arrival's substep, which is positive if it comes last at its instant.
+        """
+        substep = np.zeros(len(self._in_flight), np.int64)
+        if self._transfers is None:
+            return substep
+        limited = np.flatnonzero(self._is_limited[links])
+        started = len(self._in_flight) - len(links) + limited
+        table_rows = self._table_rows[links[limited]]
+        ends = self._transfers.until(
+            border_ns, sent_ns[limited], table_rows, self._in_flight_numbers[started]
+        )
+        # The end of a transfer can depend on later messages, so it stays in flight until its arrival is known.
+        _reschedule(self._in_flight, started, AFTER_ANY_RUN_NS)
+        ended = np.searchsorted(self._in_flight_numbers, ends.number)
+        remaining_ns = np.minimum(self._in_flight_latency_ns[ended], AFTER_ANY_RUN_NS - ends.time_ns)
+        _reschedule(self._in_flight, ended, ends.time_ns + remaining_ns)
+        substep[ended] = np.where(remaining_ns == 0, ends.substep, 0)
+        return substep
 
     def postpone_cancellations(self, rows: np.ndarray) -> np.ndarray:
         """Move the first cancellation of each failed exchange directly behind the second, in events sorted by time.

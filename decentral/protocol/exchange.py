@@ -2,6 +2,9 @@
 
 An exchange that has begun is finished even if one of its workers crashes, so that both ends change or neither does. No
 node needs to know the state of another one.
+
+An exchange is identified by its serial ``number``. Its ``semantics`` is ``"paired"``, ``"atomic"`` or ``"stale"``, as
+:class:`~decentral.Rendezvous` defines them.
 """
 
 from __future__ import annotations
@@ -13,16 +16,11 @@ from decentral.trace.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, RECEIVE
 
 
 class ExchangeWorker(Node):
-    """Base class of workers that exchange messages in pairs, with partners that a coordinator node assigns.
-
-    A worker may have several exchanges in flight.
+    """Base class of workers whose partners a coordinator assigns.
 
     Attributes:
-        semantics: The rule that determines when messages are computed and applied: ``"paired"``, ``"atomic"`` or ``"stale"``.
-            :class:`~decentral.Rendezvous` defines these.
         takes_turns: Whether the worker of lower rank sends only after its partner's message has arrived.
-        awaited: A dictionary of the exchanges whose incoming message has not arrived. The key is the exchange's serial number,
-            and the value is ``(partner, whether this worker's own message was lost)``.
+        awaited: For each exchange whose message has not arrived, the partner and whether this worker's message was lost.
     """
 
     def __init__(self, ctx: Context, semantics: str = "paired", takes_turns: bool = False) -> None:
@@ -35,19 +33,14 @@ class ExchangeWorker(Node):
         self._unannounced: set[int] = set()
 
     def announce(self) -> None:
-        """Report this worker's status (up or down) to the coordinator node, which assigns the partners of exchanges."""
+        """Tell the coordinator whether this worker is up."""
         self.ctx.notify(COORDINATOR, "set_up", self.ctx.rank, self.ctx.is_up)
 
     def begin_exchange(self, partner: int, number: int, announced: bool = True) -> None:
-        """Start this worker's side of a pairwise exchange, and send its message unless the partner sends first.
+        """Start this worker's side of an exchange.
 
-        The coordinator (the node that assigns partners) calls this method on both workers. With real processes, the partner's
-        message can arrive before that call. The worker then starts the exchange itself, and ignores the coordinator's late call.
-
-        Args:
-            partner: The rank of the other worker.
-            number: The serial number of the exchange. The coordinator's calls come in ascending order of this number.
-            announced: True if the coordinator makes the call, and False if the worker does.
+        The coordinator announces exchanges in ascending order. In a live run, the partner's message can arrive first.
+        The worker then starts the exchange unannounced, and ignores the late announcement.
         """
         if not announced:
             self._unannounced.add(number)
@@ -61,7 +54,8 @@ class ExchangeWorker(Node):
         if self.semantics == "paired":
             inbound = 2 * number + (ctx.rank > partner)
             self._open_slots[number] = inbound
-            ctx.offer(link, inbound ^ 1, inbound)
+            outbound = inbound ^ 1
+            ctx.offer(link, outbound, inbound)
         if self.takes_turns and ctx.rank < partner:
             self.awaited[number] = partner, False
         else:
@@ -76,8 +70,9 @@ class ExchangeWorker(Node):
         return ctx.transmit(link, outbound if self.semantics == "paired" else None, number)
 
     def on_arrival(self, message: Message) -> None:
-        """Apply the message of an exchange partner, and report its arrival to the node that coordinates the exchanges."""
-        ctx, number = self.ctx, message.tag
+        """Apply the partner's message, and report it to the coordinator."""
+        ctx = self.ctx
+        number = message.tag
         if number > self._last_announced:
             self.begin_exchange(message.sender, number, announced=False)
         awaited = self.awaited.pop(number, None)
@@ -95,32 +90,27 @@ class ExchangeWorker(Node):
         ctx.notify(COORDINATOR, "report", ctx.rank, number, message.lost, took_ns)
 
     def cancel_exchange(self, number: int) -> None:
-        """Cancel the exchange with the serial number ``number`` at this worker, if it has been started but not yet applied."""
+        """Cancel an exchange that this worker has started but not applied."""
         if number in self._open_slots:
             self.ctx.execute(CANCEL, self.ctx.rank, self._open_slots.pop(number))
 
     def on_process_lost(self, worker: int) -> None:
         """Stop waiting for a partner whose process has died."""
-        for number in [number for number, (partner, _) in self.awaited.items() if partner == worker]:
+        orphaned = [number for number, (partner, _) in self.awaited.items() if partner == worker]
+        for number in orphaned:
             del self.awaited[number]
             self.cancel_exchange(number)
             self.ctx.notify(COORDINATOR, "report", self.ctx.rank, number, True, 0)
 
 
 class ExchangeCoordinator(Node):
-    """Base class of the node that starts pairwise exchanges between workers and tracks them until they end.
-
-    Attributes:
-        semantics: The rule that determines when messages are computed and applied: ``"paired"``, ``"atomic"`` or ``"stale"``.
-            :class:`~decentral.Rendezvous` defines these.
-        exchanges: The number of exchanges started so far.
-        in_progress: The two workers of each unfinished exchange, by its number.
-        is_up: Whether each worker has announced that it is up.
-    """
+    """Base class of the node that starts exchanges and tracks them until they end."""
 
     def __init__(self, ctx: Context, semantics: str = "paired") -> None:
         super().__init__(ctx)
-        self.semantics, self.exchanges, self.is_up = semantics, 0, [False] * ctx.n_workers
+        self.semantics = semantics
+        self.exchanges = 0
+        self.is_up = [False] * ctx.n_workers
         self.in_progress: dict[int, tuple[int, int]] = {}
         self._first_reports: dict[int, tuple[int, bool]] = {}
 
@@ -134,17 +124,15 @@ class ExchangeCoordinator(Node):
     def pair(self, low: int, high: int) -> None:
         """Start an exchange between two workers, given in ascending order."""
         number = self.exchanges
-        self.exchanges, self.in_progress[number] = number + 1, (low, high)
+        self.exchanges = number + 1
+        self.in_progress[number] = (low, high)
         self.ctx.notify(high, "begin_exchange", low, number)
         self.ctx.notify(low, "begin_exchange", high, number)
 
     def report(self, worker: int, number: int, lost: bool, took_ns: int) -> None:
-        """Record a worker's report that its partner's message has arrived or was lost. ``number`` identifies the exchange.
-
-        The exchange ends when both of its workers have reported. If either message was lost, both workers are told to cancel it.
-        """
+        """Record that a message has arrived or was lost. The second report ends the exchange."""
         other, other_lost = self._first_reports.setdefault(number, (worker, lost))
-        if other == worker:
+        if other == worker:  # The partner has yet to report.
             return
         del self._first_reports[number]
         low, high = self.in_progress.pop(number)
@@ -157,10 +145,11 @@ class ExchangeCoordinator(Node):
         self.release(high)
 
     def release(self, worker: int) -> None:
-        """React to the end of a worker's exchange. Subclasses override this hook, which does nothing by default."""
+        """React to the end of a worker's exchange."""
 
     def on_process_lost(self, worker: int) -> None:
-        """Handle the death of a worker's process: mark the worker as down, and stop waiting for it in unfinished exchanges."""
+        """Mark a dead worker as down, and stop waiting for its reports."""
         self.set_up(worker, False)
-        for number in [number for number, ends in self.in_progress.items() if worker in ends]:
+        orphaned = [number for number, ends in self.in_progress.items() if worker in ends]
+        for number in orphaned:
             self.report(worker, number, False, 0)

@@ -50,8 +50,17 @@ STEPS = ("equal", "speed")
 ROUNDINGS = ("down", "up")
 GRACES = ("wait", "lookahead")
 _OPS = (
-    *(GRADIENT_START, GRADIENT_COMMIT, ABANDON, UPLOAD, ANSWER, ACCEPT),
-    *(UPLOAD_AGAIN, ANSWER_AGAIN, SYNC, RELAY, ADOPT),
+    GRADIENT_START,
+    GRADIENT_COMMIT,
+    ABANDON,
+    UPLOAD,
+    ANSWER,
+    ACCEPT,
+    UPLOAD_AGAIN,
+    ANSWER_AGAIN,
+    SYNC,
+    RELAY,
+    ADOPT,
 )
 
 
@@ -194,7 +203,7 @@ class Federated(NodeProtocol):
         if not isinstance(self.overlap, bool):
             raise InvalidInput("protocol.overlap", self.overlap, "true or false")
         check_number("protocol.grace_s", self.grace_s, 0, LONGEST_NS / 2e9)
-        if self._holds and self.regions > 1:
+        if self._holds_replies and self.regions > 1:
             raise Conflict(
                 "protocol.regions",
                 "With protocol.quorum or protocol.grace_s, the server waits for several workers before it replies. "
@@ -202,7 +211,7 @@ class Federated(NodeProtocol):
                 "Set regions to 1, or remove protocol.quorum and protocol.grace_s.",
                 got=self.regions,
             )
-        if self.concurrency is not None and (self._holds or self.regions > 1 or self.overlap):
+        if self.concurrency is not None and (self._holds_replies or self.regions > 1 or self.overlap):
             raise Conflict(
                 "protocol.concurrency",
                 "Client sampling (concurrency) cannot be combined with regions, quorum, grace_s or overlap, because a sampled "
@@ -223,10 +232,10 @@ class Federated(NodeProtocol):
     @property
     def has_independent_clients(self) -> bool:
         """Whether workers wait for a server's reply but not for each other, which excludes ``overlap`` and quorums."""
-        return not (self.overlap or self._holds)
+        return not (self.overlap or self._holds_replies)
 
     @property
-    def _holds(self) -> bool:
+    def _holds_replies(self) -> bool:
         return self.quorum > 1 or self.grace_s > 0
 
     def downloads_on_return(self, environment: Environment) -> bool:
@@ -269,7 +278,7 @@ class Federated(NodeProtocol):
                 f"{requirements.algorithm_name} needs a single server, but regions is {self.regions}. Set it to 1.",
                 got=self.regions,
             )
-        if self._holds and "quorum" not in requirements.patterns:
+        if self._holds_replies and "quorum" not in requirements.patterns:
             raise Conflict(
                 "protocol",
                 f"{requirements.algorithm_name} needs a server that replies to each message at once, but quorum = "
@@ -295,17 +304,15 @@ class Federated(NodeProtocol):
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per gradient, including uploads and replies, for estimates of memory."""
-        return (
-            2
-            + 2 * (environment.costs.service is not None)
-            + (3 + (self._holds or self.concurrency is not None)) / self._steps(environment.requirements)
-        )
+        gradient_events = 2 if environment.costs.service is None else 4
+        upload_events = 4 if self._holds_replies or self.concurrency is not None else 3
+        return gradient_events + upload_events / self._steps(environment.requirements)
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the event types (ops) that the run's trace can contain: local gradients, and messages to and from servers."""
         if self.concurrency is not None:
             return (*_OPS, DELIVER, DOWNLOAD, DISCARD)
-        ops = (*_OPS, COLLECT, RESPOND) if self._holds else _OPS
+        ops = (*_OPS, COLLECT, RESPOND) if self._holds_replies else _OPS
         if environment.cluster_or_default.faults.outage and self.downloads_on_return(environment):
             return (*ops, DOWNLOAD, DISCARD)
         return ops
@@ -321,27 +328,25 @@ class Federated(NodeProtocol):
         return (("server", self.regions + 1),) if self.regions > 1 else ()
 
     def _region_of(self, environment: Environment) -> np.ndarray:
-        """Return the number of each worker's server, shape ``(n,)``. The global server is 0, and regional servers count from 1.
-
-        Raises:
-            InvalidInput: The number of regions does not fit the cluster's sites (locations in the network). Either each region
-                must consist of whole sites, or every site must be divided into the same number of regions.
-        """
-        n, regions = environment.topology.n, self.regions
+        """Return each worker's server, shape ``(n,)``: 0 is the global one, and regions count from 1."""
+        n = environment.topology.n
+        regions = self.regions
         sites = environment.cluster_or_default.links.site_of(np.arange(n))
         _, site, sizes = np.unique(sites, return_inverse=True, return_counts=True)
         if regions <= len(sizes):
-            return site * regions // len(sizes) + (regions > 1)
-        parts, remainder = divmod(regions, len(sizes))
-        if remainder or parts > sizes.min():
+            first_server = 1 if regions > 1 else 0
+            return first_server + site * regions // len(sizes)
+        regions_per_site, remainder = divmod(regions, len(sizes))
+        if remainder or regions_per_site > sizes.min():
             allowed = f"at most {len(sizes)}, or a multiple of {len(sizes)} up to {len(sizes) * sizes.min()}"
             advice = (
                 f"cluster.links places the workers at {len(sizes)} sites. A region consists of whole sites, or every site "
                 "is divided into the same number of regions. (A site is a location in the network, such as a data center.)"
             )
             raise InvalidInput("protocol.regions", regions, allowed, advice)
-        position = np.argsort(np.argsort(site, kind="stable")) - (np.cumsum(sizes) - sizes)[site]
-        return site * parts + position * parts // sizes[site] + 1
+        site_starts = np.cumsum(sizes) - sizes
+        position_in_site = np.argsort(np.argsort(site, kind="stable")) - site_starts[site]
+        return 1 + site * regions_per_site + position_in_site * regions_per_site // sizes[site]
 
     def server_places(self, environment: Environment) -> Sequence[int]:
         """Return the location of each server, given as the rank of a worker at the same site (such as a data center).
@@ -349,8 +354,11 @@ class Federated(NodeProtocol):
         The location matters during a network partition, when a server is on the same side as that worker. The global server is
         listed first, followed by the regional servers. If no worker is at the global server's site, worker 0 is used.
         """
-        first_workers = np.unique(self._region_of(environment), return_index=True)[1].tolist()
-        return [server_place(environment), *(first_workers if self.regions > 1 else ())]
+        _, first_workers = np.unique(self._region_of(environment), return_index=True)
+        places = [server_place(environment)]
+        if self.regions > 1:
+            places += first_workers.tolist()
+        return places
 
     def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return the table of network links between clients and their servers, in both directions.
@@ -360,24 +368,20 @@ class Federated(NodeProtocol):
         n = environment.topology.n
         costs = environment.costs
         places = self.server_places(environment)
-        clients = [*range(n), *range(n + 1, n + len(places))]
-        servers = [*(n + self._region_of(environment)).tolist(), *[n] * (len(places) - 1)]
-        return star_links(
-            environment,
-            clients,
-            servers,
-            places,
-            (costs.message_bytes, costs.reply_bytes),
-            seed,
-        )
+        regional_servers = range(n + 1, n + len(places))
+        clients = [*range(n), *regional_servers]
+        servers = (n + self._region_of(environment)).tolist() + [n] * len(regional_servers)
+        sizes_bytes = (costs.message_bytes, costs.reply_bytes)
+        return star_links(environment, clients, servers, places, sizes_bytes, seed)
 
     def _is_instant(self, environment: Environment, seed: int) -> bool:
         """Return whether the round trip from a worker to the server and back always takes zero time."""
-        links, faults = self.links(environment, seed), environment.cluster_or_default.faults
+        links = self.links(environment, seed)
+        faults = environment.cluster_or_default.faults
         delayed = (
             links.latency_ns.any() or links.transmission_ns.any() or faults.mean_loss or faults.partitions
         )
-        return not (delayed or self._holds)
+        return not (delayed or self._holds_replies)
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return a dictionary from ranks to the functions that create the nodes of the workers and the servers.
@@ -385,23 +389,35 @@ class Federated(NodeProtocol):
         With n workers, the global server has the rank n, and the regional servers follow.
         """
         n = environment.topology.n
-        speeds, region = environment.cluster_or_default.speed_of(n, seed), self._region_of(environment)
-        shares = speeds / speeds.max() if self.steps == "speed" else np.ones(n)
-        exact = np.round(self._steps(environment.requirements) * shares, 9)
-        rounding = self.steps_rounding or environment.requirements.steps_rounding
-        steps = np.maximum(np.ceil(exact) if rounding == "up" else np.floor(exact), 1)
-        samples = self.concurrency is not None
-        instant = self.regions == 1 and not samples and self._is_instant(environment, seed)
-        kind = SampledWorker if samples else FederatedWorker
+        steps = self._steps_of_workers(environment, seed)
+        region = self._region_of(environment)
+        is_sampled = self.concurrency is not None
+        instant = self.regions == 1 and not is_sampled and self._is_instant(environment, seed)
+        worker_class = SampledWorker if is_sampled else FederatedWorker
         nodes: dict[int, Callable[[Context], Node]] = {
-            worker: partial(kind, server=n + int(region[worker]), steps=int(steps[worker]), instant=instant)
+            worker: partial(
+                worker_class, server=n + int(region[worker]), steps=int(steps[worker]), instant=instant
+            )
             for worker in range(n)
         }
-        if self._holds:
+        if self._holds_replies:
             work_ns = np.round(1e9 * steps * environment.cluster_or_default.gradient_s(n, seed))
             nodes[n] = partial(QuorumServer, work_ns=work_ns)
+        elif is_sampled:
+            nodes[n] = SamplingServer
         else:
-            nodes[n] = SamplingServer if samples else FederatedServer
-        for number, size in enumerate(np.bincount(region).tolist()[1:], 1):
-            nodes[n + number] = partial(RegionalServer, server=n, steps=self.region_steps or size)
+            nodes[n] = FederatedServer
+        region_sizes = np.bincount(region).tolist()[1:]
+        for rank, size in enumerate(region_sizes, start=n + 1):
+            nodes[rank] = partial(RegionalServer, server=n, steps=self.region_steps or size)
         return nodes
+
+    def _steps_of_workers(self, environment: Environment, seed: int) -> np.ndarray:
+        """Return the number of local steps per upload, shape ``(n,)``."""
+        n = environment.topology.n
+        speeds = environment.cluster_or_default.speed_of(n, seed)
+        shares = speeds / speeds.max() if self.steps == "speed" else np.ones(n)
+        exact_steps = np.round(self._steps(environment.requirements) * shares, 9)
+        rounding = self.steps_rounding or environment.requirements.steps_rounding
+        steps = np.ceil(exact_steps) if rounding == "up" else np.floor(exact_steps)
+        return np.maximum(steps, 1)

@@ -1,4 +1,8 @@
-"""The workers and servers of :class:`~decentral.Federated`."""
+"""The workers and servers of :class:`~decentral.Federated`.
+
+A *client* is a worker, or a regional server toward the global one. Its upload and the reply share one slot. Both have the tag
+``(client, since_ns)``: the client's rank, and the time at which the message was ready to be sent.
+"""
 
 from __future__ import annotations
 
@@ -26,52 +30,37 @@ from decentral.trace.ops import (
 
 
 class Endpoint(Node):
-    """Base class of the clients and servers in federated learning, which retransmits their messages until they arrive.
-
-    A message is either a client's upload or the server's reply to it. Both carry the metadata ``(client, since_ns)``: the rank of
-    that client, and the time at which the message was ready to be sent.
-    """
+    """Base class of clients and servers, which retransmit messages until they arrive."""
 
     def place_of(self, rank: int) -> int:
-        """Return the rank of the worker that represents the node ``rank`` in the run's event trace.
-
-        The trace attributes events to workers, so a server needs a worker as its stand-in. A regional server is represented by
-        the first worker of its region. A worker represents itself.
-        """
+        """Return the worker that stands in for the node ``rank`` in the trace."""
         return self.ctx.shared.places[rank]
 
     @property
     def is_budget_spent(self) -> bool:
-        """Whether the run has computed all the gradients that it was asked for, and only waits for the messages in flight.
-
-        Crashes and recoveries then trigger no new messages.
-        """
+        """Whether all gradients are computed, so that faults trigger no new messages."""
         return self.ctx.shared.gradients_left == 0
 
     def send_reliably(self, to: int, slot: Slot | None, client: int) -> None:
-        """Send a client's upload or a server's reply, after waiting for any network partition between the two to end.
-
-        Args:
-            to: The rank of the receiver.
-            slot: The identifier of the buffer that holds the message.
-            client: The rank of the client, which is the sender of an upload or the receiver of a reply.
-        """
-        ctx, flight = self.ctx, (to, slot, (client, self.ctx.now_ns))
+        """Send an upload or a reply as soon as no partition blocks it."""
+        ctx = self.ctx
+        tag = (client, ctx.now_ns)
+        flight = (to, slot, tag)
         healed_ns = ctx.healed_ns(ctx.rank, to)
         if healed_ns > ctx.now_ns:
             # When the partition ends, all uploads go first and then all replies, each in the order of the clients.
-            ctx.call_at(
-                healed_ns, self._transmit, flight, order=client + (client == to) * 2 * (ctx.n_workers + 1)
-            )
+            is_reply = client == to
+            first_order = 2 * (ctx.n_workers + 1) if is_reply else 0
+            ctx.call_at(healed_ns, self._transmit, flight, order=first_order + client)
         else:
             self._transmit(flight)
 
-    def _transmit(self, flight: tuple) -> None:
+    def _transmit(self, flight: tuple[int, Slot | None, tuple[int, int]]) -> None:
         to, slot, tag = flight
         self.ctx.transmit(self.ctx.link(to), slot, tag)
 
     def retransmit(self, message: Message, to: int, op: Op) -> None:
-        """Retransmit a message that was lost or whose receiver was down, and record this as an event of the type ``op``."""
+        """Send an undelivered message again, and record this as ``op``."""
         client, since_ns = message.tag
         took_ns = self.ctx.now_ns - since_ns if message.lost else 0
         self.ctx.execute(op, self.place_of(client), message.slot, took_ns=took_ns)
@@ -79,30 +68,23 @@ class Endpoint(Node):
 
 
 class Client(Endpoint):
-    """Base class of the nodes that upload to a server in federated learning.
-
-    A client is either a worker or, in hierarchical federated learning, a regional server that uploads to the global server. It
-    uploads after a fixed number of steps, and never before its previous upload has been answered.
+    """Base class of the nodes that upload to a server.
 
     Attributes:
-        server: The rank of the server to which it uploads.
-        steps: The number of steps between two uploads. A worker counts its gradients as steps, and a regional server counts its
-            replies to workers.
-        done: The number of steps since the last upload.
-        slot: The identifier of the buffer that holds the unanswered upload, or None if there is none.
+        steps: The steps between two uploads: gradients of a worker, or replies of a regional server.
+        done: The steps since the last upload.
+        slot: The slot of the unanswered upload, or None.
     """
 
     def __init__(self, ctx: Context, server: int, steps: int) -> None:
         super().__init__(ctx)
-        self.server, self.steps, self.done = server, steps, 0
+        self.server = server
+        self.steps = steps
+        self.done = 0
         self.slot: Slot | None = None
 
     def record(self, op: Op, took_ns: int = 0) -> None:
-        """Add an event of this federated client, such as an upload or the receipt of a reply, to the run's trace.
-
-        ``op`` is the type of the event, and ``took_ns`` its duration. The event refers to the client's current upload, whose
-        buffer is ``self.slot``.
-        """
+        """Execute an event of this client's current upload."""
         ctx = self.ctx
         if ctx.rank < ctx.n_workers:
             ctx.execute(op, ctx.rank, self.slot, took_ns=took_ns)
@@ -110,30 +92,24 @@ class Client(Endpoint):
             ctx.execute(op, self.place_of(ctx.rank), ctx.rank - ctx.n_workers, self.slot, took_ns=took_ns)
 
     def upload_if_due(self, op: Op) -> None:
-        """Compute this client's message and upload it to the server, if an upload is due.
-
-        An upload is due when all local steps are done and the previous upload has been answered. ``op`` is the event type under
-        which the trace records the upload.
-        """
+        """Upload if all steps are done and the previous upload has been answered."""
         if self.done >= self.steps and self.slot is None:
-            self.done, self.slot = 0, self.ctx.new_slot("message")
+            self.done = 0
+            self.slot = self.ctx.new_slot("message")
             self.record(op)
             self.send_reliably(self.server, self.slot, self.ctx.rank)
 
     def take_reply(self, message: Message, op: Op) -> None:
-        """Apply the server's reply to this client's state, by executing an event of the type ``op``."""
-        self.record(op, self.ctx.now_ns - message.tag[1])
+        """Apply the server's reply by executing ``op``."""
+        _, since_ns = message.tag
+        self.record(op, self.ctx.now_ns - since_ns)
         self.slot = None
         if self.ctx.environment.requirements.restarts:
             self.done = 0
 
 
 class FederatedWorker(Client):
-    """A worker of :class:`Federated`, which takes local steps, uploads its message and applies the server's reply.
-
-    The argument ``instant`` is true if messages take no time. A simulation then records each upload and its reply as a single
-    event.
-    """
+    """A worker that takes local steps. An ``instant`` upload and its reply are one event."""
 
     def __init__(self, ctx: Context, server: int, steps: int, instant: bool) -> None:
         super().__init__(ctx, server, steps)
@@ -141,7 +117,7 @@ class FederatedWorker(Client):
         self._missed: Message | None = None
 
     def on_gradient_done(self) -> None:
-        """Count a finished local step, and then upload this worker's message to the server or start the next step."""
+        """Count a local step, and then upload or start the next one."""
         self.done += 1
         self._advance()
 
@@ -200,7 +176,8 @@ class FederatedServer(Endpoint):
         if message.lost:
             self.ctx.return_to_sender(message)
         else:
-            self.serve(message.sender, message.slot, self.ctx.now_ns - message.tag[1])
+            _, since_ns = message.tag
+            self.serve(message.sender, message.slot, self.ctx.now_ns - since_ns)
 
     def serve(self, client: int, slot: Slot | None, took_ns: int) -> None:
         """Update the server's state with a client's message, and reply."""
@@ -215,19 +192,14 @@ class FederatedServer(Endpoint):
 
     def on_returned(self, message: Message) -> None:
         """Send the server's reply again, because it was lost or its receiver was down."""
-        self.retransmit(message, message.tag[0], ANSWER_AGAIN)
+        client, _ = message.tag
+        self.retransmit(message, client, ANSWER_AGAIN)
 
 
 class QuorumServer(FederatedServer):
-    """A federated server that delays its replies until enough workers (a quorum) have uploaded their messages.
+    """A server that replies after a quorum of uploads and a grace window.
 
-    Once it has a quorum, it waits up to ``protocol.grace_s`` seconds (the grace window) for further uploads. It replies earlier
-    if it expects no further upload.
-
-    Args:
-        ctx: The node's context.
-        work_ns: The mean time that each worker needs for its local steps, shape ``(n,)``. The server uses it to predict when the
-            next uploads arrive.
+    It predicts further uploads from ``work_ns``, the mean time of each worker's local steps.
     """
 
     def __init__(self, ctx: Context, work_ns: np.ndarray) -> None:
@@ -239,8 +211,8 @@ class QuorumServer(FederatedServer):
         self._present: set[int] = set()
 
     def serve(self, client: int, slot: Slot | None, took_ns: int) -> None:
-        """Collect a worker's upload, and schedule the replies once enough workers (the quorum) have uploaded."""
-        ctx, n = self.ctx, self.ctx.n_workers
+        """Collect an upload, and schedule the replies once there is a quorum."""
+        ctx = self.ctx
         ctx.execute(COLLECT, client, 0, slot, slot, took_ns=took_ns)
         self._held.append((client, slot, ctx.now_ns))
         self._present.add(client)  # A dead process and its replacement count as one worker.
@@ -249,14 +221,15 @@ class QuorumServer(FederatedServer):
         deadline_ns = self._deadline_ns
         if deadline_ns is None:
             deadline_ns = ctx.now_ns + round(self.protocol.grace_s * 1e9)
+        order = 4 * (ctx.n_workers + 1)  # after all messages that a partition has held back
         if not self._expects_more(deadline_ns):
-            ctx.call_at(ctx.now_ns, self._respond, self._held, order=4 * (n + 1))
+            ctx.call_at(ctx.now_ns, self._respond, self._held, order=order)
         elif self._deadline_ns is None:
-            ctx.call_at(deadline_ns, self._respond, self._held, order=4 * (n + 1))
+            ctx.call_at(deadline_ns, self._respond, self._held, order=order)
         self._deadline_ns = deadline_ns
 
     def _expects_more(self, deadline_ns: int) -> bool:
-        """Return whether the server should keep waiting, because a further worker may upload its message by ``deadline_ns``."""
+        """Return whether a further worker may upload by ``deadline_ns``."""
         if self.protocol.grace == "wait":
             return len(self._present) < self.ctx.n_workers
         return not self._present.issuperset(np.flatnonzero(self._expected_ns <= deadline_ns).tolist())
@@ -264,7 +237,9 @@ class QuorumServer(FederatedServer):
     def _respond(self, held: list[tuple[int, Slot | None, int]]) -> None:
         if held is not self._held:  # This grace window was closed early.
             return
-        self._held, self._present, self._deadline_ns = [], set(), None
+        self._held = []
+        self._present = set()
+        self._deadline_ns = None
         for worker, slot, since_ns in held:
             begins_ns = since_ns if self.protocol.overlap else self.ctx.now_ns
             self._expected_ns[worker] = begins_ns + self._work_ns[worker]
@@ -281,19 +256,21 @@ class RegionalServer(FederatedServer, Client):
             self.take_reply(message, ADOPT)
         else:
             super().on_arrival(message)
-            self.done += not message.lost
+            if not message.lost:
+                self.done += 1
         self.upload_if_due(RELAY)
 
     def on_returned(self, message: Message) -> None:
-        """Retransmit an undelivered message, which is either an upload to the global server or a reply to a worker."""
-        if message.tag[0] == self.ctx.rank:
+        """Retransmit an upload to the global server or a reply to a worker."""
+        client, _ = message.tag
+        if client == self.ctx.rank:
             self.retransmit(message, self.server, UPLOAD_AGAIN)
         else:
             super().on_returned(message)
 
 
 class SampledWorker(FederatedWorker):
-    """A federated worker that trains only when a :class:`SamplingServer` selects it. After its upload, it is idle again."""
+    """A worker that trains only when a :class:`SamplingServer` selects it."""
 
     is_training = False
 
@@ -302,57 +279,50 @@ class SampledWorker(FederatedWorker):
 
     def train(self) -> None:
         """Begin the local steps, after the server has selected this worker."""
-        self.done, self.slot, self.is_training = 0, None, True
+        self.done = 0
+        self.slot = None
+        self.is_training = True
         self.ctx.compute()
 
     def on_gradient_done(self) -> None:
-        """Count a finished local step. After the last local step, upload this worker's message to the server."""
+        """Count a local step, and upload after the last one."""
         super().on_gradient_done()
         self.is_training = self.slot is None
 
     def on_arrival(self, message: Message) -> None:
-        """Start local training on the model that the server has sent.
-
-        If this worker is down, it drops out and the server selects another one. A lost message is returned to the server for
-        retransmission.
-        """
+        """Start training on the server's model, or drop out if this worker is down."""
         ctx = self.ctx
         if message.lost:
             ctx.return_to_sender(message)
             return
+        _, since_ns = message.tag
+        took_ns = ctx.now_ns - since_ns
         is_down = ctx.recovery_ns(ctx.rank) > ctx.now_ns
-        ctx.execute(
-            DISCARD if is_down else ACCEPT, ctx.rank, message.slot, took_ns=ctx.now_ns - message.tag[1]
-        )
         if is_down:
+            ctx.execute(DISCARD, ctx.rank, message.slot, took_ns=took_ns)
             ctx.notify(self.server, "drop_out", ctx.rank)
         else:
+            ctx.execute(ACCEPT, ctx.rank, message.slot, took_ns=took_ns)
             self.train()
 
     def on_crash(self) -> None:
-        """Drop out if this worker crashes during its local steps, so that the server selects another worker."""
+        """Drop out if the crash interrupts the local steps."""
         if self.is_training:
             self.is_training = False
             self.ctx.stay_idle_after_outage()
             self.ctx.notify(self.server, "drop_out", self.ctx.rank)
 
     def on_recovery(self) -> None:
-        """Handle this worker's recovery by asking the server to select idle workers for training.
-
-        The server selects workers only if fewer than ``protocol.concurrency`` are training.
-        """
+        """Let the server fill any free places."""
         if not self.is_budget_spent:
             self.ctx.notify(self.server, "fill_places")
 
 
 class SamplingServer(FederatedServer):
-    """A federated server with client sampling, which keeps ``protocol.concurrency`` workers training at a time.
-
-    It replaces each worker that finishes by a random idle one.
-    """
+    """A server that keeps ``protocol.concurrency`` random workers training."""
 
     def on_start(self) -> None:
-        """Select the workers that train first. No model is sent to them, because they already hold the initial model."""
+        """Select the first workers, which already hold the initial model."""
         self._idle = list(range(self.ctx.n_workers))
         self._uniforms = self.ctx.uniforms(Purpose.CLIENTS)
         for worker in sorted(self._sample()):
@@ -365,28 +335,31 @@ class SamplingServer(FederatedServer):
         self.fill_places()
 
     def drop_out(self, worker: int) -> None:
-        """Handle the dropout of a selected worker that has crashed: mark it as idle, and select a replacement."""
+        """Replace a selected worker that has crashed."""
         self._idle.append(worker)
         if not self.is_budget_spent:
             self.fill_places()
 
     def fill_places(self) -> None:
-        """Select idle workers until ``protocol.concurrency`` workers are busy, and send the current model to each of them."""
+        """Select idle workers for the free places, and send them the model."""
         for worker in self._sample():
             self.send_model(worker, self.ctx.new_slot("reply"))
 
     def _sample(self) -> list[int]:
-        """Select random idle workers to train next, and return their ranks.
-
-        Workers that are up are drawn uniformly, until ``protocol.concurrency`` workers are busy or no candidate is left.
-        """
-        ctx, idle = self.ctx, self._idle
-        selected, down = [], []
+        """Draw idle workers that are up, until no place or no candidate is left."""
+        ctx = self.ctx
+        idle = self._idle
+        selected = []
+        down = []
         free = self.protocol.concurrency - (ctx.n_workers - len(idle))
         while idle and len(selected) < free:
             index = int(next(self._uniforms) * len(idle))
-            idle[index], idle[-1] = idle[-1], idle[index]
-            worker = idle.pop()
-            (down if ctx.recovery_ns(worker) > ctx.now_ns else selected).append(worker)
+            worker = idle[index]
+            idle[index] = idle[-1]
+            idle.pop()
+            if ctx.recovery_ns(worker) > ctx.now_ns:
+                down.append(worker)
+            else:
+                selected.append(worker)
         idle += down
         return selected

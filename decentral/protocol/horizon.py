@@ -20,22 +20,14 @@ It then concludes that the workers have stopped computing gradients.
 
 
 class RoundIncomplete(Exception):
-    """The signal that a run must be simulated for longer, because the communication of its last round is not finished.
-
-    A protocol raises it if the requested number of gradients is reached, but the messages that follow the last gradient arrive
-    after the time up to which the run was simulated.
-    """
+    """The signal that the horizon falls between the last gradient and its communication."""
 
 
 class Counted(Source, TypingProtocol):
-    """The interface of objects that yield a run's events and can be truncated after a given number of gradients."""
+    """A source of events that can be cut after a number of gradients."""
 
     def up_to(self, gradients: int) -> tuple[int, Self]:
-        """Truncate the events after ``gradients`` gradients, or keep all events if they contain fewer gradients than that.
-
-        Returns:
-            The number of gradients that were kept, and an object that yields the kept events.
-        """
+        """Keep at most ``gradients`` gradients, and return their number and the kept events."""
         ...
 
 
@@ -43,28 +35,16 @@ S = TypeVar("S", bound=Counted)
 
 
 def _before_failure(build: Callable[[float], S], horizon_s: float, gradients: int) -> tuple[int, S]:
-    """Simulate a run that stops after ``gradients`` gradients, without failing on a deadlock that comes only afterward.
-
-    The time of the last gradient is not known in advance, so the simulation may go past it and reach such a deadlock. It is then
-    repeated up to the start of the deadlock. If that gives too few gradients, the deadlock's error is raised.
-
-    Args:
-        build: A function that simulates the run up to a given time in seconds, and returns its events.
-        horizon_s: The time up to which to simulate.
-        gradients: The number of gradients after which the events are cut off.
-
-    Returns:
-        The number of gradients that were kept, and an object that yields the kept events.
-    """
+    """Return ``build(horizon_s).up_to(gradients)``, ignoring a deadlock after those gradients."""
     try:
         return build(horizon_s).up_to(gradients)
     except RunFailed as failure:
         if failure.since_s >= horizon_s:
             raise
-        taken, found = build(failure.since_s).up_to(gradients)
-        if taken < gradients:
+        n_gradients, events = build(failure.since_s).up_to(gradients)
+        if n_gradients < gradients:
             raise
-        return taken, found
+        return n_gradients, events
 
 
 def until(stop: Stop, environment: Environment, build: Callable[[float], S], headroom: float = 1.0) -> S:
@@ -90,7 +70,7 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S], hea
     """
     if isinstance(stop, StopAtTime):
         return build(float(stop.time_s))
-    faults, n = environment.cluster_or_default.faults, environment.topology.n
+    n = environment.topology.n
     rate = environment.gradients_per_s * n
     if rate <= 0:
         raise Conflict(
@@ -98,32 +78,49 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S], hea
             f"The run is to stop after {stop.gradients} gradients, but the workers compute none. Stop by time instead.",
             got=stop.gradients,
         )
+    faults = environment.cluster_or_default.faults
     all_down_s = faults.all_down_s(n).tolist()
     # The search doubles the time in which some worker is up, so that a long outage of all workers costs nothing.
     working_s = headroom * 1.1 * (stop.gradients + 6 * math.sqrt(stop.gradients) + 10) / rate
-    before, progress_s = -1, 0.0
+    previous_gradients = -1
+    last_progress_s = 0.0
     while True:
-        horizon_s = working_s
-        for from_s, until_s in all_down_s:
-            if from_s < horizon_s and until_s < math.inf:
-                horizon_s += until_s - from_s
+        horizon_s = _with_downtime(working_s, all_down_s)
         try:
-            taken, found = _before_failure(build, horizon_s, stop.gradients)
+            n_gradients, events = _before_failure(build, horizon_s, stop.gradients)
         except RoundIncomplete:
             working_s *= 2
             continue
-        if taken >= stop.gradients:
-            return found
-        if taken > before:
-            progress_s = working_s
-        elif working_s > PATIENCE * (progress_s + faults.down_s):
-            reason = f"no further one finishes within {horizon_s:.3g} s"
-            if all_down_s and all_down_s[-1][0] < horizon_s < all_down_s[-1][1]:
-                reason = f"all workers are permanently down from {all_down_s[-1][0]:g} s on"
-            raise Conflict(
-                "stop.gradients",
-                f"The run is to stop after {stop.gradients} gradients, but only {taken} are computed, and {reason}. "
-                "Stop after fewer gradients, or by time.",
-                got=stop.gradients,
-            )
-        working_s, before = 2 * working_s, taken
+        if n_gradients >= stop.gradients:
+            return events
+        if n_gradients > previous_gradients:
+            last_progress_s = working_s
+        elif working_s > PATIENCE * (last_progress_s + faults.down_s):
+            raise _too_few_gradients(stop.gradients, n_gradients, horizon_s, all_down_s)
+        previous_gradients = n_gradients
+        working_s *= 2
+
+
+def _with_downtime(working_s: float, all_down_s: list[list[float]]) -> float:
+    """Extend a working time by the finite intervals in which all workers are down."""
+    horizon_s = working_s
+    for from_s, until_s in all_down_s:
+        if from_s < horizon_s and until_s < math.inf:
+            horizon_s += until_s - from_s
+    return horizon_s
+
+
+def _too_few_gradients(
+    requested: int, computed: int, horizon_s: float, all_down_s: list[list[float]]
+) -> Conflict:
+    reason = f"no further one finishes within {horizon_s:.3g} s"
+    if all_down_s:
+        from_s, until_s = all_down_s[-1]
+        if from_s < horizon_s < until_s:
+            reason = f"all workers are permanently down from {from_s:g} s on"
+    return Conflict(
+        "stop.gradients",
+        f"The run is to stop after {requested} gradients, but only {computed} are computed, and {reason}. "
+        "Stop after fewer gradients, or by time.",
+        got=requested,
+    )

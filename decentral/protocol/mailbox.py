@@ -6,7 +6,7 @@ import itertools
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 
@@ -22,7 +22,7 @@ PEERS = ("random", "cyclic")
 
 
 class MailboxWorker(Node):
-    """A worker of :class:`Mailbox`, which sends messages to neighbors after its gradients and never waits for them."""
+    """A worker that sends to its neighbors after each gradient and never waits."""
 
     def __init__(self, ctx: Context) -> None:
         super().__init__(ctx)
@@ -39,28 +39,21 @@ class MailboxWorker(Node):
         return itertools.cycle(sorted(neighbors, key=lambda neighbor: neighbor < self.ctx.rank))
 
     def on_gradient_done(self) -> None:
-        """Send this worker's messages to its neighbors after a finished gradient.
-
-        The sending is deferred until all other gradients that end at the same time have been applied.
-        """
+        """Send, once all gradients that end at this instant have been applied."""
         self.gradients += 1
         self.ctx.defer(self._push, accumulated(self.rate, self.gradients))
 
     def _push(self, due: int) -> None:
         if due and self.ctx.is_up:
             self.ctx.send(next(self.peers), self.tag)
-            if (
-                due > 1
-            ):  # Over an instant link, the reply to this message arrives before the next one is computed.
+            if due > 1:
+                # Over an instant link, the reply to this message arrives before the next one is computed.
                 self.ctx.defer(self._push, due - 1, first=True)
                 return
         self.ctx.compute()
 
     def on_message(self, message: Message) -> None:
-        """Apply a neighbor's message.
-
-        If the neighbor requests a reply, the reply is sent first, so that it is computed from the model before this update.
-        """
+        """Send any requested reply from the present model, and then apply the message."""
         if message.tag == "request":
             self.ctx.send(message.sender)
         self.ctx.apply(message)
@@ -153,23 +146,15 @@ class Mailbox(NodeProtocol):
         cluster = cluster or Cluster()
         requirements.check_sum(cluster, "mailbox")
         rate = gradient_rate(topology, costs.service, cluster)
-        with_rates: Any = topology
         if isinstance(topology, Topology):
             sends = 1 / np.maximum(topology.degrees, 1)  # A single worker has no neighbors.
             used = topology.edge_rates > 0
             rates = np.where(used, sends[topology.edges[:, 0]] + sends[topology.edges[:, 1]], 0.0)
             exchanges = self.messages_per_gradient / 2 * (1 + self.replies(requirements))
-            with_rates = topology.with_edge_rates(rates).with_total_rate(exchanges * topology.n)
+            topology = topology.with_edge_rates(rates).with_total_rate(exchanges * topology.n)
         elif self.replies(requirements):
-            arcs = {tuple(arc) for arc in topology.arcs.tolist()}
-            for i, j in topology.arcs.tolist():
-                if (j, i) not in arcs:
-                    raise Conflict(
-                        "topology",
-                        f"Every message needs a reply in this run, but the directed graph has a link from worker {i} to "
-                        f"worker {j} and none back. Use an undirected graph, or set protocol.reply = false.",
-                    )
-        return Environment(with_rates, rate, 1 / rate, requirements, cluster, costs)
+            _check_links_back(topology)
+        return Environment(topology, rate, 1 / rate, requirements, cluster, costs)
 
     def message_rate(self, environment: Environment) -> float:
         """Return the number of messages and replies that a worker sends per gradient."""
@@ -182,3 +167,14 @@ class Mailbox(NodeProtocol):
         """
         uses_opu = environment.costs.service is not None
         return 2 + 2 * uses_opu + 2 * self.message_rate(environment)
+
+
+def _check_links_back(topology: DirectedTopology) -> None:
+    arcs = {tuple(arc) for arc in topology.arcs.tolist()}
+    for source, target in topology.arcs.tolist():
+        if (target, source) not in arcs:
+            raise Conflict(
+                "topology",
+                f"Every message needs a reply in this run, but the directed graph has a link from worker {source} to "
+                f"worker {target} and none back. Use an undirected graph, or set protocol.reply = false.",
+            )

@@ -1,4 +1,8 @@
-"""The node of :class:`~decentral.Rendezvous` that pairs available neighbors."""
+"""The node of :class:`~decentral.Rendezvous` that pairs available neighbors.
+
+A worker is *available* if it is up, has requested an exchange and is not in one. It has *neglected* a neighbor if the two
+have not met since the exchange with the serial number ``since``, the oldest of its last ``_LEAD`` exchanges with a candidate.
+"""
 
 from __future__ import annotations
 
@@ -16,21 +20,19 @@ _NEVER = (-1,) * _LEAD
 
 
 class Matchmaker(ExchangeCoordinator):
-    """The coordinator node that pairs neighboring workers for gossip exchanges when both are free.
-
-    A worker is available for pairing if it is up, has requested an exchange and is not already in one. This node corresponds to
-    the process of rank 0 in the released code of the algorithm A2CiD2.
+    """The coordinator, which corresponds to the process of rank 0 in A2CiD2's released code.
 
     Attributes:
         pending: The number of exchanges that each worker has requested and not begun.
-        waiting: The time since which each available worker has waited, in the order in which they became available.
+        waiting: The time since which each available worker has waited, the longest wait first.
     """
 
     def __init__(self, ctx: Context) -> None:
         protocol: Any = ctx.protocol
         super().__init__(ctx, protocol.messages)
         n = ctx.n_workers
-        self.pending, self.is_busy = [0] * n, [False] * n
+        self.pending = [0] * n
+        self.is_busy = [False] * n
         self.waiting: dict[int, int] = {}
         self._queued: set[int] = set()
         # For each worker and neighbor, the numbers of their last _LEAD exchanges, the latest first.
@@ -43,39 +45,33 @@ class Matchmaker(ExchangeCoordinator):
         self._reserves = (
             protocol.pairing == "fair" and not protocol.wait and (ctx.is_live or ctx.shared.cluster.unequal)
         )
+        # For each busy worker, the ordered set of neighbors that wait for it.
         self._yielding: defaultdict[int, dict[int, None]] = defaultdict(dict)
         # Each worker's latest exchange as (partner, start_ns), and the duration of the last finished one on each edge.
         self._latest = [(-1, 0)] * n
         self._took_ns: list[dict[int, int]] = [{} for _ in range(n)]
 
     def on_start(self) -> None:
-        """Schedule a new attempt to pair the waiting workers at each time when a network partition begins or ends."""
+        """Schedule new attempts at pairing for when partitions begin or end."""
         for from_ns, until_ns, _ in self._partitions:
             self.ctx.call_at(from_ns, self._match_all)
             self.ctx.call_at(until_ns, self._match_all)
 
     def request(self, worker: int, exchanges: int) -> None:
-        """Record that a worker requests ``exchanges`` further exchanges, and make it available for pairing if it is free."""
+        """Add to the exchanges that a worker has requested."""
         self.pending[worker] += exchanges
         if self._reserves and worker in self.waiting:
             self._enqueue(worker)
         self._make_available(worker)
 
     def set_up(self, worker: int, is_up: bool) -> None:
-        """Record whether a worker is up, and update its availability for pairing.
-
-        Workers call this when they start, crash or recover.
-        """
+        """Record whether a worker is up, and update its availability for pairing."""
         super().set_up(worker, is_up)
         self.waiting.pop(worker, None)
         self._make_available(worker)
 
     def release(self, worker: int) -> None:
-        """Mark a worker as free, because its gossip exchange has ended.
-
-        If the worker has requested more exchanges, it can now be paired again. Otherwise, if workers wait for their
-        exchanges, it is told that they have ended.
-        """
+        """Free a worker whose exchange has ended."""
         self.is_busy[worker] = False
         if self.pending[worker]:
             self._make_available(worker)
@@ -113,39 +109,43 @@ class Matchmaker(ExchangeCoordinator):
             self.ctx.defer(self._match, worker)
 
     def _match(self, worker: int) -> None:
+        """Pair a worker with the eligible neighbor that has waited longest, if there is one."""
         self._queued.remove(worker)
         waiting = self.waiting
         if worker not in waiting:
             return
-        neighbors, history = self._neighbors(worker), self._history[worker]
-        best = None
+        neighbors = self._neighbors(worker)
+        history = self._history[worker]
+        partner = None
+        best_priority = None
         # Scanning the smaller collection keeps both sparse and dense graphs cheap.
-        for other in neighbors if len(neighbors) < len(waiting) else waiting:
-            if other in waiting and other in neighbors:
-                recent = history.get(other, _NEVER)
-                priority = waiting[other], recent[0], other
-                if (
-                    (best is None or priority < best)
-                    and not (self._partitions and self._are_separated(worker, other))
-                    and not (
-                        self._is_fair
-                        and (self._yields(worker, other, recent) or self._yields(other, worker, recent))
-                    )
-                    and not (
-                        self._reserves and (self._saves(worker, recent[-1]) or self._saves(other, recent[-1]))
-                    )
-                ):
-                    best = priority
-        if best is None:
-            return
-        partner = best[2]
-        history[partner] = self._history[partner][worker] = (
-            self.exchanges,
-            *history.get(partner, _NEVER)[:-1],
-        )
+        candidates = neighbors if len(neighbors) < len(waiting) else waiting
+        for other in candidates:
+            if other not in waiting or other not in neighbors:
+                continue
+            recent = history.get(other, _NEVER)
+            priority = (waiting[other], recent[0], other)
+            if best_priority is not None and priority >= best_priority:
+                continue
+            if self._partitions and self._are_separated(worker, other):
+                continue
+            since = recent[-1]
+            if self._is_fair and (self._yields(worker, other, since) or self._yields(other, worker, since)):
+                continue
+            if self._reserves and (self._saves(worker, since) or self._saves(other, since)):
+                continue
+            partner = other
+            best_priority = priority
+        if partner is not None:
+            self._begin_exchange(worker, partner)
+
+    def _begin_exchange(self, worker: int, partner: int) -> None:
+        earlier = self._history[worker].get(partner, _NEVER)
+        self._history[worker][partner] = self._history[partner][worker] = (self.exchanges, *earlier[:-1])
         now_ns = self.ctx.now_ns
-        self._latest[worker], self._latest[partner] = (partner, now_ns), (worker, now_ns)
-        del waiting[worker], waiting[partner]
+        self._latest[worker] = (partner, now_ns)
+        self._latest[partner] = (worker, now_ns)
+        del self.waiting[worker], self.waiting[partner]
         self.pending[worker] -= 1
         self.pending[partner] -= 1
         self.is_busy[worker] = self.is_busy[partner] = True
@@ -154,63 +154,53 @@ class Matchmaker(ExchangeCoordinator):
         else:
             self.pair(partner, worker)
 
-    def _yields(self, worker: int, partner: int, recent: tuple[int, ...]) -> bool:
-        """Return whether ``worker`` should decline a frequent partner, and wait for a busy neighbor that it has neglected.
+    def _yields(self, worker: int, partner: int, since: int) -> bool:
+        """Return whether ``worker`` declines ``partner`` to wait for a busy, neglected neighbor.
 
-        Without this fairness rule, two neighbors might never be free at the same time, and would never be paired.
-
-        Args:
-            worker: The rank of a worker that is free.
-            partner: The rank of a free neighbor with which it could be paired now.
-            recent: The serial numbers of the last three exchanges between ``worker`` and ``partner``, the latest first. Another
-                neighbor counts as neglected if ``worker`` has not exchanged with it since the oldest of these.
+        Without this rule, two neighbors might never be free at the same time.
         """
-        # Waiting cannot cause a deadlock, because it lasts only until the busy neighbor's exchange ends.
-        since = recent[-1]
-        for other in self._neighbors(worker) if since >= 0 else ():
-            if (
-                self.is_busy[other]
-                and self.pending[other]
-                and self._history[worker].get(other, _NEVER)[0] < since
-                and self._took_ns[other].get(self._latest[other][0], 0) <= 2 * self._took_ns[worker][partner]
-                and self.is_up[other]
-                and not (self._partitions and self._are_separated(worker, other))
-            ):
+        if since < 0:
+            return False
+        for other in self._neighbors(worker):
+            if not (self.is_busy[other] and self.pending[other] and self.is_up[other]):
+                continue
+            is_neglected = self._history[worker].get(other, _NEVER)[0] < since
+            if not is_neglected or (self._partitions and self._are_separated(worker, other)):
+                continue
+            # Waiting cannot cause a deadlock, because it lasts only until the busy neighbor's exchange ends.
+            busy_with, _ = self._latest[other]
+            expected_wait_ns = self._took_ns[other].get(busy_with, 0)
+            if expected_wait_ns <= 2 * self._took_ns[worker][partner]:
                 self._yielding[other][worker] = None
                 return True
         return False
 
     def _saves(self, worker: int, since: int) -> bool:
-        """Return whether ``worker`` has only one exchange request left, and should reserve it for a neglected neighbor.
+        """Return whether ``worker`` reserves its last request for a neglected neighbor.
 
-        Slow workers request few exchanges. Without this fairness rule, fast neighbors would take all of them, and two slow
-        neighbors would never be paired.
-
-        Args:
-            worker: The rank of the worker.
-            since: A point in the run, given as the serial number of an exchange. A neighbor counts as neglected if it is up and
-                has not exchanged with ``worker`` since then. A negative value disables the rule.
+        Without this rule, fast workers would take all exchanges of two slow neighbors.
         """
+        if since < 0 or self.pending[worker] != 1:
+            return False
         history = self._history[worker]
-        return (
-            since >= 0
-            and self.pending[worker] == 1
-            and any(
-                history.get(other, _NEVER)[0] < since and self.is_up[other]
-                for other in self._neighbors(worker)
-            )
+        return any(
+            history.get(other, _NEVER)[0] < since and self.is_up[other] for other in self._neighbors(worker)
         )
 
     def _are_separated(self, worker: int, other: int) -> bool:
         return self.ctx.healed_ns(worker, other) > self.ctx.now_ns
 
     def describe(self, worker: int) -> str:
-        """Return a phrase for error messages that states since when a worker has waited, and for which neighbors."""
-        neighbors, labels = sorted(self._neighbors(worker)), []
+        """Return a phrase that states since when a worker has waited, and for whom."""
+        neighbors = sorted(self._neighbors(worker))
+        labels = []
         for other in neighbors[:3]:
-            separated = self._are_separated(worker, other)
-            labels.append(
-                f"{other} ({'down' if not self.is_up[other] else 'behind a partition' if separated else 'up'})"
-            )
+            if not self.is_up[other]:
+                status = "down"
+            elif self._are_separated(worker, other):
+                status = "behind a partition"
+            else:
+                status = "up"
+            labels.append(f"{other} ({status})")
         more = ", ..." if len(neighbors) > 3 else ""
         return f"worker {worker} has been waiting for neighbors {', '.join(labels)}{more} since {self.waiting[worker] / 1e9:g} s"

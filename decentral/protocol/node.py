@@ -225,14 +225,7 @@ class NodeProtocol(ClusterProtocol):
             ProtocolError: A subclass changes the default of a field but lacks the ``@dataclass`` decorator, so the change would
                 be ignored.
         """
-        kind = type(self)
-        if "__dataclass_fields__" not in vars(kind):
-            for name in vars(kind).keys() & getattr(kind, "__dataclass_fields__", {}).keys():
-                if getattr(self, name) is not getattr(kind, name) and name in vars(self):
-                    raise ProtocolError(
-                        f"{kind.__name__} redefines the setting {name}, which has no effect without the decorator "
-                        "@dataclasses.dataclass(frozen=True) on that class. Add the decorator."
-                    )
+        _check_decorated(self)
         environment = super().environment(topology, requirements, cluster, costs)
         has_server = len(self.server_places(environment)) > 0
         return dataclasses.replace(environment, rates_are_known=self.pattern != "push", has_server=has_server)
@@ -366,29 +359,46 @@ class NodeProtocol(ClusterProtocol):
         return " ".join(filter(None, warnings)) or None
 
 
-def raise_in_node(error: Exception, clock: str) -> None:
-    """Re-raise an exception from a node's handler as a :class:`~decentral.errors.ProtocolError` that names the node and time.
+def _check_decorated(protocol: NodeProtocol) -> None:
+    """Reject a subclass whose new defaults are ignored, because it is not a dataclass itself."""
+    cls = type(protocol)
+    if "__dataclass_fields__" in vars(cls):
+        return
+    inherited_fields = getattr(cls, "__dataclass_fields__", {})
+    for name in vars(cls).keys() & inherited_fields.keys():
+        if getattr(protocol, name) is not getattr(cls, name) and name in vars(protocol):
+            raise ProtocolError(
+                f"{cls.__name__} redefines the setting {name}, which has no effect without the decorator "
+                "@dataclasses.dataclass(frozen=True) on that class. Add the decorator."
+            )
 
-    The node is found by searching the exception's traceback. If the traceback contains no node, the function returns without
-    raising. The new error keeps the traceback, so a post-mortem debugger stops in the handler.
 
-    Args:
-        error: An exception that an event loop has caught.
-        clock: The words that describe the time in the error message, such as ``"simulated time"``.
-    """
-    ctx, place = None, ""
+def _failed_handler(error: Exception) -> tuple[Context | None, str]:
+    """Return the outermost context in a traceback, and the innermost line of a node as text."""
+    ctx = None
+    place = ""
     for frame, line in traceback.walk_tb(error.__traceback__):
-        owner, code = frame.f_locals.get("self"), frame.f_code
-        if isinstance(owner, Node | Context):
-            ctx = ctx or (owner if isinstance(owner, Context) else getattr(owner, "ctx", None))
-        if isinstance(owner, Node) and code.co_filename != __file__:
-            place = f" in {code.co_name} ({code.co_filename}, line {line})"
+        owner = frame.f_locals.get("self")
+        if isinstance(owner, Context):
+            ctx = ctx or owner
+        elif isinstance(owner, Node):
+            ctx = ctx or getattr(owner, "ctx", None)
+            code = frame.f_code
+            if code.co_filename != __file__:
+                place = f" in {code.co_name} ({code.co_filename}, line {line})"
+    return ctx, place
+
+
+def raise_in_node(error: Exception, clock: str) -> None:
+    """If an error comes from a node, raise it as a ``ProtocolError`` that names the node and time.
+
+    ``clock`` describes the time, as in ``"simulated time"``. The traceback is kept for debuggers.
+    """
+    ctx, place = _failed_handler(error)
     if ctx is None or type(error).__name__ == "BdbQuit":  # The user has quit the debugger.
         return
-    if (
-        isinstance(error, InvalidInput) and error.name == "memory"
-    ):  # The states that the node observes do not fit.
-        return
+    if isinstance(error, InvalidInput) and error.name == "memory":
+        return  # The states that the node observes do not fit.
     role = "worker" if 0 <= ctx.rank < ctx.n_workers else "node"
     cause = str(error) if isinstance(error, ProtocolError) else f"{type(error).__name__}: {error}"
     message = f"{type(ctx.protocol).__name__}: {role} {ctx.rank} failed at {clock} {ctx.now_s:.9g} s{place}. {cause}"
@@ -396,10 +406,9 @@ def raise_in_node(error: Exception, clock: str) -> None:
 
 
 def accumulated(rate: float, count: int) -> int:
-    """Return how many messages to send at one step, so that the long-run mean is ``rate`` messages per step.
+    """Return the messages due at step ``count`` (from 1) for a mean of ``rate`` per step.
 
-    ``count`` is the index of the step, starting at 1. The result is ``floor(count * rate) - floor((count - 1) * rate)``. A rate
-    of 0.5 thus gives 0, 1, 0, 1 and so on.
+    A rate of 0.5 gives 0, 1, 0, 1 and so on.
     """
     # The tolerance keeps products that should be integers, such as 100 * 0.29, from being rounded down.
     return math.floor(count * rate + 5e-10) - math.floor((count - 1) * rate + 5e-10)

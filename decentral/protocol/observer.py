@@ -16,10 +16,7 @@ from decentral.trace.trace import Trace
 
 
 class ObserverRequired(ProtocolError):
-    """The error raised if a protocol reads a worker's state (such as its parameters) while only the timing is simulated.
-
-    States exist only if the events are generated together with a problem and an algorithm.
-    """
+    """A protocol has read a worker's state while only the timing is simulated."""
 
     def __init__(self, protocol: str) -> None:
         super().__init__(
@@ -36,39 +33,24 @@ class EndOfEvents(BaseException):
 
 
 class Observer(Protocol):
-    """The interface through which a protocol queries the workers' states, so that its timing can depend on them.
+    """An executor that runs the algorithm on one seed's events while a protocol generates them.
 
-    An observer runs the algorithm on the events of one seed while the protocol generates them. With each query, the protocol
-    passes the events since its previous query and the current time in seconds. If the observer needs no further events, it raises
-    :class:`EndOfEvents`. The protocol must then yield the events that it has generated, and stop.
+    Each query first executes ``events``, those since the previous query. After :class:`EndOfEvents`,
+    the protocol must yield the events that it has generated, and stop.
     """
 
     def begin(self, empty: Trace) -> None:
-        """Reset the observer to time 0, before a protocol generates the events of a run from the start.
-
-        ``empty`` is a trace without events, which declares the run's event types and state arrays.
-        """
+        """Reset to time 0. The trace ``empty`` declares the run's ops and banks."""
         ...
 
     def observe(self, events: Trace, time_s: float, worker: int, function: Callable, arguments: tuple) -> Any:
-        """Evaluate ``function(view, *arguments)``, where ``view`` holds the current state of ``worker``.
-
-        The workers' states are first brought up to date by executing ``events``, the events since the previous query. The
-        function's result is returned as Python numbers and lists. This implements :meth:`decentral.protocol.Context.observe`.
-        """
+        """Return ``function(view, *arguments)`` for a worker, as Python numbers and lists."""
         ...
 
     def take_snapshot(self, events: Trace, time_s: float, worker: int) -> None:
-        """Store a copy of a worker's parameters, so that later queries can measure how far they have moved.
-
-        The workers' states are first brought up to date by executing ``events``, the events since the previous query.
-        """
+        """Store a copy of a worker's parameters."""
         ...
 
     def will_send(self, events: Trace, time_s: float) -> np.ndarray:
-        """Return whether each worker sends its next message or skips it.
-
-        The workers' states are first brought up to date by executing ``events``, the events since the previous query. The
-        algorithm's method ``will_send`` then decides from these states. The result is a boolean array of shape ``(n,)``.
-        """
+        """Return whether each worker sends its next message, shape ``(n,)``."""
         ...

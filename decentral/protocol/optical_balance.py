@@ -46,14 +46,9 @@ class OpticalBalance(NamedTuple):
 
 
 def optical_balance(environment: Environment, gpu_step_s: float) -> OpticalBalance | None:
-    """Compare a method that uses OPUs with training on the GPU alone. Communication between workers is left out.
+    """Compare a method with a GPU that takes ``gpu_step_s`` per gradient, ignoring communication.
 
-    Args:
-        environment: The environment of the method.
-        gpu_step_s: The seconds that one worker (or one pipeline) needs for a gradient without OPUs.
-
-    Returns:
-        The bottleneck and the break-even values, or None if the method uses no OPU.
+    The result is None if the method uses no OPU.
     """
     service = environment.costs.service
     if service is None or service.task is None:
@@ -63,27 +58,27 @@ def optical_balance(environment: Environment, gpu_step_s: float) -> OpticalBalan
     if service.stages > 1 and environment.worker_step is not None:
         compute_s = environment.worker_step.step_s
     loads = optical_loads(service, cluster)
-    busiest = max(range(len(loads)), key=lambda k: len(loads[k].clients) * loads[k].cost.bottleneck_s)
-    sharing = len(loads[busiest].clients)
-    cost = loads[busiest].cost
+    busiest = max(loads, key=lambda load: len(load.clients) * load.cost.bottleneck_s)
+    n_clients = len(busiest.clients)
+    cost = busiest.cost
     link_s = max(cost.request_s, cost.reply_s)
     busy_s = {
         "GPU": compute_s * service.every,
-        "OPU frames": sharing * cost.serve_s,
-        "OPU link": sharing * link_s,
+        "OPU frames": n_clients * cost.serve_s,
+        "OPU link": n_clients * link_s,
     }
 
     # A request may take allowed_s. It takes alone_s without a queue, and its frames may take frames_s with one.
     if service.stages > 1:  # A pipeline works on other batches while it waits.
         allowed_s = gpu_step_s if compute_s <= gpu_step_s else 0.0
         alone_s = cost.bottleneck_s
-        frames_s = allowed_s / sharing if sharing * link_s <= allowed_s else 0.0
+        frames_s = allowed_s / n_clients if n_clients * link_s <= allowed_s else 0.0
     else:
         allowed_s = (gpu_step_s - compute_s) * service.every - 2 * cost.latency_s
         alone_s = cost.request_s + cost.serve_s + cost.reply_s
         left_s = allowed_s - cost.request_s - cost.reply_s
-        frames_s = min(left_s / sharing, left_s - (sharing - 1) * link_s)
-    vectors_per_unit = math.floor(loads[busiest].task.batch * allowed_s / alone_s)
+        frames_s = min(left_s / n_clients, left_s - (n_clients - 1) * link_s)
+    vectors_per_unit = math.floor(busiest.task.batch * allowed_s / alone_s)
     return OpticalBalance(
         bottleneck=max(busy_s, key=busy_s.__getitem__),
         units=len(loads),

@@ -27,10 +27,6 @@ class OpticalQueue:
 
     A request takes the first idle period that is long enough. Requests that are submitted in order of time are thus
     served in that order. Synchronous protocols submit them round by round, so earlier rounds have priority.
-
-    Args:
-        number: The index of the OPU in the cluster.
-        cost: The cost of one request.
     """
 
     def __init__(self, number: int, cost: RequestCost) -> None:
@@ -62,6 +58,7 @@ def _reserve(bounds_ns: list[int], ready_ns: int, duration_ns: int) -> int:
         return ready_ns
     position = bisect_right(bounds_ns, ready_ns)
     start_ns = ready_ns
+    # An odd position lies within a busy period, and an even one in the gap before the next.
     while position < len(bounds_ns) and (position % 2 or start_ns + duration_ns > bounds_ns[position]):
         start_ns = bounds_ns[position]
         position += 1
@@ -71,7 +68,7 @@ def _reserve(bounds_ns: list[int], ready_ns: int, duration_ns: int) -> int:
     else:
         bounds_ns[position:position] = [start_ns, end_ns]
     if len(bounds_ns) > 2 * _REMEMBERED_PERIODS:
-        del bounds_ns[1:3]
+        del bounds_ns[1:3]  # Merge the two oldest periods.
     return min(end_ns, LONGEST_NS + 1)
 
 

@@ -33,13 +33,13 @@ _NEVER = 1 << 62
 """A number of batches that no run reaches, which stands for no limit."""
 
 
-def check_stages(stages: Sequence[StageShape]) -> None:
-    """Check that a sequence of stages forms a pipeline.
+def _forwarding_workers(n: int, stages: int) -> np.ndarray:
+    """Return the workers that do not hold the last stage of a pipeline."""
+    return np.flatnonzero(np.arange(n) % stages < stages - 1)
 
-    Raises:
-        InvalidInput: There are fewer than two stages, a stage's input does not match the previous stage's output, or two stages
-            have the same ``kind`` (the name of the function that they compute) but different shapes.
-    """
+
+def check_stages(stages: Sequence[StageShape]) -> None:
+    """Check that a sequence of stages forms a pipeline."""
     if len(stages) < 2:
         raise Conflict(
             "stages",
@@ -48,27 +48,27 @@ def check_stages(stages: Sequence[StageShape]) -> None:
     previous_outputs = ("", *(stage.gives for stage in stages))
     for j, (stage, before) in enumerate(zip(stages, previous_outputs, strict=False)):
         if stage.takes != before:
-            allowed = (
-                f"{before!r}, which is the name of the output shape of stage {j - 1}"
-                if j
-                else "an empty name, because the first stage reads samples"
-            )
+            if j == 0:
+                allowed = "an empty name, because the first stage reads samples"
+            else:
+                allowed = f"{before!r}, which is the name of the output shape of stage {j - 1}"
             raise InvalidInput(
                 f"stages[{j}].takes",
                 stage.takes,
                 allowed,
                 "A pipeline stage's input must match the output of the stage before it.",
             )
-        if bool(stage.gives) == (j == len(stages) - 1):
+        needs_output = j < len(stages) - 1
+        if bool(stage.gives) != needs_output:
             raise InvalidInput(
                 f"stages[{j}].gives",
                 stage.gives,
                 "a name for the shape of the stage's output, or an empty string if it is the last stage",
                 "Every stage of a pipeline except the last one sends an output to the next stage.",
             )
-    shapes = dict.fromkeys(stages)
-    for j, stage in enumerate(shapes):
-        if stage.kind in [other.kind for other in list(shapes)[:j]]:
+    first_of_kind: dict[str, StageShape] = {}
+    for stage in stages:
+        if first_of_kind.setdefault(stage.kind, stage) != stage:
             raise Conflict(
                 "stages",
                 f"Two stages of the kind {stage.kind!r} have different input or output shapes. Pipeline stages with the same "
@@ -177,7 +177,14 @@ class Pipeline(NodeProtocol):
 
     def __post_init__(self) -> None:
         check_choice("protocol.schedule", self.schedule, SCHEDULES)
-        flushes = self.schedule in ("gpipe", "1f1b") or (self._dfa and self.micro_batches is not None)
+        self._check_batch_limits()
+        self._check_durations()
+        if self.streams is not None:
+            check_integer("protocol.streams", self.streams, 1, 2)
+        if self.gossip_every is not None:
+            check_integer("protocol.gossip_every", self.gossip_every, 1)
+
+    def _check_batch_limits(self) -> None:
         if self.window is not None:
             if self.schedule not in ("petra", "dfa"):
                 raise self._not_applicable("window", "'petra' or 'dfa'")
@@ -185,6 +192,7 @@ class Pipeline(NodeProtocol):
                 check_choice("protocol.window", self.window, ("unlimited",))
             else:
                 check_integer("protocol.window", self.window, 1, MAX_WINDOW)
+        flushes = self.schedule in ("gpipe", "1f1b") or (self._dfa and self.micro_batches is not None)
         if flushes and self.micro_batches is None:
             raise Conflict(
                 "protocol.micro_batches",
@@ -195,6 +203,8 @@ class Pipeline(NodeProtocol):
             check_integer("protocol.micro_batches", self.micro_batches, 1)
         elif self.micro_batches is not None:
             raise self._not_applicable("micro_batches", "'gpipe', '1f1b' or 'dfa'")
+
+    def _check_durations(self) -> None:
         for name in ("forward", "backward", "turn"):
             value = getattr(self, name)
             if name == "forward" or value is not None:
@@ -211,16 +221,9 @@ class Pipeline(NodeProtocol):
             raise self._not_applicable("feedback_s", "'dfa'")
         if self.reconstruct is not None:
             check_number("protocol.reconstruct", self.reconstruct, 0, math.inf)
-        if self.streams is not None:
-            check_integer("protocol.streams", self.streams, 1, 2)
-        if self.gossip_every is not None:
-            check_integer("protocol.gossip_every", self.gossip_every, 1)
 
     def _not_applicable(self, name: str, schedules: str) -> Conflict:
-        """Return the error for the setting ``name``, which the chosen pipeline schedule does not use.
-
-        ``schedules`` is a phrase that lists the schedules that do use the setting.
-        """
+        """Return the error for a setting that only other ``schedules`` use."""
         return Conflict(
             f"protocol.{name}",
             f"This setting applies only to the schedule {schedules}, but protocol.schedule is {self.schedule!r}. "
@@ -240,20 +243,17 @@ class Pipeline(NodeProtocol):
         reconstruct or recompute the stage's input, if the input was not stored. ``combined`` applies only to the last stage,
         which runs the forward and the backward pass of a batch as a single pass.
         """
-        default = self.forward if self.schedule == "petra" else 0.0
-        backward = (1.0 if self._dfa else 2.0) if self.backward is None else self.backward
+        backward = self.backward
+        if backward is None:
+            backward = 1.0 if self._dfa else 2.0
+        reconstruct = self.reconstruct
+        if reconstruct is None:
+            reconstruct = self.forward if self.schedule == "petra" else 0.0
         turn = self.forward + backward if self.turn is None else self.turn
-        return self.forward, backward + (default if self.reconstruct is None else self.reconstruct), turn
+        return self.forward, backward + reconstruct, turn
 
     def _costs_with_optimizer(self, optimizer_share: float) -> tuple[float, float, float]:
-        """Return the relative durations of a pipeline stage's passes, including the step of a learned optimizer.
-
-        The optimizer runs after each backward pass, so its time is added to that pass.
-
-        Returns:
-            The durations ``(forward, backward, combined)``, as multiples of the compute time of the stage's worker. ``combined``
-            is for the last stage, which fuses its forward and backward pass.
-        """
+        """Return :attr:`costs` with a learned optimizer's step added to the backward passes."""
         forward, backward, turn = self.costs
         # optimizer_share is relative to a whole gradient, which counts as three forward passes.
         optimizer = 3 * self.forward * optimizer_share
@@ -350,7 +350,6 @@ class Pipeline(NodeProtocol):
         requirements.choose("pipeline", (pattern,), f"with schedule = {self.schedule!r}")
         check_stages(costs.stages)
         stages = len(costs.stages)
-        n = topology.n
         if self.micro_batches not in (None, requirements.local_steps):
             raise Conflict(
                 "protocol.micro_batches",
@@ -359,35 +358,8 @@ class Pipeline(NodeProtocol):
                 f"{requirements.local_steps} and protocol.micro_batches is {self.micro_batches}. Set both to the same number.",
                 got=self.micro_batches,
             )
-        if not isinstance(topology, Topology):
-            raise Conflict(
-                "topology",
-                f"A pipeline sends activations forward and gradients backward, but the graph {topology.name!r} is directed. "
-                "Use an undirected graph, such as 'pipelines'.",
-                got=topology.name,
-            )
-        if n % stages:
-            advice = "Each worker holds one stage of one pipeline."
-            raise InvalidInput("topology.n", n, f"a multiple of {stages}, the number of stages", advice)
-        worker = np.arange(n)
-        ends = worker[worker % stages < stages - 1]
-        joined = set(map(tuple, topology.edges.tolist()))
-        for i in ends.tolist():
-            if (i, i + 1) not in joined:
-                raise Conflict(
-                    "topology",
-                    f"Workers {i} and {i + 1} hold the consecutive stages {i % stages} and {i % stages + 1}, but the graph "
-                    f"has no edge between them. Use the topology 'pipelines' with stages = {stages}.",
-                )
-            last = i - i % stages + stages - 1
-            if self._dfa and (i, last) not in joined:
-                raise Conflict(
-                    "topology",
-                    "In the schedule 'dfa', the last stage sends its error directly to every other stage, but the graph has "
-                    f"no edge between worker {i} (stage {i % stages}) and worker {last} (stage {stages - 1}). "
-                    f"Use the topology 'pipelines' with stages = {stages} and broadcast = true, or 'complete'.",
-                )
-        cluster = Cluster() if cluster is None else cluster
+        self._check_graph(topology, stages)
+        cluster = cluster or Cluster()
         if cluster.faults != Faults():
             raise Conflict(
                 "cluster.faults",
@@ -395,6 +367,44 @@ class Pipeline(NodeProtocol):
                 "Remove cluster.faults.",
                 got=cluster.faults,
             )
+        rate = self._batches_per_s(cluster, costs, topology.n) / stages
+        # The number of batches per update does not affect the timing. Resetting it lets more algorithms share a trace.
+        requirements = dataclasses.replace(requirements, local_steps=1)
+        return Environment(topology, rate, 1 / rate, requirements, cluster, costs)
+
+    def _check_graph(self, topology: Topology | DirectedTopology, stages: int) -> None:
+        """Check that the workers form whole pipelines with all the edges that they need."""
+        if not isinstance(topology, Topology):
+            raise Conflict(
+                "topology",
+                f"A pipeline sends activations forward and gradients backward, but the graph {topology.name!r} is directed. "
+                "Use an undirected graph, such as 'pipelines'.",
+                got=topology.name,
+            )
+        n = topology.n
+        if n % stages:
+            advice = "Each worker holds one stage of one pipeline."
+            raise InvalidInput("topology.n", n, f"a multiple of {stages}, the number of stages", advice)
+        edges = set(map(tuple, topology.edges.tolist()))
+        for i in _forwarding_workers(n, stages).tolist():
+            if (i, i + 1) not in edges:
+                raise Conflict(
+                    "topology",
+                    f"Workers {i} and {i + 1} hold the consecutive stages {i % stages} and {i % stages + 1}, but the graph "
+                    f"has no edge between them. Use the topology 'pipelines' with stages = {stages}.",
+                )
+            last = i - i % stages + stages - 1
+            if self._dfa and (i, last) not in edges:
+                raise Conflict(
+                    "topology",
+                    "In the schedule 'dfa', the last stage sends its error directly to every other stage, but the graph has "
+                    f"no edge between worker {i} (stage {i % stages}) and worker {last} (stage {stages - 1}). "
+                    f"Use the topology 'pipelines' with stages = {stages} and broadcast = true, or 'complete'.",
+                )
+
+    def _batches_per_s(self, cluster: Cluster, costs: StepCosts, n: int) -> float:
+        """Estimate the throughput of one pipeline, which a stage or a projection device limits."""
+        stages = len(costs.stages)
         batches_per_s = self.throughput(stages, costs.optimizer_share) * cluster.gradient_rate(n)
         if costs.stage_scales:
             # The slowest stage sets the pace of a full pipeline, whereas a single batch takes the sum of all stages' times.
@@ -406,11 +416,7 @@ class Pipeline(NodeProtocol):
         if costs.service is not None:
             for clients, _, cost in optical_loads(costs.service, cluster):
                 batches_per_s = min(batches_per_s, 1 / (len(clients) * cost.bottleneck_s))
-        rate = batches_per_s / stages
-        # The number of batches per update does not affect the timing. Resetting it lets more algorithms share a trace.
-        return Environment(
-            topology, rate, 1 / rate, dataclasses.replace(requirements, local_steps=1), cluster, costs
-        )
+        return batches_per_s
 
     def background_s(self, environment: Environment) -> float:
         """Return the seconds of a stage's two messages per batch, divided among its passes."""
@@ -447,24 +453,30 @@ class Pipeline(NodeProtocol):
         costs = environment.costs
         n = environment.topology.n
         stages = len(costs.stages)
-        below = np.flatnonzero(np.arange(n) % stages < stages - 1)
-        sizes = np.array(costs.activation_bytes or [(costs.message_bytes,) * 2] * (stages - 1), float)[
-            below % stages
-        ]
-        above = below + 1
+        workers = _forwarding_workers(n, stages)
+        stage = workers % stages
+        boundary_bytes = costs.activation_bytes or [(costs.message_bytes, costs.message_bytes)] * (stages - 1)
+        forward_bytes, backward_bytes = np.array(boundary_bytes, float)[stage].T
         if self._dfa:
-            above = below - below % stages + stages - 1
-            sizes[:, 1] = costs.error_bytes or costs.message_bytes
-        ends = np.concatenate([below, above]), np.concatenate([below + 1, below])
-        return LinkTable.between(environment.cluster_or_default.links, *ends, sizes.T.ravel(), seed)
+            backward_senders = workers - stage + stages - 1
+            backward_bytes[:] = costs.error_bytes or costs.message_bytes
+        else:
+            backward_senders = workers + 1
+        source = np.concatenate([workers, backward_senders])
+        target = np.concatenate([workers + 1, workers])
+        sizes_bytes = np.concatenate([forward_bytes, backward_bytes])
+        return LinkTable.between(environment.cluster_or_default.links, source, target, sizes_bytes, seed)
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return a dictionary from each worker's rank to the function that creates its node, which runs one pipeline stage."""
         n = environment.topology.n
         stages = len(environment.costs.stages)
-        limits = [
-            self.most_in_flight(stages) if self._dfa or stage == 0 else _NEVER for stage in range(stages)
-        ]
+        if self.schedule == "1f1b":
+            limits = list(range(stages, 0, -1))
+        elif self._dfa:
+            limits = [self.most_in_flight(stages)] * stages
+        else:
+            limits = [self.most_in_flight(stages)] + [_NEVER] * (stages - 1)
         plan = StagePlan(
             ops={op.name: op for op in self.ops(environment)},
             compute_times=ComputeTimes(environment.cluster_or_default, n, seed),
@@ -472,9 +484,8 @@ class Pipeline(NodeProtocol):
             two_streams=self._two_streams,
             flush=self.micro_batches or _NEVER,
             fills=self.schedule == "gpipe",
-            limits=list(range(stages, 0, -1)) if self.schedule == "1f1b" else limits,
+            limits=limits,
             feedback_ns=to_ns("protocol.feedback_s", self.feedback_s),
         )
-        return dict.fromkeys(
-            range(n), partial(FeedbackStage if self._dfa else BackpropagationStage, plan=plan)
-        )
+        stage_class = FeedbackStage if self._dfa else BackpropagationStage
+        return dict.fromkeys(range(n), partial(stage_class, plan=plan))

@@ -6,7 +6,7 @@ import inspect
 import math
 import warnings
 from collections.abc import Callable, Generator, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property, partial
 from numbers import Real
 from typing import Any, ClassVar
@@ -108,11 +108,14 @@ class Poisson(NodeProtocol):
 
     def __post_init__(self) -> None:
         check_number("protocol.max_utilization", self.max_utilization, 0, 1, above=True, below=True)
-        _check_rate("protocol.gradients_per_s", self.gradients_per_s, zero=True)
+        _check_rate("protocol.gradients_per_s", self.gradients_per_s, allow_zero=True)
         if self.exchanges_per_time_unit is not None:
-            _check_rate("protocol.exchanges_per_time_unit", self.exchanges_per_time_unit, zero=False)
+            _check_rate("protocol.exchanges_per_time_unit", self.exchanges_per_time_unit, allow_zero=False)
         if self.switch_s is not None:
-            _check_rate("protocol.switch_s", self.switch_s, zero=False)
+            _check_rate("protocol.switch_s", self.switch_s, allow_zero=False)
+        self._check_schedule()
+
+    def _check_schedule(self) -> None:
         if self.schedule is not None and (
             self.schedule not in tuple(SCHEDULES) or self.schedule in ("list", "push_sum")
         ):
@@ -122,15 +125,16 @@ class Poisson(NodeProtocol):
                 "the name of a schedule of time-varying graphs, other than 'list' and 'push_sum'",
                 suggest(str(self.schedule), SCHEDULES),
             )
-        takes = ("switch_s", *inspect.signature(SCHEDULES[self.schedule]).parameters) if self.schedule else ()
+        if self.schedule:
+            accepted = ("switch_s", *inspect.signature(SCHEDULES[self.schedule]).parameters)
+            reason = f"The schedule {self.schedule!r} does not take this setting. Remove it, or choose another schedule."
+        else:
+            accepted = ()
+            reason = "This setting applies only to time-varying graphs. Remove it, or set protocol.schedule."
         for name in ("switch_s", "rounds", "radius"):
-            if getattr(self, name) is not None and name not in takes:
-                reason = (
-                    f"The schedule {self.schedule!r} does not take this setting. Remove it, or choose another schedule."
-                    if self.schedule
-                    else "This setting applies only to time-varying graphs. Remove it, or set protocol.schedule."
-                )
-                raise Conflict(f"protocol.{name}", reason, got=getattr(self, name))
+            value = getattr(self, name)
+            if value is not None and name not in accepted:
+                raise Conflict(f"protocol.{name}", reason, got=value)
 
     def exchange_rate(self, requirements: Requirements) -> float:
         """Return ``exchanges_per_time_unit`` if it is set, and otherwise the rate in the algorithm's ``requirements``."""
@@ -165,27 +169,28 @@ class Poisson(NodeProtocol):
                 "Use an undirected graph, or the protocol Mailbox() or Rounds().",
                 got=topology.name,
             )
-        per_worker = self.exchange_rate(requirements)
-        rate, unit_s = float(self.gradients_per_s), 1.0
+        total_rate = self.exchange_rate(requirements) * topology.n / 2
+        gradients_per_s = float(self.gradients_per_s)
+        unit_s = 1.0
         if cluster is not None:
             self._check_cluster(requirements, cluster, pattern)
             unit_s = 1 / gradient_rate(topology, costs.service, cluster)
-            rate /= unit_s
+            gradients_per_s /= unit_s
         if pattern == "dual_exchange":
-            rate = 0.0
+            gradients_per_s = 0.0
         worst = None
         if self.schedule is not None:
             schedule = self._graphs(topology)
             topology = schedule.union()
-            each = [graph.with_total_rate(per_worker * topology.n / 2) for graph in schedule.topologies()]
-            worst = max(graph.chi_1 for graph in each), max(graph.chi_2 for graph in each)
-        topology = topology.with_total_rate(per_worker * topology.n / 2)
+            graphs = [graph.with_total_rate(total_rate) for graph in schedule.topologies()]
+            worst = max(graph.chi_1 for graph in graphs), max(graph.chi_2 for graph in graphs)
+        topology = topology.with_total_rate(total_rate)
         if cluster is None:
-            return Environment(topology, rate, unit_s, requirements, None, costs, worst)
+            return Environment(topology, gradients_per_s, unit_s, requirements, None, costs, worst)
         if cluster.links != Links() and costs.message_bytes:
             topology = self._within_capacity(topology, costs.message_bytes, cluster, unit_s)
         return Environment(
-            topology, rate, unit_s, requirements, cluster, costs, worst, exchanges_overlap=True
+            topology, gradients_per_s, unit_s, requirements, cluster, costs, worst, exchanges_overlap=True
         )
 
     def _check_cluster(self, requirements: Requirements, cluster: Cluster, pattern: str) -> None:
@@ -215,20 +220,17 @@ class Poisson(NodeProtocol):
     def _within_capacity(
         self, topology: Topology, message_bytes: int, cluster: Cluster, unit_s: float
     ) -> Topology:
-        """Return the topology with its exchange rates limited to what the network can carry.
-
-        No link or network interface (NIC) is then busy for more than the fraction ``max_utilization`` of the time.
-        """
-        links, requested = (
-            EdgeLinks(cluster.links.for_workers(topology.n), topology, message_bytes, 0),
-            topology.edge_rates,
-        )
-        limits = links.busy_s / (unit_s * self.max_utilization)
-        if not (limits @ requested > 1).any():
+        """Limit the edge rates so that no link or NIC is busier than ``max_utilization``."""
+        links = EdgeLinks(cluster.links.for_workers(topology.n), topology, message_bytes, 0)
+        requested = topology.edge_rates
+        load_per_rate = links.busy_s / (unit_s * self.max_utilization)
+        if not (load_per_rate @ requested > 1).any():
             return topology
         rates = links.capped(requested / unit_s, self.max_utilization) * unit_s
         if topology.rates_are_optimal:
-            rates = optimal_rates_within(topology.n, topology.edges, topology.total_rate, limits, rates)
+            rates = optimal_rates_within(
+                topology.n, topology.edges, topology.total_rate, load_per_rate, rates
+            )
         if self.exchanges_per_time_unit is not None and rates.sum() < 0.99 * topology.total_rate:
             warnings.warn(
                 f"protocol.exchanges_per_time_unit is {self.exchanges_per_time_unit:g}, but the links and NICs carry only "
@@ -239,11 +241,10 @@ class Poisson(NodeProtocol):
         return topology.with_edge_rates(rates)
 
     def _graphs(self, topology: Topology) -> Schedule:
-        given = {
-            name: getattr(self, name) for name in ("rounds", "radius") if getattr(self, name) is not None
-        }
+        options = {"rounds": self.rounds, "radius": self.radius}
+        arguments = {name: value for name, value in options.items() if value is not None}
         assert self.schedule is not None
-        return SCHEDULES[self.schedule](topology, **given)
+        return SCHEDULES[self.schedule](topology, **arguments)
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of events per gradient, including the events of exchanges."""
@@ -280,7 +281,7 @@ class Poisson(NodeProtocol):
             seed: The seed of the run's random streams.
         """
         if environment.cluster is None:
-            return _Ticks(self, environment, stop, int(seed))
+            return _IdealTrace(self, environment, stop, int(seed))
         return super().stream(environment, stop, seed)
 
     def run(
@@ -331,16 +332,16 @@ class Poisson(NodeProtocol):
                 partial(self._time_varying_ticks, environment, seed), horizon_s, environment.time_unit_s
             )
         topology = environment.undirected
-        rates, (low, high) = topology.edge_rates / environment.time_unit_s, topology.edges.T
+        rates = topology.edge_rates / environment.time_unit_s
+        low, high = topology.edges.T
         return PoissonClocks(seed, Purpose.EXCHANGE_CLOCK, low, high, rates, horizon_s)
 
     def _time_varying_ticks(
         self, environment: Environment, seed: int, horizon_s: float
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Draw the Poisson clock ticks of a time-varying graph up to ``horizon_s``, and return their times (ns) and edges.
+        """Return the times in nanoseconds and the edges of the ticks on a time-varying graph.
 
-        An edge's rate changes whenever the graph changes. The ticks are therefore drawn by time rescaling: they are first drawn
-        at a constant rate, and then mapped through the inverse of the edge's cumulative rate.
+        Ticks are drawn at a constant rate, and mapped through the inverse of the edge's cumulative rate.
         """
         topology = environment.undirected
         schedule = self._graphs(topology)
@@ -349,29 +350,34 @@ class Poisson(NodeProtocol):
         if switch_s is None:
             assert environment.worst is not None
             switch_s = environment.time_unit_s / (environment.worst[0] * topology.total_rate)
-        pieces = np.arange(math.ceil(horizon_s / switch_s))
-        starts_s, piece_rates = pieces * switch_s, rates[pieces % schedule.period]
+        periods = np.arange(math.ceil(horizon_s / switch_s))  # Each period uses one graph.
+        starts_s = periods * switch_s
         ends_s = np.minimum(starts_s + switch_s, horizon_s)
-        passed = np.cumsum((ends_s - starts_s)[:, None] * piece_rates, axis=0)
-        low, high = topology.edges[:, 0], topology.edges[:, 1]
-        ticks_ns, edge = poisson_ticks(
-            seed, Purpose.EXCHANGE_CLOCK, low, high, passed[-1] / horizon_s, horizon_s
-        )
-        for k in np.unique(edge):
-            mine = slice(*np.searchsorted(edge, [k, k + 1]))
-            own_time = ticks_ns[mine] / 1e9 * (passed[-1, k] / horizon_s)
-            piece = np.minimum(np.searchsorted(passed[:, k], own_time, side="right"), len(pieces) - 1)
-            left = passed[piece, k] - own_time
-            late_s = np.divide(
-                left, piece_rates[piece, k], out=np.zeros_like(left), where=piece_rates[piece, k] > 0
-            )
-            ticks_ns[mine] = np.rint(np.clip(ends_s[piece] - late_s, starts_s[piece], ends_s[piece]) * 1e9)
-        return ticks_ns, edge
+        period_rates = rates[periods % schedule.period]
+        expected_ticks = np.cumsum((ends_s - starts_s)[:, None] * period_rates, axis=0)
+        mean_rates = expected_ticks[-1] / horizon_s
+
+        def rescaled_ns(edge: int, uniform_ns: np.ndarray) -> np.ndarray:
+            progress = uniform_ns / 1e9 * mean_rates[edge]  # in expected ticks
+            period = np.searchsorted(expected_ticks[:, edge], progress, side="right")
+            period = np.minimum(period, len(periods) - 1)
+            ticks_left = expected_ticks[period, edge] - progress
+            rate = period_rates[period, edge]
+            left_s = np.divide(ticks_left, rate, out=np.zeros_like(ticks_left), where=rate > 0)
+            return np.rint(np.clip(ends_s[period] - left_s, starts_s[period], ends_s[period]) * 1e9)
+
+        low, high = topology.edges.T
+        ticks_ns, edges = poisson_ticks(seed, Purpose.EXCHANGE_CLOCK, low, high, mean_rates, horizon_s)
+        for edge in np.unique(edges):
+            start, stop = np.searchsorted(edges, [edge, edge + 1])
+            ticks_ns[start:stop] = rescaled_ns(edge, ticks_ns[start:stop])
+        return ticks_ns, edges
 
 
 def _warning_of_long_delays(environment: Environment, horizon_s: float) -> str | None:
     """Return a warning if the exchanges of some edge take longer than the whole run, or None."""
-    delays, topology = environment.delayed.delays, environment.undirected
+    delays = environment.delayed.delays
+    topology = environment.undirected
     if delays is None:
         return None
     delays_s = np.where(topology.edge_rates > 0, delays, 0.0) * environment.time_unit_s
@@ -386,130 +392,126 @@ def _warning_of_long_delays(environment: Environment, horizon_s: float) -> str |
 
 
 @dataclass(frozen=True)
-class _Ticks:
-    """A generator of the trace of the Poisson protocol without a cluster, where gradients and exchanges take no time.
-
-    Every event is a tick of a Poisson clock. The events are yielded in consecutive parts, as
-    :class:`decentral.trace.stream.Source` specifies.
-    """
+class _IdealTrace:
+    """The lazy trace of a run without a cluster, in which every event is the tick of a clock."""
 
     protocol: Poisson
     environment: Environment
     stop: Stop
     seed: int
-    _rates: np.ndarray = field(init=False)
 
-    def __post_init__(self) -> None:
-        object.__setattr__(
-            self, "_rates", np.full(self.environment.topology.n, self.environment.gradients_per_s)
-        )
+    @cached_property
+    def _rates(self) -> np.ndarray:
+        return np.full(self.environment.topology.n, self.environment.gradients_per_s)
 
     @cached_property
     def horizon_s(self) -> float:
-        """The simulated time in seconds at which the run ends.
-
-        If the run stops after a number of gradients, this is the time of the last gradient. Otherwise it is the requested time,
-        or the time of the last event if rounding to nanoseconds has moved that event just beyond the requested time.
-        """
+        """The simulated time in seconds at which the run ends."""
         if isinstance(self.stop, StopAtTime):
             horizon_s = float(self.stop.time_s)
             if round(horizon_s * 1e9) / 1e9 <= horizon_s:
                 return horizon_s
-            return max([horizon_s, *(piece.time_s[-1] for piece in self.pieces(2**18) if len(piece))])
+            # Rounding to nanoseconds may have moved the last event beyond the requested time.
+            ends_s = [piece.time_s[-1] for piece in self.pieces(PIECE_EVENTS) if len(piece)]
+            return max([horizon_s, *ends_s])
         if self.environment.gradients_per_s <= 0:
             raise _no_gradients(self.stop)
-        clocks, done, border_ns = self._clocks(math.inf), 0, 0
-        expected = min(2.0**20, self.stop.gradients)
+        return self._time_of_gradient_s(self.stop.gradients)
+
+    def _time_of_gradient_s(self, number: int) -> float:
+        clocks = self._clocks(math.inf)
+        ticks_per_block = min(2.0**20, number)
+        ticks_left = number
+        border_ns = 0
         while True:
-            border_ns += math.ceil(1e9 * expected / self._rates.sum())
-            ticks_ns, _ = clocks.until(border_ns, expected)
-            if done + len(ticks_ns) >= self.stop.gradients:
-                return float(np.sort(ticks_ns)[self.stop.gradients - done - 1] / 1e9)
-            done += len(ticks_ns)
+            border_ns += math.ceil(1e9 * ticks_per_block / self._rates.sum())
+            ticks_ns, _ = clocks.until(border_ns, ticks_per_block)
+            if len(ticks_ns) >= ticks_left:
+                return float(np.sort(ticks_ns)[ticks_left - 1] / 1e9)
+            ticks_left -= len(ticks_ns)
 
     def _clocks(self, horizon_s: float) -> PoissonClocks:
         workers = np.arange(self.environment.undirected.n)
         return PoissonClocks(self.seed, Purpose.GRADIENT_CLOCK, workers, workers, self._rates, horizon_s)
 
     def pieces(self, events: int) -> Iterator[Trace]:
-        """Yield the run's trace in consecutive parts that cover equal spans of time and hold about ``events`` events each."""
+        """Yield pieces that cover equal spans of time and hold about ``events`` events each."""
         topology = self.environment.undirected
         if isinstance(self.stop, StopAtTime):
-            end_s, left = float(self.stop.time_s), math.inf
-            gradients = self._clocks(end_s)
+            end_s = float(self.stop.time_s)
+            gradients_left = math.inf
+            gradient_clocks = self._clocks(end_s)
         else:  # The exact time of the last gradient may be just after the nanosecond to which it is rounded.
-            end_s, left = self.horizon_s, self.stop.gradients
-            gradients = self._clocks(math.inf)
-        exchanges = self.protocol.edge_clocks(self.environment, self.seed, end_s)
-        rates = self._rates.sum(), topology.total_rate / self.environment.time_unit_s
+            end_s = self.horizon_s
+            gradients_left = self.stop.gradients
+            gradient_clocks = self._clocks(math.inf)
+        edge_clocks = self.protocol.edge_clocks(self.environment, self.seed, end_s)
+        gradients_per_s = self._rates.sum()
+        exchanges_per_s = topology.total_rate / self.environment.time_unit_s
         # Every piece reads every clock, so pieces must not be much smaller than the graph.
-        span_ns = math.ceil(1e9 * max(events, (topology.n + len(topology.edges)) // 2) / sum(rates))
-        last_ns, border_ns, done = round(end_s * 1e9), 0, False
+        events = max(events, (topology.n + len(topology.edges)) // 2)
+        span_ns = math.ceil(1e9 * events / (gradients_per_s + exchanges_per_s))
+        last_ns = round(end_s * 1e9)
+        border_ns = 0
+        done = False
         while not done:
             border_ns = min(border_ns + span_ns, last_ns)
             done = border_ns == last_ns
-            gradient_ns, worker = gradients.until(border_ns, span_ns / 1e9 * rates[0])
-            if len(gradient_ns) > left:  # Other workers may tick at the instant of the last gradient.
-                kept = np.sort(np.argsort(gradient_ns, kind="stable")[:left])
-                gradient_ns, worker = gradient_ns[kept], worker[kept]
-            left -= len(gradient_ns)
-            exchange_ns, edge = exchanges.until(border_ns, span_ns / 1e9 * rates[1])
+            gradient_ns, worker = gradient_clocks.until(border_ns, span_ns / 1e9 * gradients_per_s)
+            if (
+                len(gradient_ns) > gradients_left
+            ):  # Other workers may tick at the instant of the last gradient.
+                kept = np.sort(np.argsort(gradient_ns, kind="stable")[:gradients_left])
+                gradient_ns = gradient_ns[kept]
+                worker = worker[kept]
+            gradients_left -= len(gradient_ns)
+            exchange_ns, edge = edge_clocks.until(border_ns, span_ns / 1e9 * exchanges_per_s)
             replica = Replica(self.seed, end_s)
             yield _ordered(gradient_ns, worker, exchange_ns, topology.edges[edge], topology.n, replica)
 
 
 class _TimeVaryingClocks:
-    """The Poisson clocks that trigger gossip exchanges on the edges of a time-varying graph.
+    """The edge clocks of a time-varying graph, whose ticks up to a time t are ``draw(t)``.
 
-    The ticks are drawn in advance and read in order of time with :meth:`until`, as in :class:`~decentral.cluster.PoissonClocks`.
-
-    Args:
-        draw: A function that takes a time in seconds, and returns the times and the edges of all ticks from 0 up to it.
-        horizon_s: The end of the run in seconds. It may be infinite.
-        first_s: The time in seconds up to which ticks are drawn at first, if ``horizon_s`` is infinite. This time is doubled
-            whenever more ticks are needed.
+    With an infinite horizon, t starts at ``first_s`` and doubles whenever more ticks are needed.
     """
 
     def __init__(
         self, draw: Callable[[float], tuple[np.ndarray, np.ndarray]], horizon_s: float, first_s: float
     ) -> None:
-        self._draw, self._is_endless = draw, math.isinf(horizon_s)
-        self._drawn_s, self._next_s = -1.0, first_s if self._is_endless else horizon_s
-        self._ticks_ns, self._edge = np.zeros(0, np.int64), np.zeros(0, np.int32)
+        self._draw = draw
+        self._is_endless = math.isinf(horizon_s)
+        self._drawn_s = -1.0
+        self._next_s = first_s if self._is_endless else horizon_s
+        self._ticks_ns = np.zeros(0, np.int64)
+        self._edge = np.zeros(0, np.int32)
 
     def until(self, border_ns: int, expected: float) -> tuple[np.ndarray, np.ndarray]:
-        """Return the times in nanoseconds and the edges of all ticks since the previous call, up to ``border_ns``."""
+        """Return the times and the edges of the ticks since the previous call."""
         # The blocks have fixed boundaries, so the ticks do not depend on how the caller reads them.
         while self._drawn_s < 0 or (self._is_endless and round(self._drawn_s * 1e9) < border_ns):
             ticks_ns, edge = self._draw(self._next_s)
             order = np.argsort(ticks_ns, kind="stable")
             order = order[ticks_ns[order] > round(self._drawn_s * 1e9)]
-            self._ticks_ns, self._edge = (
-                np.append(self._ticks_ns, ticks_ns[order]),
-                np.append(self._edge, edge[order]),
-            )
-            self._drawn_s, self._next_s = self._next_s, 2 * self._next_s
+            self._ticks_ns = np.append(self._ticks_ns, ticks_ns[order])
+            self._edge = np.append(self._edge, edge[order])
+            self._drawn_s = self._next_s
+            self._next_s = 2 * self._next_s
         count = int(np.searchsorted(self._ticks_ns, border_ns, side="right"))
-        (ticks_ns, self._ticks_ns), (edge, self._edge) = (
-            np.split(self._ticks_ns, [count]),
-            np.split(self._edge, [count]),
-        )
+        ticks_ns, self._ticks_ns = np.split(self._ticks_ns, [count])
+        edge, self._edge = np.split(self._edge, [count])
         return ticks_ns, edge
 
 
-def _ordered(gradient_ns, worker, exchange_ns, ends, n: int, replica: Replica) -> Trace:
-    """Merge a run's gradients and pairwise exchanges into one ``Trace``, sorted by time.
-
-    At equal times, gradients come before exchanges. Other ties keep the order of the input.
-
-    Args:
-        gradient_ns: The time of each gradient.
-        worker: The worker of each gradient.
-        exchange_ns: The time of each exchange.
-        ends: The two workers of each exchange, shape ``(exchanges, 2)``.
-        n: The number of workers.
-        replica: The metadata of the run, such as its seed.
-    """
+def _ordered(
+    gradient_ns: np.ndarray,
+    worker: np.ndarray,
+    exchange_ns: np.ndarray,
+    ends: np.ndarray,
+    n: int,
+    replica: Replica,
+) -> Trace:
+    """Merge gradients and exchanges into a trace. At equal times, gradients come first."""
     ticks_ns = np.concatenate([gradient_ns, exchange_ns])
     order = np.argsort(ticks_ns, kind="stable")
     op = np.zeros(len(ticks_ns), np.uint8)
@@ -528,7 +530,7 @@ def _no_gradients(stop: StopAtGradients) -> InvalidInput:
     )
 
 
-def _check_rate(name: str, rate: float, *, zero: bool) -> None:
-    number = isinstance(rate, Real) and not isinstance(rate, bool) and math.isfinite(rate)
-    if not number or rate < 0 or (rate == 0 and not zero):
-        raise InvalidInput(name, rate, f"a finite number {'>=' if zero else '>'} 0")
+def _check_rate(name: str, rate: float, *, allow_zero: bool) -> None:
+    is_number = isinstance(rate, Real) and not isinstance(rate, bool) and math.isfinite(rate)
+    if not is_number or rate < 0 or (rate == 0 and not allow_zero):
+        raise InvalidInput(name, rate, f"a finite number {'>=' if allow_zero else '>'} 0")

@@ -49,13 +49,9 @@ class Recorded:
 
     @cached_property
     def _log(self) -> tuple[Trace, float]:
-        """A pair of the replayed file's events (a trace) and their start time.
-
-        The start time is in seconds on the file's own clock, such as Unix time.
-        """
-        if str(self.path).endswith(".npz") and files.read_arrays(
-            self.path, "protocol.path", "a trace file", only=("header",)
-        ):
+        """The file's events, and their start in seconds on its own clock, such as Unix time."""
+        is_archive = str(self.path).endswith(".npz")
+        if is_archive and files.read_arrays(self.path, "protocol.path", "a trace file", only=("header",)):
             return Trace.load(self.path).replica(0), 0.0
         return read_log(self.path)
 
@@ -87,15 +83,14 @@ class Recorded:
                 "The protocol 'recorded' reads all times from its file, so it cannot use a cluster. Remove the cluster.",
             )
         trace = self.trace
-        happened = [op for op in trace.ops if trace.counts[op.name]]
-        for op in happened:
+        used_ops = [op for op in trace.ops if trace.counts[op.name]]
+        for op in used_ops:
             if op.pattern and op.pattern not in requirements.patterns:
                 requirements.choose("recorded", (op.pattern,), f"with a file that has {op.name!r} events")
-        if PULL.pattern in requirements.patterns and any(
-            op.gradients and op.changes("worker") for op in happened
-        ):
+        has_local_updates = any(op.gradients and op.changes("worker") for op in used_ops)
+        if has_local_updates and PULL.pattern in requirements.patterns:
             requirements.choose("recorded", (), "with a file in which workers update their own models")
-        if {SEND, RESET, COPY} & set(happened):
+        if {SEND, RESET, COPY} & set(used_ops):
             requirements.check_sum(Cluster(), "recorded, whose file has 'send', 'reset' or 'copy' events,")
         if topology.n != trace.n_workers:
             raise InvalidInput(
@@ -123,24 +118,11 @@ class Recorded:
         replica = dataclasses.replace(trace.replicas[0], seed=int(seed))
         trace = dataclasses.replace(trace, replicas=(replica,))
         if isinstance(stop, StopAtTime):
-            stop_s, horizon_s, start_s = stop.time_s, trace.horizon_s, self._log[1]
-            rounding_s = 2 * math.ulp(stop_s)  # For a Unix time, this is a few tenths of a microsecond.
-            if stop_s > horizon_s:
-                stop_s += rounding_s - start_s
-            if not 0 < stop_s <= horizon_s + 2 * rounding_s:
-                clock = (
-                    f"A timestamp of the log, from {start_s:.12g} to {start_s + horizon_s:.12g}, is also accepted."
-                    if start_s
-                    else ""
-                )
-                allowed = f"at most {horizon_s:g} s, the duration of {self.path}"
-                raise InvalidInput("stop.time_s", stop.time_s, allowed, clock)
-            stop_s = min(stop_s, horizon_s)
+            stop_s = self._elapsed_s(stop.time_s)
             cut = trace.cut(int(np.searchsorted(trace.time_s, stop_s, side="right")))
             return dataclasses.replace(cut, replicas=(dataclasses.replace(replica, horizon_s=stop_s),))
-        done = np.cumsum(trace.gradients_of_events)
-        if not done.size or done[-1] < stop.gradients:
-            most = int(done[-1]) if done.size else 0
+        most = int(trace.gradients_of_events.sum())
+        if most < stop.gradients:
             raise InvalidInput(
                 "stop.gradients", stop.gradients, f"at most {most}, the number of gradients in {self.path}"
             )
@@ -148,6 +130,22 @@ class Recorded:
         # If gradients overlap with a mixing step, that step belongs to the round of the gradients that follow it.
         has_rounds = patterns & {"average", "sync"} or ("mix" in patterns and GRADIENT_START not in trace.ops)
         return trace.up_to(stop.gradients, completes_round=bool(has_rounds))[1]
+
+    def _elapsed_s(self, time_s: float) -> float:
+        """Convert a stopping time, which may be a timestamp, to seconds since the file's start."""
+        trace, start_s = self._log
+        horizon_s = trace.horizon_s
+        rounding_s = 2 * math.ulp(time_s)  # For a Unix time, this is a few tenths of a microsecond.
+        elapsed_s = time_s
+        if time_s > horizon_s:
+            elapsed_s += rounding_s - start_s
+        if 0 < elapsed_s <= horizon_s + 2 * rounding_s:
+            return min(elapsed_s, horizon_s)
+        advice = ""
+        if start_s:
+            advice = f"A timestamp of the log, from {start_s:.12g} to {start_s + horizon_s:.12g}, is also accepted."
+        allowed = f"at most {horizon_s:g} s, the duration of {self.path}"
+        raise InvalidInput("stop.time_s", time_s, allowed, advice)
 
     stream = timeline
     """An alias of :meth:`timeline`, because a trace can itself be read piece by piece."""

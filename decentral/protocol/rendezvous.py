@@ -39,20 +39,19 @@ The wait must also exceed half of the run.
 
 
 def poisson_counts(mean: float, uniforms: Iterator[float]) -> Iterator[int]:
-    """Yield Poisson-distributed random integers with the given mean, one for each uniform random number in ``uniforms``.
-
-    The method is inverse transform sampling.
-    """
+    """Turn uniform random numbers into Poisson counts by inverse transform sampling."""
     if mean > _POISSON_PART:
         parts = math.ceil(mean / _POISSON_PART)
         terms = poisson_counts(mean / parts, uniforms)
         while True:
             yield sum(itertools.islice(terms, parts))
-    at_zero, limit = math.exp(-mean), 2 * mean + 60  # Beyond the limit, only rounding errors are left.
-    for left in uniforms:
-        probability, count = at_zero, 0
-        while left >= probability and count < limit:
-            left -= probability
+    probability_of_zero = math.exp(-mean)
+    limit = 2 * mean + 60  # Beyond the limit, only rounding errors are left.
+    for mass_left in uniforms:
+        probability = probability_of_zero
+        count = 0
+        while mass_left >= probability and count < limit:
+            mass_left -= probability
             count += 1
             probability *= mean / count
         yield count
@@ -75,7 +74,7 @@ def _spaced_by(gaps: Iterator[int]) -> Iterator[int]:
 
 
 class RendezvousWorker(ExchangeWorker):
-    """A worker of :class:`Rendezvous`. It computes gradients and requests exchanges from the :class:`Matchmaker`."""
+    """A worker that computes gradients and requests exchanges from the :class:`Matchmaker`."""
 
     def __init__(self, ctx: Context) -> None:
         protocol: Any = ctx.protocol
@@ -97,10 +96,7 @@ class RendezvousWorker(ExchangeWorker):
         self._request(int(self.ctx.n_workers > 1))
 
     def on_gradient_done(self) -> None:
-        """After a finished gradient, request new exchanges from the node that pairs workers, and start the next gradient.
-
-        With blocking gossip (``wait=True``), the next gradient starts only after these exchanges.
-        """
+        """Request new exchanges, and start the next gradient unless gossip is blocking."""
         self._request(next(self.counts))
 
     def _request(self, exchanges: int) -> None:
@@ -114,11 +110,11 @@ class RendezvousWorker(ExchangeWorker):
         self.ctx.compute()
 
     def on_crash(self) -> None:
-        """Notify the matchmaker (the node that pairs workers) that this worker is down, so that it is not paired."""
+        """Tell the matchmaker that this worker is down."""
         self.announce()
 
     def on_recovery(self) -> None:
-        """Notify the matchmaker (the node that pairs workers) that this worker can be paired again."""
+        """Tell the matchmaker that this worker is up."""
         self.announce()
 
 
@@ -281,11 +277,9 @@ class Rendezvous(NodeProtocol):
 
         This is ``exchanges_per_gradient`` if it is set, and otherwise the rate in the algorithm's ``requirements``.
         """
-        return (
-            requirements.exchanges_per_time_unit
-            if self.exchanges_per_gradient is None
-            else self.exchanges_per_gradient
-        )
+        if self.exchanges_per_gradient is None:
+            return requirements.exchanges_per_time_unit
+        return self.exchanges_per_gradient
 
     def environment(
         self,
@@ -329,12 +323,9 @@ class Rendezvous(NodeProtocol):
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per gradient, counting the gradient's own events and those of exchanges."""
-        events = {"paired": 3, "atomic": 1, "stale": 4}[self.messages]
-        return (
-            2
-            + 2 * (environment.costs.service is not None)
-            + events * self.exchange_rate(environment.requirements) / 2
-        )
+        gradient_events = 2 if environment.costs.service is None else 4
+        exchange_events = {"paired": 3, "atomic": 1, "stale": 4}[self.messages]
+        return gradient_events + exchange_events * self.exchange_rate(environment.requirements) / 2
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return the constructors of the protocol's nodes, keyed by rank: one for each worker, and one for a matchmaker.
@@ -364,12 +355,15 @@ class Rendezvous(NodeProtocol):
         Raises:
             RunFailed: The workers are deadlocked.
         """
-        environment, horizon_ns, matchmaker = run.environment, run.horizon_ns, run.nodes[COORDINATOR]
-        waiting, now_s = matchmaker.waiting, matchmaker.ctx.now_s
+        environment = run.environment
+        horizon_ns = run.horizon_ns
+        matchmaker = run.nodes[COORDINATOR]
+        waiting = matchmaker.waiting
+        now_s = matchmaker.ctx.now_s
         if run.stalled and waiting:
-            some = "; ".join(map(matchmaker.describe, sorted(waiting)[:3]))
+            waits = "; ".join(map(matchmaker.describe, sorted(waiting)[:3]))
             raise RunFailed(
-                f"rendezvous: the run is deadlocked from {now_s:g} s on, because no worker can be paired: {some}. "
+                f"rendezvous: the run is deadlocked from {now_s:g} s on, because no worker can be paired: {waits}. "
                 "Check cluster.faults for crashes or partitions that never end, or stop the run earlier.",
                 now_s,
             )

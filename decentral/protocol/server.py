@@ -22,27 +22,26 @@ from decentral.trace.ops import ABANDON, EVALUATE, PULL, PUSH, STEP, SUBMIT, Op
 
 
 class GradientWorker(Node):
-    """A worker of the parameter server protocol, which pulls the parameters, computes a gradient and pushes it.
+    """A worker without a model, whose one slot holds first the parameters and then the gradient.
 
-    It has no model of its own. A single buffer holds first the parameters and then the gradient.
-
-    Attributes:
-        idle_since_ns: The time at which the worker last tried to pull the parameters, or was blocked from pushing by a network
-            partition. If the worker is stuck, it has been idle since this time.
+    ``idle_since_ns`` is the time of its last attempt to pull, or of a push that a partition blocked.
     """
 
     def __init__(self, ctx: Context) -> None:
         super().__init__(ctx)
-        self.server, self.idle_since_ns = ctx.n_workers, 0
+        self.server = ctx.n_workers
+        self.idle_since_ns = 0
         self._slot: Slot = -1
-        self._version, self._pulls_after_outage = 0, False
+        self._version = 0
+        self._pulls_after_outage = False
 
     def on_start(self) -> None:
-        """Request the initial parameters from the server, unless the worker crashes at the very start of the run."""
+        """Pull the initial parameters, unless the worker crashes at this instant."""
         self.ctx.defer(self._pull)
 
     def _pull(self) -> None:
-        self.idle_since_ns, self._pulls_after_outage = self.ctx.now_ns, not self.ctx.is_up
+        self.idle_since_ns = self.ctx.now_ns
+        self._pulls_after_outage = not self.ctx.is_up
         if self.ctx.is_up:
             self.ctx.notify(self.server, "request_parameters", self.ctx.rank)
 
@@ -53,7 +52,8 @@ class GradientWorker(Node):
     def on_arrival(self, message: Message) -> None:
         """Compute a gradient at the parameters that have arrived, or pull them again if they were lost."""
         assert message.slot is not None
-        self._slot, (self._version, index) = message.slot, message.tag
+        self._slot = message.slot
+        self._version, index = message.tag
         if message.lost:
             self._abandon()
         elif self.ctx.is_up:
@@ -89,24 +89,26 @@ class GradientWorker(Node):
             self._abandon()
 
     def on_recovery(self) -> None:
-        """Request the parameters from the server again, if this worker's outage has interrupted or prevented its last pull."""
+        """Repeat a pull that the outage has interrupted or prevented."""
         if self._pulls_after_outage:
             self._pull()
 
 
 class ParameterServer(Node):
-    """The server node of the parameter server protocol, which holds the global model and applies the workers' gradients.
+    """The node that holds the global model and applies the workers' gradients.
 
     Attributes:
         version: The number of updates so far.
-        held_since_ns: For each worker, the last time at which a network partition kept the server from sending it the parameters.
+        held_since_ns: When a partition last blocked the parameters for each worker.
     """
 
     def __init__(self, ctx: Context) -> None:
         super().__init__(ctx)
-        self.version, self.held_since_ns = 0, [0] * ctx.n_workers
+        self.version = 0
+        self.held_since_ns = [0] * ctx.n_workers
         self._optimizer_ns = round(ctx.environment.costs.optimizer_s * 1e9)
-        self._is_busy, self._backlog = False, deque[Message]()
+        self._is_busy = False
+        self._backlog = deque[Message]()
         self._batch: list[Message] = []
         self._batched = [0] * ctx.n_workers
         # A worker has one request at a time, which is replaced if a live run replaces its process.
@@ -118,16 +120,15 @@ class ParameterServer(Node):
         """Do nothing, because the workers ask for the first parameters."""
 
     def request_parameters(self, worker: int) -> None:
-        """Handle a worker's request for the parameters.
-
-        They are sent after all gradients that arrive at the current time have been applied.
-        """
-        self._requests[worker] = self._serial = self._serial + 1
+        """Send the parameters once all gradients that arrive at this instant are applied."""
+        self._serial += 1
+        self._requests[worker] = self._serial
         self.ctx.defer(self._send_parameters, (worker, self._serial))
 
     def _send_parameters(self, request: tuple[int, int]) -> None:
-        ctx, worker = self.ctx, request[0]
-        if self._requests.get(worker) != request[1]:
+        ctx = self.ctx
+        worker, serial = request
+        if self._requests.get(worker) != serial:
             return
         if ctx.can_reach(worker):
             ctx.transmit(ctx.link(worker), None, request, on_departure=self._read_parameters)
@@ -140,7 +141,8 @@ class ParameterServer(Node):
         if self._requests.get(worker) == serial:
             message.slot = self._slots[worker] = self.ctx.new_slot("gradient")
             # A step's replay numbers each worker's mini-batches by the gradients that were used, not those computed.
-            message.tag = self.version, None if self.protocol.batch is None else self._batched[worker]
+            batch_index = None if self.protocol.batch is None else self._batched[worker]
+            message.tag = (self.version, batch_index)
             self.ctx.execute(PULL, worker, 0, message.slot)
 
     def on_process_lost(self, worker: int) -> None:
@@ -149,23 +151,17 @@ class ParameterServer(Node):
         self._slots.pop(worker, None)
 
     def on_arrival(self, message: Message) -> None:
-        """Handle a worker's gradient that arrives at the server.
-
-        If the server is busy with an optimizer step, the gradient waits in a queue. A gradient that was lost or is too stale is
-        discarded. Any other gradient is applied, or added to the current batch if the server averages several gradients per
-        update.
-        """
+        """Process a gradient, or queue it while an optimizer step is in progress."""
         if self._is_busy:
             self._backlog.append(message)
-        elif (
-            self._optimizer_ns
-            and self._accepts(message)
-            and len(self._batch) + 1 == (self.protocol.batch or 1)
-        ):
+        elif self._optimizer_ns and self._completes_batch(message):
             self._is_busy = True
             self.ctx.call_at(self.ctx.now_ns + self._optimizer_ns, self._finish_step, message, order=-1)
         else:
             self._process(message)
+
+    def _completes_batch(self, message: Message) -> bool:
+        return self._accepts(message) and len(self._batch) + 1 == (self.protocol.batch or 1)
 
     def _finish_step(self, message: Message) -> None:
         self._is_busy = False
@@ -182,25 +178,31 @@ class ParameterServer(Node):
 
     def _accepts(self, message: Message) -> bool:
         limit = 1 if self.protocol.batch is not None else self.protocol.max_delay
-        return not message.lost and (limit is None or self.version - message.tag[0] < limit)
+        version, _ = message.tag
+        return not message.lost and (limit is None or self.version - version < limit)
 
     def _process(self, message: Message) -> None:
-        ctx, worker, size = self.ctx, message.sender, self.protocol.batch
+        ctx = self.ctx
+        worker = message.sender
+        batch_size = self.protocol.batch
         if self._slots.get(worker) != message.slot:
             return
-        took_ns = ctx.now_ns - message.tag[1]
+        _, finished_ns = message.tag
+        took_ns = ctx.now_ns - finished_ns
         if not self._accepts(message):
             ctx.execute(ABANDON, worker, message.slot, took_ns=took_ns)
-        elif size is None:
+        elif batch_size is None:
             ctx.execute(PUSH, worker, 0, message.slot, took_ns=took_ns)
             self.version += 1
         else:
             self._batch.append(message)
             self._batched[worker] += 1
-            if len(self._batch) == size:
-                slots: list[Any] = [each.slot for each in self._batch]
-                ctx.step([each.sender for each in self._batch], [1 / size] * size, slots, took_ns)
-                self._batch, self.version = [], self.version + 1
+            if len(self._batch) == batch_size:
+                slots: list[Any] = [gradient.slot for gradient in self._batch]
+                senders = [gradient.sender for gradient in self._batch]
+                ctx.step(senders, [1 / batch_size] * batch_size, slots, took_ns)
+                self._batch = []
+                self.version += 1
         self.request_parameters(worker)
 
 
@@ -339,23 +341,24 @@ class Server(NodeProtocol):
         Raises:
             RunFailed: No worker can ever compute a gradient again.
         """
-        if run.stalled:
-            n, nodes = run.n_workers, run.nodes
-            _, unfinished = run.transport.message_counts(run.now_ns)
-            if unfinished.any() or run.transport.table.latency_ns.max() >= LONGEST_NS:
-                raise RunFailed(
-                    f"server: no worker computes again after {run.now_ns / 1e9:g} s, because the network is so slow that the "
-                    f"messages in flight do not arrive within {LONGEST_NS / 1e9:.2g} s, the longest time that can be simulated. "
-                    "Check the rates (bytes/s) and latencies (s) of cluster.links and cluster.server_nic_bytes_per_s.",
-                    run.now_ns / 1e9,
-                )
-            since_ns = np.maximum(
-                [nodes[worker].idle_since_ns for worker in range(n)], nodes[n].held_since_ns
-            )
-            last, since_s = int(since_ns.argmax()), float(since_ns.max()) / 1e9
+        if not run.stalled:
+            return
+        n = run.n_workers
+        nodes = run.nodes
+        _, unfinished = run.transport.message_counts(run.now_ns)
+        if unfinished.any() or run.transport.table.latency_ns.max() >= LONGEST_NS:
             raise RunFailed(
-                "server: no worker ever computes again, because each is permanently down or behind a partition that never "
-                f"ends. The last one, worker {last}, has been idle since {since_s:g} s. "
-                "Set end times for the crashes and partitions in cluster.faults, or stop the run earlier.",
-                since_s,
+                f"server: no worker computes again after {run.now_ns / 1e9:g} s, because the network is so slow that the "
+                f"messages in flight do not arrive within {LONGEST_NS / 1e9:.2g} s, the longest time that can be simulated. "
+                "Check the rates (bytes/s) and latencies (s) of cluster.links and cluster.server_nic_bytes_per_s.",
+                run.now_ns / 1e9,
             )
+        since_ns = np.maximum([nodes[worker].idle_since_ns for worker in range(n)], nodes[n].held_since_ns)
+        last = int(since_ns.argmax())
+        since_s = float(since_ns.max()) / 1e9
+        raise RunFailed(
+            "server: no worker ever computes again, because each is permanently down or behind a partition that never "
+            f"ends. The last one, worker {last}, has been idle since {since_s:g} s. "
+            "Set end times for the crashes and partitions in cluster.faults, or stop the run earlier.",
+            since_s,
+        )

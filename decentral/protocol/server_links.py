@@ -13,13 +13,7 @@ from decentral.protocol.base import Environment
 
 
 def server_place(environment: Environment) -> int:
-    """Return the rank of a worker that stands in for the global server's location in the network.
-
-    This is the first worker at the server's site (such as a data center), or worker 0 if that site has no worker.
-
-    Raises:
-        InvalidInput: ``cluster.server_site`` is not one of the cluster's sites.
-    """
+    """Return the first worker at the global server's site, or worker 0 if there is none."""
     cluster = environment.cluster_or_default
     if cluster.server_site >= cluster.links.n_sites:
         allowed = f"a site of cluster.links, from 0 to {cluster.links.n_sites - 1}"
@@ -27,7 +21,8 @@ def server_place(environment: Environment) -> int:
             "To have several sites (locations in the network), set cluster.links.kind to 'nodes' or 'table'."
         )
         raise InvalidInput("cluster.server_site", cluster.server_site, allowed, advice)
-    return int((cluster.links.site_of(np.arange(environment.topology.n)) == cluster.server_site).argmax())
+    sites = cluster.links.site_of(np.arange(environment.topology.n))
+    return int((sites == cluster.server_site).argmax())
 
 
 def star_links(
@@ -38,39 +33,35 @@ def star_links(
     sizes: tuple[float, float],
     seed: int,
 ) -> LinkTable:
-    """Build the network links of a client-server protocol: an uplink and a downlink between each client and its server.
+    """Return the uplinks from each client to its entry of ``servers``, followed by the downlinks.
 
-    With n workers, the global server has the rank n. Any regional servers follow it, and are also clients of the global server.
-
-    Args:
-        environment: The topology and the cluster.
-        clients: The ranks of the clients: all workers, and then any regional servers.
-        servers: For each client, the rank of its server.
-        places: For each server in order of rank, a worker at the same site (such as a data center). The server's links are
-            modeled as if it were at that worker's location.
-        sizes: The size in bytes of a message to a server, and that of a reply.
-        seed: The seed of the random latencies.
-
-    Returns:
-        A table with all uplinks in the order of ``clients``, followed by all downlinks in the same order.
-
-    Raises:
-        InvalidInput: The global server's site has no worker, and the settings do not determine the capacity of the server's NIC.
+    The servers have the ranks from n on, and are located at the workers ``places``. ``sizes`` holds the bytes
+    of an upload and of a reply.
     """
-    n, cluster = environment.topology.n, environment.cluster_or_default
-    source, target = np.concatenate([clients, servers]), np.concatenate([servers, clients])
-    links, place = cluster.links, np.concatenate([np.arange(n), places])
+    n = environment.topology.n
+    cluster = environment.cluster_or_default
+    source = np.concatenate([clients, servers])
+    target = np.concatenate([servers, clients])
+    links = cluster.links
+    node_places = np.concatenate([np.arange(n), places])
     sites = links.site_of(np.arange(n)).tolist()
-    rate = cluster.server_nic_bytes_per_s
+    nic_bytes_per_s = cluster.server_nic_bytes_per_s
     if cluster.server_site not in sites:  # The server takes the place of an additional worker at its site.
-        if rate is None and isinstance(links, TableLinks) and len(np.unique(links.nic_bytes_per_s)) > 1:
+        if (
+            nic_bytes_per_s is None
+            and isinstance(links, TableLinks)
+            and len(np.unique(links.nic_bytes_per_s)) > 1
+        ):
             raise Conflict(
                 "cluster.server_nic_bytes_per_s",
                 f"The capacity of the server's NIC is unknown, because its site {cluster.server_site} has no worker and "
                 "cluster.links.nic_bytes_per_s lists only the NICs of workers. Set cluster.server_nic_bytes_per_s, or give "
                 "the capacities by site in cluster.links.site_nic_bytes_per_s.",
             )
-        links, place[n] = links.placed([*sites, cluster.server_site]), n
-    nics = None if rate is None else dict.fromkeys(range(n, len(place)), rate)
+        links = links.placed([*sites, cluster.server_site])
+        node_places[n] = n
+    nics = None if nic_bytes_per_s is None else dict.fromkeys(range(n, len(node_places)), nic_bytes_per_s)
     sizes_bytes = np.repeat(sizes, len(clients))
-    return LinkTable.between(links, source, target, sizes_bytes, seed, places=place, dedicated_nics=nics)
+    return LinkTable.between(
+        links, source, target, sizes_bytes, seed, places=node_places, dedicated_nics=nics
+    )

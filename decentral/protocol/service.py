@@ -16,23 +16,16 @@ from decentral.topology import DirectedTopology, Topology
 
 @dataclasses.dataclass(frozen=True)
 class Service:
-    """The division of one gradient's work between a worker and an optical processing unit (OPU).
+    """The phases of a gradient: computation, a request to an OPU, and more computation.
 
-    A gradient has three phases: the worker computes, then it waits for the OPU to answer a request, and then it computes again.
-    The durations of the two compute phases are fractions of the time that the whole gradient would take by backpropagation. The
-    defaults describe direct feedback alignment. They sum to only 2/3, because this method skips the gradients of the activations.
+    The defaults describe direct feedback alignment, which skips the gradients of the activations.
 
-    Args:
-        task: The random projection that the OPU computes for the mini-batch of one gradient. It is None if there is no
-            projection, or if the worker computes it.
-        before: The compute time before the request is sent. The default, 1/3, stands for the forward pass.
-        after: The compute time after the reply has arrived. The default, 1/3, stands for computing the gradients of the weights.
-            The step of a learned optimizer is added to it.
-        every: The number of a worker's gradients per request. It exceeds 1 for sketches that follow local steps.
-        stages: The number of workers in a pipeline, whose last stage sends the requests to the OPUs of all stages.
-
-    Raises:
-        InvalidInput: A fraction is out of range, or both are 0.
+    Attributes:
+        task: The projection that the OPU computes for one mini-batch, or None.
+        before: The compute time before the request, as a fraction of the time of backpropagation.
+        after: The compute time after the reply in the same unit, including a learned optimizer's step.
+        every: The gradients per request, which exceed 1 for sketches that follow local steps.
+        stages: The workers in a pipeline, whose last stage sends the requests to the OPUs of all stages.
     """
 
     task: RandomProjection | None = None
@@ -53,10 +46,7 @@ class Service:
 
     @property
     def share(self) -> float:
-        """The worker's own compute time for one gradient, as a fraction of the time of a gradient by backpropagation.
-
-        It excludes the wait for the optical processing unit.
-        """
+        """The worker's compute time, as a fraction of the time of backpropagation."""
         return self.before + self.after
 
     def phases_ns(self, duration_ns: int) -> tuple[int, int]:
@@ -65,17 +55,7 @@ class Service:
 
 
 class RequestCost(NamedTuple):
-    """The cost of one request to an optical processing unit (OPU), without any time spent in a queue.
-
-    Attributes:
-        frames: The number of optical frames that the request needs.
-        serve_s: The time in seconds that the OPU takes for these frames.
-        request_bytes: The number of bytes sent to the OPU.
-        reply_bytes: The number of bytes that the OPU sends back.
-        request_s: The transmission time of the request in seconds.
-        reply_s: The transmission time of the reply in seconds.
-        latency_s: The latency of the link in seconds, which is added in each direction.
-    """
+    """The cost of one request without queueing. The latency applies in each direction."""
 
     frames: int
     serve_s: float
@@ -87,28 +67,17 @@ class RequestCost(NamedTuple):
 
     @property
     def seconds(self) -> float:
-        """The time in seconds from sending a request to the optical processing unit until the reply, without queueing."""
+        """The time from sending the request until its reply."""
         return self.request_s + self.serve_s + self.reply_s + 2 * self.latency_s
 
     @property
     def bottleneck_s(self) -> float:
-        """The longest of the upload, processing and download times of a request to an optical processing unit, in seconds.
-
-        The phases of different requests overlap, so the unit serves at most ``1 / bottleneck_s`` requests per second.
-        """
+        """The longest phase, which limits the rate because phases of different requests overlap."""
         return max(self.request_s, self.serve_s, self.reply_s)
 
 
 def request_cost(task: RandomProjection, unit: OpticalUnitNode) -> RequestCost:
-    """Return the cost of one request for a random projection on an optical processing unit (OPU).
-
-    The OPU processes the frames of a request back to back once its last byte has arrived, and then sends all results at once.
-    The processing of one request overlaps with the transmissions of others.
-
-    Raises:
-        InvalidInput: The OPU does not support the projection's mode, or it has too few input mirrors or output pixels for the
-            projection's size.
-    """
+    """Return the cost of a request, whose frames are processed once all of it has arrived."""
     hardware = unit.hardware
     needed = frame_requirements(task, hardware)
     if not needed.possible:
@@ -119,16 +88,17 @@ def request_cost(task: RandomProjection, unit: OpticalUnitNode) -> RequestCost:
             "Use a smaller projection or a larger device.",
         )
     frames = round(float(task.batch * task.planes * needed.frames_per_vector))
-    sent, read = round(frames * float(needed.bytes_in)), round(frames * float(needed.bytes_out))
+    request_bytes = round(frames * float(needed.bytes_in))
+    reply_bytes = round(frames * float(needed.bytes_out))
     bytes_per_s = unit.bandwidth_bytes_per_s
     assert bytes_per_s is not None
     return RequestCost(
         frames,
         frames * float(needed.frame_s),
-        sent,
-        read,
-        sent / bytes_per_s,
-        read / bytes_per_s,
+        request_bytes,
+        reply_bytes,
+        request_bytes / bytes_per_s,
+        reply_bytes / bytes_per_s,
         unit.latency_s,
     )
 
@@ -159,11 +129,7 @@ def optical_loads(service: Service, cluster: Cluster) -> list[OpticalLoad]:
 
 
 def require_served(topology: Topology | DirectedTopology, cluster: Cluster) -> None:
-    """Check that every worker of a topology is connected to an optical processing unit (OPU).
-
-    Raises:
-        InvalidInput: Some worker has no OPU. The message names the first one.
-    """
+    """Check that every worker is connected to an OPU."""
     without = sorted(set(range(topology.n)).difference(*(unit.serves for unit in cluster.optical_units)))
     if without:
         raise Conflict(
@@ -175,25 +141,18 @@ def require_served(topology: Topology | DirectedTopology, cluster: Cluster) -> N
 
 
 def gradient_rate(topology: Topology | DirectedTopology, service: Service | None, cluster: Cluster) -> float:
-    """Return the expected number of gradients per worker and second, averaged over the workers.
+    """Return the expected number of gradients per worker and second.
 
-    If the gradients need no optical processing unit (OPU), this is :meth:`Cluster.gradient_rate`. Otherwise, the workers queue
-    for their OPU, and the result is the smaller of two upper bounds from queueing theory:
-
-    * the rate if no request ever waits in the queue;
-    * the rate if the slowest phase of serving a request (upload, processing or download) is busy all the time.
-
-    The true rate is below this estimate if the two bounds are close to each other.
-
-    References:
-        Denning, Buzen: The operational analysis of queueing network models (1978). The bounds are not checked against the paper.
+    With OPUs, it is the smaller of two upper bounds: the rate without queueing, and that of a saturated OPU. See Denning,
+    Buzen: The operational analysis of queueing network models (1978). The bounds are not checked against the paper.
     """
     rate = cluster.gradient_rate(topology.n)
     if service is None or service.task is None:
         return rate
     rates = [math.inf] * topology.n
     for clients, _, cost in optical_loads(service, cluster):
-        alone = 1 / (service.share / rate + cost.seconds / service.every)
+        unqueued_rate = 1 / (service.share / rate + cost.seconds / service.every)
         for client in clients:
-            rates[client] = min(rates[client], alone, service.every / cost.bottleneck_s / len(clients))
+            saturated_rate = service.every / cost.bottleneck_s / len(clients)
+            rates[client] = min(rates[client], unqueued_rate, saturated_rate)
     return math.fsum(filter(math.isfinite, rates)) / topology.n

@@ -59,8 +59,17 @@ from decentral.trace.trace import Trace
 # never compares two callbacks.
 _MINOR_BITS = 48
 (
-    _EARLY_CALL, _DEPARTURE, _ARRIVAL, _AT_UNIT, _SERVED, _UNIT_REQUEST, _COMPUTED, _CRASH, _RECOVERY, _CALL,
-) = (priority << 2 * _MINOR_BITS for priority in range(10))  # fmt: skip
+    _EARLY_CALL,
+    _DEPARTURE,
+    _ARRIVAL,
+    _AT_UNIT,
+    _SERVED,
+    _UNIT_REQUEST,
+    _COMPUTED,
+    _CRASH,
+    _RECOVERY,
+    _CALL,
+) = (priority << 2 * _MINOR_BITS for priority in range(10))
 
 _ROW = struct.Struct("<qqh5i")
 _pack = _ROW.pack
@@ -87,24 +96,19 @@ class _Download(NamedTuple):
 
 
 class Simulator(SharedContext):
-    """The discrete-event simulator of one run, which calls the handlers of a protocol's nodes and records their events.
+    """The simulator of one run, which calls the nodes' handlers and records their events.
 
     Attributes:
-        nodes: The protocol's nodes by rank.
-        now_ns: The simulated time.
         last_activity_ns: The time of the latest gradient or message in the trace so far.
-        horizon_ns: The time after which no event is simulated.
-        saturation: The monitor that watches the queues of the links and NICs.
-        lockstep: The monitor that watches for transmissions that end together.
-        ended_early: Whether the run has ended before ``horizon_ns``, because the observer (the object that computes the workers'
-            states during the simulation) needs no further events.
+        ended_early: Whether the observer has ended the run before ``horizon_ns``.
     """
 
     def __init__(
         self, protocol: ProtocolRules, environment: Environment, seed: int, horizon_s: float
     ) -> None:
         super().__init__(protocol, environment, seed)
-        self.now_ns, self.horizon_ns = 0, horizon_of(horizon_s)
+        self.now_ns = 0
+        self.horizon_ns = horizon_of(horizon_s)
         self.last_activity_ns = 0
         self.nodes: dict[int, Any] = {}
         self.contexts: dict[int, SimulatedContext] = {}
@@ -114,7 +118,8 @@ class Simulator(SharedContext):
         self.control: deque[tuple[Callable, tuple]] = deque()
         self.deferred: deque[tuple[Callable, tuple]] = deque()
         self.starting: deque[SimulatedContext] = deque()
-        self.serials, self.gradients_started = itertools.count(), 0
+        self.serials = itertools.count()
+        self.gradients_started = 0
         self.slots: defaultdict[str, Iterator[int]] = defaultdict(itertools.count)
 
         self._sharing = self.transport.sharing
@@ -125,20 +130,27 @@ class Simulator(SharedContext):
         )
         self.lockstep = LockstepMonitor(self.transport, self.cluster, self.n_workers)
 
-        service = environment.costs.service
-        self.ops = (*protocol.ops(environment), *((REQUEST, SERVE) if service else ()))
+        self.ops = tuple(protocol.ops(environment))
+        if environment.costs.service:
+            self.ops += (REQUEST, SERVE)
         restores = RESET in self.ops and not environment.requirements.common_state
         self.on_return = environment.on_return if restores else "keep"
         self.downloads = StateDownloads(environment, seed)
         self.marks_membership = self.cluster.faults.outage and any(op.is_of_workers for op in self.ops)
         if self.marks_membership:
-            self.ops += (LEAVE, JOIN, FETCH) if self.on_return == "copy" else (LEAVE, JOIN)
+            self.ops += (LEAVE, JOIN)
+            if self.on_return == "copy":
+                self.ops += (FETCH,)
         self.codes = {op.name: _UNRECORDED for op in protocol.unrecorded_ops(environment)}
         self.codes |= {op.name: code for code, op in enumerate(self.ops)}
-        self.log, self.tables, self.table_entries = bytearray(), [], 0
+
+        self.log = bytearray()
+        self.tables = []
+        self.table_entries = 0
         self._banks = protocol.banks(environment)
         # The observer has yet to execute the rows that have left the log, and those of the log from this offset on.
-        self._unobserved, self._observed_bytes = bytearray(), 0
+        self._unobserved = bytearray()
+        self._observed_bytes = 0
         self.ended_early = False
 
         self.compute_times = ComputeTimes(self.cluster, self.n_workers, seed)
@@ -147,46 +159,35 @@ class Simulator(SharedContext):
 
     @property
     def has_worker_up(self) -> bool:
-        """Whether at least one worker is up. While all workers are down, a lack of events does not count as a deadlock."""
+        """Whether at least one worker is up."""
         return any(ctx.is_up for rank, ctx in self.contexts.items() if 0 <= rank < self.n_workers)
 
     @property
     def stalled(self) -> bool:
-        """Whether the simulation has run out of events before its end time, although at least one worker is up."""
-        return (
-            self.now_ns < self.horizon_ns
-            and min(self.heap[0][0], self._sharing.next_finish_ns()) >= LONGEST_NS
-            and self.has_worker_up
-        )
+        """Whether the events have run out before the horizon, although a worker is up."""
+        if self.now_ns >= self.horizon_ns:
+            return False
+        next_event_ns = min(self.heap[0][0], self._sharing.next_finish_ns())
+        return next_event_ns >= LONGEST_NS and self.has_worker_up
 
     @property
     def is_idle(self) -> bool:
-        """Whether all activity has stopped before the end of the run, which indicates a deadlock.
-
-        This is the case if no gradient, message or timer is pending, and no crashed worker will resume such work when it
-        recovers. A run in which all workers are down does not count as idle.
-        """
+        """Whether a worker is up, but no work is pending or will resume after an outage."""
         if not self.has_worker_up or self.has_pending_work:
             return False
-        return self.last_activity_ns < self.horizon_ns and not any(
-            ctx.resumes_work for ctx in self.contexts.values()
-        )
+        will_resume = any(ctx.resumes_work for ctx in self.contexts.values())
+        return self.last_activity_ns < self.horizon_ns and not will_resume
 
     @property
     def has_pending_work(self) -> bool:
-        """Whether a message is still to arrive, a timer to fire, or a gradient to finish.
-
-        Gradients do not count once the run has reached the number of gradients at which it stops.
-        """
+        """Whether a message, a timer or a gradient within the run's budget is pending."""
         ignored = [SimulatedContext._go_down, SimulatedContext._come_up]
-        ignored += [SimulatedContext._finish] if self.gradients_left == 0 else []
+        if self.gradients_left == 0:
+            ignored.append(SimulatedContext._finish)
         for time_ns, _, function, argument in self.heap:
             is_canceled = isinstance(argument, Timer) and argument.canceled
-            if (
-                time_ns < LONGEST_NS
-                and not is_canceled
-                and getattr(function, "__func__", None) not in ignored
-            ):
+            is_work = getattr(function, "__func__", None) not in ignored
+            if time_ns < LONGEST_NS and is_work and not is_canceled:
                 return True
         return self._sharing.next_finish_ns() < LONGEST_NS
 
@@ -202,14 +203,7 @@ class Simulator(SharedContext):
         return len(self.heap) + self._sharing.unfinished
 
     def run(self, events: int) -> Iterator[Trace]:
-        """Simulate the run up to its end time, and yield its trace in consecutive parts of about ``events`` events each.
-
-        Raises:
-            ProtocolError: The nodes exchange messages or set timers endlessly without any time passing, or the
-                messages in flight multiply without bound.
-            InvalidInput: The random compute times are so short that far more gradients occur than their mean suggests.
-            ObserverRequired: A node has asked for its worker's state, but only the timing is being simulated.
-        """
+        """Simulate up to the horizon, and yield pieces of about ``events`` events."""
         observer = self.environment.observer
         if observer is not None:
             observer.begin(self._trace_of(self._rows_of(b"")))
@@ -222,65 +216,76 @@ class Simulator(SharedContext):
             yield self._take_piece()
 
     def observation(self) -> tuple[Observer, Trace, float]:
-        """Collect what is needed to look up a worker's current training state, such as its parameters, during the simulation.
-
-        The simulator tracks only the timing of events. The training state is held by a separate object, the *observer*, which
-        must first catch up by running the algorithm on the latest events.
-
-        Returns:
-            The observer, the events since the previous call, and the current time in seconds.
-        """
+        """Return the observer, the events that it has yet to execute, and the time in seconds."""
         if self.environment.observer is None:
             raise EndOfEvents
-        events = self._trace_of(self._rows_of(bytes(self._unobserved + self.log[self._observed_bytes :])))
-        self._unobserved, self._observed_bytes = bytearray(), len(self.log)
+        unobserved = bytes(self._unobserved + self.log[self._observed_bytes :])
+        events = self._trace_of(self._rows_of(unobserved))
+        self._unobserved = bytearray()
+        self._observed_bytes = len(self.log)
         return self.environment.observer, events, self.now_ns / 1e9
 
     def _pieces(self, events: int) -> Iterator[Trace]:
         self._create_nodes()
-        chunk, steps_at_instant = min(events, _CHUNK), 0
+        chunk = min(events, _CHUNK)
+        steps_at_instant = 0
         allowance = 1000 * self.n_workers * self.protocol.events_per_gradient(self.environment)
         allowance += 10 * len(self.transport.table)
         while True:
-            before_ns, pending = self.now_ns, self._pending
-            if self._advance(chunk, self.saturation.next_sample_ns) and self.saturation.sample():
+            before_ns = self.now_ns
+            pending_before = self._pending
+            is_sample_due = self._advance(chunk, self.saturation.next_sample_ns)
+            if is_sample_due and self.saturation.sample():  # The last sample is at the horizon.
                 yield self._take_piece()
                 return
-            steps = chunk + max(self._pending - pending, 0)
-            steps_at_instant = steps_at_instant + steps if self.now_ns == before_ns else 0
-            if steps_at_instant > _STEPS_PER_INSTANT + allowance:
-                self._report_endless_loop()
-            if self._pending > _MOST_PENDING + allowance:
-                raise ProtocolError(
-                    f"{type(self.protocol).__name__}: {self._pending:,} messages and timers are pending at simulated time "
-                    f"{self.now_ns / 1e9:.9g} s. Either a link is saturated, or each message triggers more than one other. "
-                    "Send fewer messages, or stop earlier."
-                )
-            speeds = self.compute_times.speeds
-            check_surprise(self.cluster.compute, speeds, self.gradients_started, self.horizon_ns / 1e9)
+            if self.now_ns == before_ns:
+                steps_at_instant += chunk + max(self._pending - pending_before, 0)
+            else:
+                steps_at_instant = 0
+            self._check_progress(steps_at_instant, allowance)
             if len(self.log) // _ROW.size + self.table_entries >= events:
                 yield self._take_piece()
 
+    def _check_progress(self, steps_at_instant: int, allowance: float) -> None:
+        """Reject a run that is stuck at one instant, or whose messages or gradients multiply."""
+        if steps_at_instant > _STEPS_PER_INSTANT + allowance:
+            self._report_endless_loop()
+        if self._pending > _MOST_PENDING + allowance:
+            raise ProtocolError(
+                f"{type(self.protocol).__name__}: {self._pending:,} messages and timers are pending at simulated time "
+                f"{self.now_ns / 1e9:.9g} s. Either a link is saturated, or each message triggers more than one other. "
+                "Send fewer messages, or stop earlier."
+            )
+        speeds = self.compute_times.speeds
+        check_surprise(self.cluster.compute, speeds, self.gradients_started, self.horizon_ns / 1e9)
+
     def _create_nodes(self) -> None:
-        first, down_ns, up_ns = self._outages
+        first_outage, down_ns, up_ns = self._outages
         for rank, create in self.protocol.nodes(self.environment, self.seed).items():
             ctx = self.contexts[rank] = SimulatedContext(self, rank)
             self.nodes[rank] = ctx._attach(create)
             self.control.append((ctx._start, ()))
-            if 0 <= rank < self.n_workers and first[rank] < first[rank + 1]:
-                own = slice(first[rank], first[rank + 1])
-                ctx.expect_outages(zip(map(int, down_ns[own]), map(int, up_ns[own]), strict=True))
+            if 0 <= rank < self.n_workers and first_outage[rank] < first_outage[rank + 1]:
+                outages = slice(first_outage[rank], first_outage[rank + 1])
+                ctx.expect_outages(zip(map(int, down_ns[outages]), map(int, up_ns[outages]), strict=True))
 
     def _advance(self, calls: int, until_ns: int) -> bool:
-        """Run at most ``calls`` scheduled callbacks, and return whether the simulation has reached the time ``until_ns``."""
-        heap, control, deferred, starting = self.heap, self.control, self.deferred, self.starting
-        now_ns, sharing, self._pause_ns = self.now_ns, self._sharing, -1
+        """Run at most ``calls`` callbacks, and return whether ``until_ns`` is reached."""
+        # This is the hot loop, so attributes are read once. The module docstring gives the order of the queues.
+        heap = self.heap
+        control = self.control
+        deferred = self.deferred
+        starting = self.starting
+        now_ns = self.now_ns
+        sharing = self._sharing
+        self._pause_ns = -1
         for _ in range(calls):
             if control:
                 function, arguments = control.popleft()
                 function(*arguments)
                 continue
-            if heap[0][0] != now_ns:
+            next_ns = heap[0][0]
+            if next_ns != now_ns:
                 if deferred:
                     function, arguments = deferred.popleft()
                     function(*arguments)
@@ -288,13 +293,13 @@ class Simulator(SharedContext):
                 if starting:
                     starting.popleft().begin_gradient()
                     continue
-                if heap[0][0] > self._pause_ns:
+                if next_ns > self._pause_ns:  # A transmission may end first.
                     finish_ns = sharing.next_finish_ns()
-                    if finish_ns <= heap[0][0] and finish_ns <= until_ns:
+                    if finish_ns <= next_ns and finish_ns <= until_ns:
                         self.now_ns = now_ns = finish_ns
                         self._finish_transmissions()
                         continue
-                    if heap[0][0] > until_ns:
+                    if next_ns > until_ns:
                         return True
                     self._pause_ns = until_ns if finish_ns > until_ns else finish_ns - 1
             now_ns, _, function, argument = heappop(heap)
@@ -303,9 +308,14 @@ class Simulator(SharedContext):
         return False
 
     def _report_endless_loop(self) -> None:
-        pending = [entry[0] for entry in (*self.control, *self.deferred)] + [self.heap[0][2]]
-        owner = getattr(pending[0], "__self__", None)
-        rank = getattr(getattr(owner, "ctx", owner), "rank", None)
+        calls = self.control or self.deferred
+        if calls:
+            function, _ = calls[0]
+        else:
+            _, _, function, _ = self.heap[0]
+        node_or_context = getattr(function, "__self__", None)
+        ctx = getattr(node_or_context, "ctx", node_or_context)
+        rank = getattr(ctx, "rank", None)
         involved = "" if rank is None else f" Node {rank} is one of those involved."
         raise ProtocolError(
             f"{type(self.protocol).__name__}: simulated time does not advance beyond {self.now_ns / 1e9:.9g} s, because "
@@ -314,12 +324,14 @@ class Simulator(SharedContext):
         )
 
     def _take_piece(self) -> Trace:
-        """Return the events that were logged since the previous call as the next part of the trace, and clear the log."""
+        """Empty the log into the next piece of the trace."""
         rows = self._rows_of(bytes(self.log))
         restoring = [self.codes[op.name] for op in (COPY, RESET, LEAVE, JOIN, FETCH) if op.name in self.codes]
         active_ns = rows["time_ns"][~np.isin(rows["op"], restoring)]
         self.last_activity_ns = int(active_ns.max(initial=self.last_activity_ns))
-        groups, self.tables, self.table_entries = Groups.of(self.tables), [], 0
+        groups = Groups.of(self.tables)
+        self.tables = []
+        self.table_entries = 0
         if self.environment.observer is not None:
             self._unobserved += self.log[self._observed_bytes :]
             self._observed_bytes = 0
@@ -333,29 +345,27 @@ class Simulator(SharedContext):
     def _trace_of(self, rows: np.ndarray, groups: Groups = NO_GROUPS) -> Trace:
         operands = rows["operands"][:, : max(len(op.operands) for op in self.ops)].copy()
         return Trace(
-            rows["time_ns"] / 1e9, rows["op"].astype(np.uint8), operands, self.ops, self.n_workers,
-            groups=groups, duration_s=rows["took_ns"] / 1e9, banks=self._banks,
-        )  # fmt: skip
+            rows["time_ns"] / 1e9,
+            rows["op"].astype(np.uint8),
+            operands,
+            self.ops,
+            self.n_workers,
+            groups=groups,
+            duration_s=rows["took_ns"] / 1e9,
+            banks=self._banks,
+        )
 
     def carry(
         self, link: Link, message: Message, number: int, transmission_ns: int, on_departure: Callable | None
     ) -> None:
-        """Queue a message on a link with limited bandwidth.
-
-        Args:
-            link: The link.
-            message: The message.
-            number: The message's serial number, which orders simultaneous arrivals.
-            transmission_ns: The message's transmission time without contention.
-            on_departure: A function that is called with the message when its transmission begins, or None.
-        """
+        """Queue a message on a link of limited bandwidth. ``number`` orders simultaneous arrivals."""
         link.transmissions += 1
         now_ns = self.now_ns
         if link.can_contend:
             flight = link, message, number, on_departure
             size_bytes = link.message_bytes if link.fixed_draw else link.size_bytes(transmission_ns)
             if not self._sharing.send(link.row, size_bytes, flight, now_ns):
-                return
+                return  # The message departs when its predecessor on the link has finished.
             self._pause_ns = -1
         else:
             begin_ns = link.enqueue(now_ns, transmission_ns)
@@ -383,9 +393,8 @@ class Simulator(SharedContext):
             self._sharing.send(link.row, size_bytes, (link, download, number, None), self.now_ns)
             self._pause_ns = -1
         else:
-            self._deliver_state(
-                download, number, link.enqueue(self.now_ns, transmission_ns) + transmission_ns
-            )
+            begin_ns = link.enqueue(self.now_ns, transmission_ns)
+            self._deliver_state(download, number, begin_ns + transmission_ns)
         return download
 
     def _deliver_state(self, download: _Download, number: int, sent_ns: int) -> None:
@@ -393,7 +402,8 @@ class Simulator(SharedContext):
         heappush(self.heap, (sent_ns + download.latency_ns, _ARRIVAL + number, on_arrival, download))
 
     def _finish_transmissions(self) -> None:
-        now_ns, self._pause_ns = self.now_ns, -1
+        now_ns = self.now_ns
+        self._pause_ns = -1
         finished = self._sharing.finish(now_ns)
         for (link, message, number, _), successor in finished:
             if type(message) is _Download:
@@ -402,27 +412,29 @@ class Simulator(SharedContext):
                 self.lockstep.record(link, now_ns - message.sent_ns, is_tied=len(finished) > 1)
                 on_arrival = self.nodes[link.target].on_arrival
                 heappush(self.heap, (now_ns + link.latency_ns, _ARRIVAL + number, on_arrival, message))
-            if successor is not None and successor[3] is not None:
-                successor[3](successor[1])
+            if successor is not None:
+                _, next_message, _, on_departure = successor
+                if on_departure is not None:
+                    on_departure(next_message)
 
 
 class SimulatedContext(Context):
-    """The implementation of :class:`~decentral.protocol.Context` through which one node acts in a simulation.
-
-    The base class documents the methods for computing gradients, sending messages and setting timers.
-    """
+    """The :class:`~decentral.protocol.Context` of one node in a simulation."""
 
     is_live = False
 
     def __init__(self, simulator: Simulator, rank: int) -> None:
         super().__init__(simulator, rank)
-        self._simulator, self._log, self._codes = simulator, simulator.log, simulator.codes
+        self._simulator = simulator
+        self._log = simulator.log
+        self._codes = simulator.codes
         self._key = rank << _MINOR_BITS
         self._service = simulator.environment.costs.service
         self._gradient_numbers = itertools.count(1)
         self.gradient: int | None = None
         self.started_ns = 0
-        self._slot, self._on_done = -1, None
+        self._slot = -1
+        self._on_done: Callable[[int], None] | None = None  # None for a gradient at the worker's own model
         self._up_ns = 0
         self._download: _Download | None = None
         if 0 <= rank < self.n_workers:
@@ -480,7 +492,8 @@ class SimulatedContext(Context):
                 f"Cannot schedule a call at {time_ns / 1e9:.9g} s, which is in the past. "
                 "Pass ctx.call_at a time in nanoseconds of at least ctx.now_ns."
             )
-        key = (_EARLY_CALL if order < 0 else _CALL) + (order << _MINOR_BITS) + next(simulator.serials)
+        priority = _EARLY_CALL if order < 0 else _CALL
+        key = priority + (order << _MINOR_BITS) + next(simulator.serials)
         heappush(simulator.heap, (time_ns, key, function, argument))
 
     def defer(self, function: Callable[..., None], *arguments: Any, first: bool = False) -> None:
@@ -501,7 +514,8 @@ class SimulatedContext(Context):
         on_departure: Callable[[Message], None] | None = None,
     ) -> Message:
         simulator = self._simulator
-        now_ns, number = simulator.now_ns, next(simulator.serials)
+        now_ns = simulator.now_ns
+        number = next(simulator.serials)
         transmission_ns, lost = link.fixed_draw or link.draw()
         message = Message(self.rank, slot, tag, now_ns, lost)
         if empty:
@@ -513,9 +527,8 @@ class SimulatedContext(Context):
             arrival_ns = now_ns + link.latency_ns
         if on_departure is not None:
             on_departure(message)
-        heappush(
-            simulator.heap, (arrival_ns, _ARRIVAL + number, simulator.nodes[link.target].on_arrival, message)
-        )
+        on_arrival = simulator.nodes[link.target].on_arrival
+        heappush(simulator.heap, (arrival_ns, _ARRIVAL + number, on_arrival, message))
         return message
 
     def offer(self, link: Link, outbound: int, inbound: int) -> None:
@@ -532,21 +545,24 @@ class SimulatedContext(Context):
         if not self.is_up:
             self._computes_after_outage = True
         elif not self.is_computing:
-            self.is_computing, self._on_done = True, None
+            self.is_computing = True
+            self._on_done = None
             self._simulator.starting.append(self)
 
     def compute_at(self, slot: Slot, on_done: Callable[[int], None], index: int | None = None) -> None:
         if self.is_up and not self.is_computing:
-            self.is_computing, self._on_done = True, on_done
+            self.is_computing = True
+            self._on_done = on_done
             self._simulator.starting.append(self)
 
     def stop_gradient(self) -> int | None:
         took_ns = None if self.gradient is None else max(self.now_ns - self.started_ns, 0)
-        self.is_computing, self.gradient = False, None
+        self.is_computing = False
+        self.gradient = None
         return took_ns
 
     def begin_gradient(self) -> None:
-        """Start computing the gradient that this worker has just requested. Do nothing if the request has been canceled."""
+        """Start the requested gradient, unless it has been canceled."""
         if not self.is_computing or self.gradient is not None:
             return
         simulator = self._simulator
@@ -554,14 +570,15 @@ class SimulatedContext(Context):
         simulator.gradients_started += 1
         self.started_ns = now_ns = simulator.now_ns
         if self._on_done is None:
-            self._slot = slot = next(simulator.slots["gradient"])
-            self.execute(GRADIENT_START, self.rank, slot)
+            self._slot = next(simulator.slots["gradient"])
+            self.execute(GRADIENT_START, self.rank, self._slot)
         duration_ns = next(self._durations_ns)
         if self._service is None:
             self.finish_at(now_ns + duration_ns, gradient)
             return
         before_ns, after_ns = self._service.phases_ns(duration_ns)
-        if next(self._gradient_numbers) % self._service.every:
+        skips_request = next(self._gradient_numbers) % self._service.every != 0
+        if skips_request:
             self.finish_at(now_ns + before_ns + after_ns, gradient)
         else:
             key = _UNIT_REQUEST + self._key + gradient
@@ -600,14 +617,15 @@ class SimulatedContext(Context):
         self.execute(op, self.rank, unit, took_ns=took_ns)
 
     def finish_at(self, time_ns: int, gradient: int) -> None:
-        """Schedule the end of a gradient computation for the time ``time_ns``. ``gradient`` is its serial number."""
+        """Schedule the end of the gradient with the serial number ``gradient``."""
         heappush(self._simulator.heap, (time_ns, _COMPUTED + self._key + gradient, self._finish, gradient))
 
     def _finish(self, gradient: int) -> None:
         if gradient != self.gradient or self._simulator.gradients_left == 0:
             return
         self._simulator.gradients_left -= 1
-        self.is_computing, self.gradient = False, None
+        self.is_computing = False
+        self.gradient = None
         took_ns = self._simulator.now_ns - self.started_ns
         if self._on_done is None:
             self.execute(GRADIENT_COMMIT, self.rank, self._slot, took_ns=took_ns)
@@ -622,16 +640,12 @@ class SimulatedContext(Context):
 
     @property
     def resumes_work(self) -> bool:
-        """Whether this crashed worker will continue to work after it recovers.
-
-        It will if its outage ends and it has something left to do: either a gradient to start, or a timer that expired while it
-        was down. The simulator uses this to distinguish a pause from a deadlock.
-        """
+        """Whether this crashed worker will recover with a gradient to start or a timer to fire."""
         is_waiting = self._computes_after_outage or any(not timer.canceled for timer in self._overdue)
         return is_waiting and self._up_ns < LONGEST_NS
 
     def expect_outages(self, outages: Iterator[tuple[int, int]]) -> None:
-        """Schedule this worker's next crash, taken from an iterator of ``(crash time, recovery time)`` in nanoseconds."""
+        """Schedule the next of this worker's outages, given as ``(down_ns, up_ns)``."""
         for down_ns, up_ns in itertools.islice(outages, 1):
             heappush(self._simulator.heap, (down_ns, _CRASH + self._key, self._go_down, (up_ns, outages)))
 

@@ -47,16 +47,11 @@ class Kind(IntEnum):
 
 @dataclass(eq=False)
 class Channel:
-    """A one-way connection from a worker to a neighbor in the spanning tree, which carries a single type of message.
-
-    At most one message of a channel is in flight at a time.
+    """A one-way connection for one kind of message, of which at most one is in flight.
 
     Attributes:
-        kind: The type of message that the channel carries.
-        link: The link that it uses.
-        order: The priority (lowest first) among channels that resume sending at the same instant after an outage or a partition.
-        content: The latest message, as the pair ``(number of model updates so far, value sent)``.
-        is_busy: Whether that message is still in flight.
+        order: The priority, lowest first, among channels that resume at the same instant.
+        content: The latest message, as ``(version, value)``.
     """
 
     kind: Kind
@@ -67,24 +62,23 @@ class Channel:
 
 
 class TreeWorker(Node):
-    """A worker of :class:`SpanningTree`, in which parameters travel down a tree and sums of gradients travel up to the root.
-
-    Each worker computes gradients at the latest parameters that it has received. The root updates the parameters once it has
-    enough gradients.
+    """A worker of :class:`SpanningTree`, which computes at the latest parameters that it has.
 
     Attributes:
         version: The number of updates that this worker's copy of the parameters includes.
-        own: The number of gradients that this worker has computed at these parameters.
+        computed: The number of gradients that this worker has computed at these parameters.
         held: One entry for each gradient that this worker has not yet passed on. The entry is the rank that computed it.
         is_called: Whether this worker must stop computing until new parameters arrive, because the root has enough gradients.
-        missing: The number of children whose sum has not arrived.
-        reports: The latest progress report of each child. A report is the sum of ``1 / own`` over the child's subtree, so it
+        missing_sums: The number of children whose sum has not arrived.
+        reports: The latest progress report of each child. A report is the sum of ``1 / computed`` over the child's subtree, so it
             shrinks as more gradients are computed.
     """
 
     def __init__(self, ctx: Context, parent: int, children: list[int]) -> None:
         super().__init__(ctx)
-        self.parent, self.children, self.is_root = parent, children, parent == ctx.rank
+        self.parent = parent
+        self.children = children
+        self.is_root = parent == ctx.rank
         self.batch = self.protocol.batch or ctx.n_workers
         self.channels: dict[tuple[Kind, int], Channel] = {}
         for child in children:
@@ -109,20 +103,23 @@ class TreeWorker(Node):
 
     def _restart(self, version: int) -> None:
         self._stop()
-        self.version, self.own, self.is_called, self.missing = version, 0, False, len(self.children)
+        self.version = version
+        self.computed = 0
+        self.is_called = False
+        self.missing_sums = len(self.children)
         self.held: list[int] = []
         self.reports = dict.fromkeys(self.children, math.inf)
         self._resume()
 
     def _resume(self) -> None:
         self.wake()
-        if self.own < self.batch and not self.is_called:
+        if self.computed < self.batch and not self.is_called:
             self.ctx.compute_at(-1, self._add_gradient)
 
     def _add_gradient(self, took_ns: int) -> None:
         self.ctx.execute(WORK, self.ctx.rank, took_ns=took_ns)
         self.held.append(self.ctx.rank)
-        self.own += 1
+        self.computed += 1
         self._resume()
 
     def _stop(self) -> None:
@@ -142,7 +139,7 @@ class TreeWorker(Node):
     # -- sending -----------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Schedule this worker to send its pending messages, after all arrivals and gradients at the current time are handled."""
+        """Send the pending messages once the other events of this instant are handled."""
         if not self._is_queued:
             self._is_queued = True
             self.ctx.defer(self._advance)
@@ -152,27 +149,26 @@ class TreeWorker(Node):
         if not self.ctx.is_up:
             return
         everyone = self.protocol.everyone
-        if everyone and self.own and not self.is_called:
+        if everyone and self.computed and not self.is_called:
             self._report()
         for child in self.children:
             self._announce(Kind.PARAMETERS, child)
             if everyone and self.is_called:
                 self._announce(Kind.CALL, child)
-        is_complete = self.is_called and not self.missing
-        is_enough = not self.is_root or len(self.held) >= self.batch
-        if self.held and (is_complete if everyone else is_enough):
+        if everyone:
+            is_sum_ready = self.is_called and not self.missing_sums
+        elif self.is_root:
+            is_sum_ready = len(self.held) >= self.batch
+        else:
+            is_sum_ready = True
+        if self.held and is_sum_ready:
             self._pass_on_sum()
         if self.is_called:
             self._stop()
 
     def _report(self) -> None:
-        """Send this subtree's progress to the parent, so that the root of the tree can decide when there are enough gradients.
-
-        The progress is the sum of 1 / s_i over the subtree's workers, where worker i has computed s_i gradients. Over the whole
-        tree, this sum is proportional to the variance of the averaged gradient. At the root, the method sends nothing. It starts
-        the collection of the gradients if the sum is small enough.
-        """
-        variance = sum(self.reports.values(), 1 / self.own)
+        """Report the subtree's variance. The root instead calls for the sums if it is small enough."""
+        variance = sum(self.reports.values(), 1 / self.computed)
         if self.is_root:
             self.is_called = variance <= self.ctx.n_workers**2 / self.batch * (1 + 1e-12)
         elif variance < math.inf:
@@ -180,14 +176,19 @@ class TreeWorker(Node):
 
     def _pass_on_sum(self) -> None:
         ctx = self.ctx
-        if self.is_root and not self._is_stepping:
-            self._is_stepping = self.is_called = True
+        if not self.is_root:
+            channel = self.channels[Kind.SUM, self.parent]
+            if not channel.is_busy:
+                channel.is_busy = True
+                channel.content = (self.version, self.held)
+                self.held = []
+                self._transmit(channel)
+        elif not self._is_stepping:
+            self._is_stepping = True
+            self.is_called = True
             done_ns = ctx.now_ns + round(ctx.environment.costs.optimizer_s * 1e9)
             ctx.call_at(done_ns, self._step, self.held, order=len(Kind) * ctx.n_workers)
             self.held = []
-        elif not self.is_root and not (channel := self.channels[Kind.SUM, self.parent]).is_busy:
-            channel.is_busy, channel.content, self.held = True, (self.version, self.held), []
-            self._transmit(channel)
 
     def _step(self, workers: list[int]) -> None:
         if self.protocol.everyone:  # Every worker's mean has the same weight.
@@ -200,22 +201,16 @@ class TreeWorker(Node):
         self._restart(self.version + 1)
 
     def _announce(self, kind: Kind, to: int, value: float | None = None) -> None:
-        """Send the parameters or a control message to a neighbor in the spanning tree, unless it would be a duplicate.
-
-        Nothing is sent either while the previous message of the same type to that neighbor is still in flight.
-
-        Args:
-            kind: The type of message: the parameters, a progress report, or a request for a child's sum of gradients.
-            to: The rank of the neighbor.
-            value: The content of a progress report, or None for the other types.
-        """
+        """Send parameters or a control message, unless the channel is busy or has sent the same."""
         channel = self.channels[kind, to]
         if not channel.is_busy and channel.content != (self.version, value):
-            channel.is_busy, channel.content = True, (self.version, value)
+            channel.is_busy = True
+            channel.content = (self.version, value)
             self._transmit(channel)
 
     def _transmit(self, channel: Channel) -> None:
-        ctx, to = self.ctx, channel.link.target
+        ctx = self.ctx
+        to = channel.link.target
         ready_ns = max(ctx.healed_ns(ctx.rank, to), ctx.recovery_ns(ctx.rank), ctx.recovery_ns(to))
         if ready_ns > ctx.now_ns:
             ctx.call_at(ready_ns, self._transmit, channel, order=channel.order)
@@ -223,10 +218,7 @@ class TreeWorker(Node):
             ctx.transmit(channel.link, None, (channel.kind, *channel.content))
 
     def acknowledge(self, kind: Kind, receiver: int, arrived: bool) -> None:
-        """Handle the acknowledgment of this worker's message of the type ``kind`` to ``receiver``.
-
-        If the message has arrived, the next one of this type may be sent. Otherwise the message is retransmitted.
-        """
+        """Free a channel if its message has arrived, and otherwise retransmit the message."""
         channel = self.channels[kind, receiver]
         if arrived:
             channel.is_busy = False
@@ -238,7 +230,8 @@ class TreeWorker(Node):
 
     def on_arrival(self, message: Message) -> None:
         """Process a message from the parent or a child, and acknowledge it."""
-        ctx, (kind, version, value) = self.ctx, message.tag
+        ctx = self.ctx
+        kind, version, value = message.tag
         if kind <= Kind.SUM:
             ctx.execute(HOP, message.sender, ctx.rank, took_ns=ctx.now_ns - message.sent_ns)
         arrived = ctx.is_up and not message.lost
@@ -251,7 +244,7 @@ class TreeWorker(Node):
         if version == self.version:
             if kind == Kind.SUM:
                 self.held += value
-                self.missing -= 1
+                self.missing_sums -= 1
             elif kind == Kind.REPORT:
                 self.reports[message.sender] = value
             else:
@@ -350,12 +343,14 @@ class SpanningTree(NodeProtocol):
 
     def parents(self, environment: Environment, seed: int) -> np.ndarray:
         """Return each worker's parent in the tree, shape ``(n,)``. The root is its own parent."""
-        n, cluster = environment.topology.n, environment.cluster_or_default
+        n = environment.topology.n
+        cluster = environment.cluster_or_default
         link_s = link_seconds(environment.topology, cluster, environment.costs.model_bytes, seed)
-        link_s, root = link_s + link_s.T, self.root
+        round_trip_s = link_s + link_s.T
+        root = self.root
         if root is None:
-            root = batch_times([self.batch or n], cluster.gradient_s(n, seed), link_s).root[0]
-        parent = scipy.sparse.csgraph.dijkstra(link_s, indices=root, return_predecessors=True)[1]
+            root = batch_times([self.batch or n], cluster.gradient_s(n, seed), round_trip_s).root[0]
+        _, parent = scipy.sparse.csgraph.dijkstra(round_trip_s, indices=root, return_predecessors=True)
         parent[root] = root
         return parent
 
@@ -377,8 +372,10 @@ class SpanningTree(NodeProtocol):
         A worker and its parent have two links in each direction. One link carries parameters or sums of gradients. The other
         carries control messages, which count as zero bytes.
         """
-        n, parent = environment.topology.n, self.parents(environment, seed)
-        source, target = np.tile([*parent, *range(n)], 2), np.tile([*range(n), *parent], 2)
+        n = environment.topology.n
+        parent = self.parents(environment, seed)
+        source = np.tile([*parent, *range(n)], 2)
+        target = np.tile([*range(n), *parent], 2)
         is_control = np.arange(4 * n) >= 2 * n
         sizes = np.where(is_control, 0, environment.costs.model_bytes)
         return LinkTable.between(environment.cluster_or_default.links, source, target, sizes, seed)

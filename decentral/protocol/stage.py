@@ -16,23 +16,21 @@ from decentral.protocol.node import Node
 from decentral.protocol.simulator import SimulatedContext
 from decentral.trace.ops import Op
 
+_BACKWARD, _FORWARD = range(2)
+"""The positions of the passes in :meth:`StageNode.costs`."""
+
 
 @dataclass(frozen=True, eq=False)
 class StagePlan:
-    """The settings and bookkeeping that all stages of one pipeline-parallel run share.
+    """The settings and bookkeeping that all stages of a run share.
 
     Attributes:
-        ops: The event types that the run can record, by name.
-        compute_times: The source of the workers' random compute times. A worker draws one such time per batch.
-        costs: Three factors that convert this time to the duration of a pass. They are for a forward pass, a backward pass, and
-            the fused forward and backward pass of the last stage.
-        two_streams: Whether a stage can run a forward and a backward pass at the same time.
-        flush: The number of batches after which the pipeline is flushed (drained).
-        fills: Whether a stage runs all forward passes between two flushes before the first backward pass, as in GPipe.
-        limits: For each stage, the largest number of batches that it may have in flight.
-        feedback_ns: The time for the random projection of one batch's output error. Only direct feedback alignment uses it.
-        error_readers: A count of the stages that have read each output error, keyed by the error's buffer. Direct feedback
-            alignment frees the buffer when all stages have read it.
+        costs: The durations of a forward pass, a backward pass and a turn, relative to a batch's compute time.
+        flush: The number of batches between two flushes.
+        fills: Whether all forward passes between two flushes precede the backward passes, as in GPipe.
+        limits: The largest number of batches in flight at each stage.
+        feedback_ns: The time for the projection of one batch's error.
+        error_readers: For the slot of each error, the number of stages that have read it.
     """
 
     ops: dict[str, Op]
@@ -47,18 +45,13 @@ class StagePlan:
 
 
 class StageNode(Node):
-    """Base class of the workers in pipeline-parallel training, each of which runs one stage of the model.
-
-    This class decides when the stage's forward and backward passes begin. A subclass records the passes in the trace and sends
-    their results.
+    """Base class of stages, which decides when their forward and backward passes begin.
 
     Attributes:
-        index: The position of the stage in its pipeline, from 0.
-        element: The index of this stage's state in a stacked array. Stages that compute the same function, such as identical
-            blocks of layers, share one such array.
-        forward_inputs: The number of batches whose activations have arrived from the previous stage. It is infinite at the first
-            stage, which never waits for input.
-        backward_inputs: The number of batches whose input for the backward pass has arrived.
+        index: The position of the stage in its pipeline.
+        element: The index of its state in the bank of all stages of the same kind.
+        forward_inputs: The number of batches whose activations have arrived. It is infinite at the first stage.
+        backward_inputs: The number of batches whose gradient or error has arrived.
         forwards: The number of forward passes begun.
         done: The number of backward passes finished.
     """
@@ -68,46 +61,40 @@ class StageNode(Node):
         self.plan = plan
         self.kinds = [stage.kind for stage in ctx.environment.costs.stages]
         self.index = ctx.rank % len(self.kinds)
-        self.is_first, self.is_last = self.index == 0, self.index == len(self.kinds) - 1
+        self.is_first = self.index == 0
+        self.is_last = self.index == len(self.kinds) - 1
         self.element = self._element_of(ctx.rank)
-        self.forward_inputs, self.backward_inputs = math.inf if self.is_first else 0, 0
+        self.forward_inputs = math.inf if self.is_first else 0
+        self.backward_inputs = 0
         self.forwards = self.done = 0
         self._in_forward = self._in_backward = self._is_queued = False
+
         scales = ctx.environment.costs.stage_scales
-        costs = [cost * (scales[self.index] if scales else 1) for cost in self.costs()]
+        scale = scales[self.index] if scales else 1
+        costs = self.costs()
         self._has_forward = len(costs) == 2
+        # Both passes of a batch scale the same random compute time.
+        draws_of_passes = itertools.tee(plan.compute_times.draws_s(ctx.rank), len(costs))
         self._durations_ns = [
-            plan.compute_times.scaled_ns(ctx.rank, draws, cost)
-            for cost, draws in zip(
-                costs, itertools.tee(plan.compute_times.draws_s(ctx.rank), len(costs)), strict=True
-            )
+            plan.compute_times.scaled_ns(ctx.rank, draws, cost * scale)
+            for cost, draws in zip(costs, draws_of_passes, strict=True)
         ]
+
         peers = [other for other in ctx.neighbors if other % len(self.kinds) == self.index]
         self._peers = itertools.cycle(peers) if peers and self.protocol.gossip_every else None
 
     def _element_of(self, worker: int) -> int:
         kind = self.kinds[self.index]
-        return worker // len(self.kinds) * self.kinds.count(kind) + self.kinds[: self.index].count(kind)
+        pipeline = worker // len(self.kinds)
+        return pipeline * self.kinds.count(kind) + self.kinds[: self.index].count(kind)
 
     def record(self, instruction: str, *slots: int, took_ns: int = 0) -> None:
-        """Add an event of this pipeline stage, such as a forward pass, to the run's trace (its list of events).
-
-        Args:
-            instruction: The name of the event, such as ``"forward"``.
-            *slots: The identifiers of the buffers that the event reads and writes, such as those of a batch's activations.
-            took_ns: The duration of the event in nanoseconds.
-        """
+        """Execute an event of this stage, such as ``"forward"``."""
         op = self.plan.ops[f"{instruction}:{self.kinds[self.index]}"]
         self.ctx.execute(op, self.ctx.rank, self.element, *slots, took_ns=took_ns)
 
     def costs(self) -> tuple[float, ...]:
-        """Return the relative durations of this pipeline stage's backward and forward pass for one batch.
-
-        Multiplying them by the compute time that the cluster model draws for this worker gives the actual durations.
-
-        Returns:
-            The pair ``(backward, forward)``. A subclass that fuses both passes into one returns a tuple with a single duration.
-        """
+        """Return the relative durations ``(backward, forward)``, or that of a fused pass."""
         forward, backward, _ = self.plan.costs
         return backward, forward
 
@@ -117,27 +104,31 @@ class StageNode(Node):
             self.wake()
 
     def wake(self) -> None:
-        """Schedule this stage to begin the passes whose inputs are ready, after all other events at the current time."""
+        """Begin the passes that are ready, after the other events of this instant."""
         if not self._is_queued:
             self._is_queued = True
             self.ctx.defer(self._begin_passes)
 
     def _begin_passes(self) -> None:
-        ctx, plan, self._is_queued = self.ctx, self.plan, False
+        ctx = self.ctx
+        plan = self.plan
+        self._is_queued = False
+
         is_free = not self._in_forward and (plan.two_streams or not self._in_backward)
-        is_flushed = self.done >= self.forwards // plan.flush * plan.flush
+        last_flush = self.forwards // plan.flush * plan.flush
         is_below_limit = self.forwards - self.done < plan.limits[self.index]
-        if self.forwards < self.forward_inputs and is_free and is_flushed and is_below_limit:
-            took_ns = next(self._durations_ns[1])
+        if self.forwards < self.forward_inputs and is_free and self.done >= last_flush and is_below_limit:
+            took_ns = next(self._durations_ns[_FORWARD])
             ctx.call_at(ctx.now_ns + took_ns, self._end_forward, order=2 * ctx.rank)
             self.record_forward(self.forwards * ctx.n_workers + ctx.rank, took_ns)
-            self._in_forward, self.forwards = True, self.forwards + 1
+            self._in_forward = True
+            self.forwards += 1
+
         is_free = not self._in_backward and (plan.two_streams or not self._in_forward)
-        is_filled = (
-            self.is_last or not plan.fills or self.forwards >= (self.done // plan.flush + 1) * plan.flush
-        )
-        if self.done < self.backward_inputs and is_free and is_filled:
-            took_ns = next(self._durations_ns[0])
+        next_flush = (self.done // plan.flush + 1) * plan.flush
+        is_filling = plan.fills and not self.is_last and self.forwards < next_flush
+        if self.done < self.backward_inputs and is_free and not is_filling:
+            took_ns = next(self._durations_ns[_BACKWARD])
             ctx.call_at(ctx.now_ns + took_ns, self._end_backward, took_ns, order=2 * ctx.rank + 1)
             self._in_backward = True
 
@@ -148,13 +139,14 @@ class StageNode(Node):
 
     def _end_backward(self, took_ns: int) -> None:
         self.finish_backward(self.done * self.ctx.n_workers + self.ctx.rank, took_ns)
-        self._in_backward, self.done = False, self.done + 1
+        self._in_backward = False
+        self.done += 1
         if self._peers is not None and self.done % self.protocol.gossip_every == 0:
             self.record("exchange", self._element_of(next(self._peers)))
         self.wake()
 
     def on_arrival(self, message: Message) -> None:
-        """Handle the arrival of the input for a forward or backward pass, and begin that pass if this pipeline stage is free."""
+        """Count the input of a forward or backward pass."""
         if message.sender < self.ctx.rank and self._has_forward:
             self.forward_inputs += 1
         else:
@@ -162,44 +154,36 @@ class StageNode(Node):
         self.wake()
 
     def record_forward(self, slot: int, took_ns: int) -> None:
-        """Record the start of a forward pass in the trace. ``slot`` identifies the buffer for this batch's data at this stage."""
-        self.record("forward", *([] if self.is_first else [slot - 1]), slot, slot, took_ns=took_ns)
+        """Record the start of a forward pass."""
+        if self.is_first:
+            self.record("forward", slot, slot, took_ns=took_ns)
+        else:
+            self.record("forward", slot - 1, slot, slot, took_ns=took_ns)
 
     def send_forward(self) -> None:
         """Send the activations of this pipeline stage's finished forward pass to the next stage."""
         self.ctx.transmit(self.ctx.link(self.ctx.rank + 1), None, None)
 
     def finish_backward(self, slot: int, took_ns: int) -> None:
-        """Record the end of a backward pass in the trace, and send its result.
-
-        ``slot`` identifies the buffer for this batch's data at this stage.
-        """
+        """Record the end of a backward pass in the trace, and send its result."""
         raise NotImplementedError
 
 
 class BackpropagationStage(StageNode):
-    """A pipeline stage that is trained by backpropagation, and thus sends gradients to the previous stage.
-
-    The last stage runs the forward and the backward pass of a batch as a single event, which is named ``turn``.
-    """
+    """A stage that sends gradients back. The last one fuses its two passes into a ``turn``."""
 
     def costs(self) -> tuple[float, ...]:
-        """Return the relative durations of this pipeline stage's backward and forward pass for one batch.
-
-        Multiplying them by the compute time that the cluster model draws for this worker gives the actual durations.
-
-        Returns:
-            The pair ``(backward, forward)``. The last stage fuses its forward and backward pass, so it returns a tuple with only
-            the duration of the fused pass.
-        """
+        """Return the relative durations of the passes, of which the last stage has only one."""
         return self.plan.costs[2:] if self.is_last else super().costs()
 
     def finish_backward(self, slot: int, took_ns: int) -> None:
         """Record a backward pass, and send the gradient of the inputs to the previous stage."""
         if self.is_last:
             self.record("turn", slot - 1, slot, took_ns=took_ns)
+        elif self.is_first:
+            self.record("backward", slot + 1, slot, took_ns=took_ns)
         else:
-            self.record("backward", slot + 1, slot, *([] if self.is_first else [slot]), took_ns=took_ns)
+            self.record("backward", slot + 1, slot, slot, took_ns=took_ns)
         if not self.is_first:
             self.ctx.transmit(self.ctx.link(self.ctx.rank - 1), None, None)
 
@@ -220,11 +204,7 @@ class FeedbackStage(StageNode):
             super().record_forward(slot, took_ns)
 
     def send_forward(self) -> None:
-        """Send the result of this pipeline stage's forward pass, in training by direct feedback alignment.
-
-        The last stage broadcasts the output error to all other stages. Every other stage sends its activations to the next one.
-        If a separate device computes the random projection of the error, the broadcast waits until that device has finished.
-        """
+        """Send the activations on. The last stage broadcasts the error once it is projected."""
         ctx = self.ctx
         if not self.is_last:
             super().send_forward()
@@ -250,14 +230,11 @@ class FeedbackStage(StageNode):
             self.ctx.transmit(self.ctx.link(worker), None, None)
 
     def finish_backward(self, slot: int, took_ns: int) -> None:
-        """Record this pipeline stage's parameter update for one batch in direct feedback alignment.
-
-        All stages compute their updates from the batch's output error. The buffer of that error is freed once all of them have
-        used it.
-        """
-        error, readers = slot - self.index + len(self.kinds) - 1, self.plan.error_readers
-        self.record("update", error, slot, took_ns=took_ns)
-        readers[error] += 1
-        if readers[error] == len(self.kinds):
-            del readers[error]
-            self.ctx.execute(self.plan.ops[f"release:{self.kinds[-1]}"], self.ctx.rank, error)
+        """Record an update, and free the error's slot once all stages have read it."""
+        error_slot = slot - self.index + len(self.kinds) - 1
+        readers = self.plan.error_readers
+        self.record("update", error_slot, slot, took_ns=took_ns)
+        readers[error_slot] += 1
+        if readers[error_slot] == len(self.kinds):
+            del readers[error_slot]
+            self.ctx.execute(self.plan.ops[f"release:{self.kinds[-1]}"], self.ctx.rank, error_slot)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from numbers import Real
-from typing import Any
 
 from decentral.cluster.limits import LONGEST_NS, MOST_EVENTS
 from decentral.config.kinds import made
@@ -71,8 +70,9 @@ class StopAtGradients:
     gradients: int
 
     def __post_init__(self) -> None:
-        given = self.gradients
-        count = int(given) if isinstance(given, float) and given.is_integer() else given  # Accept 1e4.
+        count = self.gradients
+        if isinstance(count, float) and count.is_integer():  # Accept 1e4.
+            count = int(count)
         object.__setattr__(self, "gradients", check_integer("stop.gradients", count, 1, MOST_EVENTS))
 
 
@@ -137,21 +137,14 @@ AnyStop = Stop | Budget
 """All stopping conditions that a user can specify."""
 
 
-def as_stop(value: Any) -> AnyStop:
-    """Convert the user's ``stop`` argument to a stopping condition.
-
-    The argument may be a number of simulated seconds, a dictionary such as the ``[stop]`` table of a spec, or a stopping
-    condition, which is returned unchanged.
-
-    Raises:
-        InvalidInput: The value is none of these.
-    """
+def as_stop(value: object) -> AnyStop:
+    """Convert simulated seconds or the ``[stop]`` table of a spec to a stopping condition."""
     if isinstance(value, Real):
         return StopAtTime(value)  # type: ignore[arg-type]
     if isinstance(value, Mapping):
         return made("stop", value, STOPS, AnyStop)
     if not isinstance(value, AnyStop):
-        classes = ", ".join(f"decentral.{known.__name__}" for known in STOPS.values())
+        classes = ", ".join(f"decentral.{cls.__name__}" for cls in STOPS.values())
         raise InvalidInput(
             "stop",
             value,

@@ -43,26 +43,18 @@ BATCHES = ("equal", "speed")
 
 
 def shares(speeds: np.ndarray, total: int) -> np.ndarray:
-    """Divide ``total`` equal gradients among the workers so that the last one finishes as early as possible.
+    """Divide ``total`` gradients among the workers so that the last one finishes soonest.
 
-    Each gradient in turn goes to the worker that would finish it first, with ties going to the lower rank. This is optimal
-    for equal tasks on machines of different speeds. A worker that is too slow to help gets none.
-
-    Args:
-        speeds: Relative speeds of the workers, shape ``(n,)``.
-        total: The number of gradients.
-
-    Returns:
-        The number of gradients of each worker, int64 of shape ``(n,)``.
+    Each gradient goes to the worker that would finish it first, or in a tie to the lower rank. A very slow worker gets none.
     """
-    taken = np.zeros(len(speeds), np.int64)
-    queue = [(1 / speed, i) for i, speed in enumerate(speeds.tolist())]
+    counts = np.zeros(len(speeds), np.int64)
+    queue = [(1 / speed, worker) for worker, speed in enumerate(speeds.tolist())]
     heapq.heapify(queue)
     for _ in range(total):
-        _, i = queue[0]
-        taken[i] += 1
-        heapq.heapreplace(queue, ((taken[i] + 1) / speeds[i], i))
-    return taken
+        _, worker = queue[0]
+        counts[worker] += 1
+        heapq.heapreplace(queue, ((counts[worker] + 1) / speeds[worker], worker))
+    return counts
 
 
 @dataclass(frozen=True)
@@ -165,6 +157,12 @@ class AllReduce(ClusterProtocol):
             check_integer("protocol.first", self.first, 1)
         if self.overlap is not None:
             check_number("protocol.overlap", self.overlap, 0, 1)
+        self._check_batches()
+        check_choice("protocol.collective", self.collective, COLLECTIVES)
+        check_times(self.collective_s, self.optimizer_s)
+        self._check_accumulation()
+
+    def _check_batches(self) -> None:
         if self.batches not in BATCHES:
             raise InvalidInput(
                 "protocol.batches",
@@ -189,8 +187,8 @@ class AllReduce(ClusterProtocol):
                     "Set batches = 'speed', or use protocol.accumulate instead.",
                     got=self.per_round,
                 )
-        check_choice("protocol.collective", self.collective, COLLECTIVES)
-        check_times(self.collective_s, self.optimizer_s)
+
+    def _check_accumulation(self) -> None:
         check_integer("protocol.accumulate", self.accumulate, 1)
         if self.accumulate > 1 and self.batches == "speed":
             raise Conflict(
@@ -238,7 +236,9 @@ class AllReduce(ClusterProtocol):
         workers, each slower worker adds one event for its discarded computation.
         """
         n = environment.topology.n
-        return (1 + n - (self.first or n)) / ((self.first or self.per_round or n) * self.accumulate)
+        stragglers = n - (self.first or n)
+        gradients_per_round = (self.first or self.per_round or n) * self.accumulate
+        return (1 + stragglers) / gradients_per_round
 
     def overlap_in(self, environment: Environment) -> float:
         """Return the fraction of a gradient's compute time during which the all-reduce runs."""
@@ -274,26 +274,29 @@ class AllReduce(ClusterProtocol):
 
 
 class _AllReduceRun(SynchronousRun):
-    """The simulation of one run of the :class:`AllReduce` protocol, which generates its events round by round."""
+    """One run of :class:`AllReduce`."""
 
     def __init__(
         self, protocol: AllReduce, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> None:
         n = environment.topology.n
-        self.costs = costs = environment.costs
+        self.costs = environment.costs
         self.quorum = protocol.first or n
         self.overlap = protocol.overlap_in(environment)
-        self.all_reduces_per_step = parts = 1 if protocol.no_sync else protocol.accumulate
-        self.step_op = dataclasses.replace(STEP, messages=parts) if parts > 1 else STEP
+        self.all_reduces_per_step = 1 if protocol.no_sync else protocol.accumulate
+        self.step_op = STEP
+        if self.all_reduces_per_step > 1:
+            self.step_op = dataclasses.replace(STEP, messages=self.all_reduces_per_step)
         ops = (WORK, self.step_op) if self.quorum < n else (self.step_op,)
         if environment.cluster_or_default.faults.outage:
             ops = (FETCH, *ops)
         super().__init__(environment, seed, horizon_s, ops, events)
         self.steps = protocol.steps(environment, seed)
-        self.most_steps, self.equal_steps = int(self.steps.max()), protocol.batches == "equal"
-        self.optimizer_ns = round((protocol.optimizer_s + costs.optimizer_s) * 1e9)
+        self.most_steps = int(self.steps.max())
+        self.equal_steps = protocol.batches == "equal"
+        self.optimizer_ns = round((protocol.optimizer_s + self.costs.optimizer_s) * 1e9)
         self.collective = Collective(
-            environment, protocol.collective, costs.model_bytes, seed, protocol.collective_s
+            environment, protocol.collective, self.costs.model_bytes, seed, protocol.collective_s
         )
 
     def rounds(self) -> Iterator[int]:
@@ -301,7 +304,8 @@ class _AllReduceRun(SynchronousRun):
         now_ns = 0
         is_current = np.ones(self.n, bool)  # workers that received the latest all-reduce
         while True:
-            batches, communication_ns = [], 0
+            batches = []
+            communication_ns = 0
             for _ in range(self.all_reduces_per_step):
                 yield now_ns
                 if self.cluster.faults.outage:
@@ -348,53 +352,56 @@ class _AllReduceRun(SynchronousRun):
         return workers if self.equal_steps else workers[self.steps[workers] > 0]
 
     def _compute(self, workers: np.ndarray, start_ns: int) -> _Batch:
-        """Simulate the compute phase before one all-reduce, in which ``workers`` start their gradients at ``start_ns``.
-
-        Returns:
-            A ``_Batch`` with the end time of the phase and the gradients that the all-reduce averages. It omits the gradients of
-            workers that crash, and of stragglers for which the protocol does not wait.
-        """
+        """Simulate the gradients before one all-reduce, which omits crashed workers and stragglers."""
         steps = self.steps[workers]
-        durations, ends = self.compute_times.peek(workers, start_ns, self.most_steps, steps)
+        durations_ns, ends_ns = self.compute_times.peek(workers, start_ns, self.most_steps, steps)
         if self.equal_steps and len(workers) <= self.quorum:
-            slowest = ends[-1].argmax()
-            barrier_ns = int(ends[-1, slowest])
+            slowest = ends_ns[-1].argmax()
+            barrier_ns = int(ends_ns[-1, slowest])
             if barrier_ns < self.outages.next_change_ns:  # the common case: no worker is interrupted
                 self.compute_times.consume(workers, self.most_steps)
                 senders = workers.repeat(self.most_steps)
-                return _Batch(barrier_ns, workers, senders, durations.T.ravel(), int(durations[-1, slowest]))
+                return _Batch(
+                    barrier_ns, workers, senders, durations_ns.T.ravel(), int(durations_ns[-1, slowest])
+                )
+        return self._compute_unevenly(workers, start_ns, durations_ns, ends_ns)
 
+    def _compute_unevenly(
+        self, workers: np.ndarray, start_ns: int, durations_ns: np.ndarray, ends_ns: np.ndarray
+    ) -> _Batch:
+        """Handle crashes, stragglers and unequal batches, given times of shape ``(steps, workers)``."""
+        steps = self.steps[workers]
         crash_ns = self.outages.crash_ns[workers]
-        last = steps - 1, np.arange(len(workers))
-        finish_ns = ends[last]
-        reached = _wait_for_quorum(finish_ns, crash_ns, self.quorum) if len(workers) > self.quorum else None
-        if reached is None:
+        last_step = steps - 1, np.arange(len(workers))
+        finish_ns = ends_ns[last_step]
+        quorum = None
+        if len(workers) > self.quorum:
+            quorum = _wait_for_quorum(finish_ns, crash_ns, self.quorum)
+        if quorum is None:
             barrier_ns, passed = barrier(finish_ns, crash_ns)
         else:
-            barrier_ns, passed = reached
+            barrier_ns, passed = quorum
             stopped = ~passed & (crash_ns >= barrier_ns)
             worked_ns = barrier_ns - start_ns
             if self.costs.service is not None:  # Waiting for an OPU is not work.
-                worked_ns = np.minimum(worked_ns, durations.sum(axis=0)[stopped])
+                worked_ns = np.minimum(worked_ns, durations_ns.sum(axis=0)[stopped])
             self.log.add_many(WORK, barrier_ns, workers[stopped], duration_ns=worked_ns)
-        started = count_started(ends, np.minimum(crash_ns, barrier_ns))
+        started = count_started(ends_ns, np.minimum(crash_ns, barrier_ns))
         self.compute_times.consume(workers, np.minimum(started, steps), barrier_ns)
 
         if self.most_steps == 1 and self.costs.service is None:
             overlappable_ns = barrier_ns - start_ns
         else:
-            overlappable_ns = int(durations[last][np.where(passed, finish_ns, -1).argmax()])
+            slowest = np.where(passed, finish_ns, -1).argmax()
+            overlappable_ns = int(durations_ns[last_step][slowest])
         counts = steps * passed
         counted = np.arange(self.most_steps) < counts[:, None]
         return _Batch(
-            barrier_ns, workers[passed], workers.repeat(counts), durations.T[counted], overlappable_ns
+            barrier_ns, workers[passed], workers.repeat(counts), durations_ns.T[counted], overlappable_ns
         )
 
     def _log_step(self, batches: list[_Batch], time_ns: int, duration_ns: int) -> None:
-        """Add an update of the global model to the event log.
-
-        ``batches`` has one entry for each all-reduce of the round. The update uses the mean of all their gradients.
-        """
+        """Log an update with the mean of the gradients of all ``batches``."""
         if time_ns <= self.horizon_ns:
             senders = np.concatenate([batch.senders for batch in batches])
             table = self.log.add_table(senders, np.concatenate([batch.durations_ns for batch in batches]))
@@ -402,17 +409,14 @@ class _AllReduceRun(SynchronousRun):
 
 
 class _Batch(NamedTuple):
-    """The gradients that one all-reduce averages, and the timing of their computation.
-
-    A worker may contribute several gradients, or none if it crashes or is too slow.
+    """The gradients that one all-reduce averages.
 
     Attributes:
-        barrier_ns: The time at which the computation ends.
-        members: The ranks of the contributing workers, in increasing order.
-        senders: For each gradient, the rank of the worker that computed it.
-        durations_ns: For each gradient, its compute time.
-        overlappable_ns: The compute time of the gradient that finishes last. The all-reduce may overlap with a fraction of this
-            time, given by ``AllReduce.overlap``.
+        barrier_ns: The end of the computation.
+        members: The contributing workers, in increasing order.
+        senders: The worker of each gradient.
+        durations_ns: The compute time of each gradient.
+        overlappable_ns: The compute time of the last gradient, part of which can hide the all-reduce.
     """
 
     barrier_ns: int
@@ -425,28 +429,20 @@ class _Batch(NamedTuple):
 def _wait_for_quorum(
     finish_ns: np.ndarray, crash_ns: np.ndarray, quorum: int
 ) -> tuple[int, np.ndarray] | None:
-    """Find when an all-reduce can start if it waits only for the fastest ``quorum`` workers.
+    """Return when ``quorum`` workers have finished and are still up, and the mask of these workers.
 
-    A worker counts toward the quorum if it has finished computing and has not crashed since. Among workers that finish at the
-    same time, lower ranks count first.
-
-    Args:
-        finish_ns: The time at which each worker finishes computing, unless it crashes first.
-        crash_ns: The time of each worker's next crash.
-        quorum: The number of workers to wait for.
-
-    Returns:
-        The time in nanoseconds at which the quorum is reached, and a boolean mask over ``finish_ns`` of the workers that form it.
-        The result is None if crashes prevent a quorum.
+    Lower ranks win ties. The result is None if crashes prevent a quorum.
     """
     order = finish_ns.argsort(kind="stable")
     order = order[(finish_ns <= crash_ns)[order]]
     # When a worker finishes, the earlier ones are still waiting unless they have crashed in the meantime.
-    waiting = np.arange(1, len(order) + 1) - np.sort(crash_ns[order]).searchsorted(finish_ns[order])
-    enough = (waiting >= quorum).nonzero()[0]
-    if len(enough) == 0:
+    n_crashed = np.sort(crash_ns[order]).searchsorted(finish_ns[order])
+    n_waiting = np.arange(1, len(order) + 1) - n_crashed
+    (with_quorum,) = (n_waiting >= quorum).nonzero()
+    if len(with_quorum) == 0:
         return None
-    time_ns = int(finish_ns[order[enough[0]]])
+    last = with_quorum[0]
+    time_ns = int(finish_ns[order[last]])
     finished = np.zeros(len(finish_ns), bool)
-    finished[order[: enough[0] + 1]] = True
+    finished[order[: last + 1]] = True
     return time_ns, finished & (crash_ns >= time_ns)

@@ -57,7 +57,8 @@ class OpticalComputeTimes(ComputeTimeBuffer):
         self._peeked = []
 
         def begin(owner: int, step: int, time_ns: int) -> None:
-            if step < (count if limits is None else limits[owner]):
+            n_steps = count if limits is None else limits[owner]
+            if step < n_steps:
                 before_ns, after_ns = self._service.phases_ns(draws_ns.item(step, owner))
                 durations_ns[step, owner] = self._recorded_ns(before_ns, after_ns)
                 heapq.heappush(pending, (time_ns + before_ns, owner, step, after_ns))
@@ -137,40 +138,25 @@ class OpticalComputeTimes(ComputeTimeBuffer):
 
 
 def barrier(finish_ns: np.ndarray, crash_ns: np.ndarray) -> tuple[int, np.ndarray]:
-    """Compute when a synchronization barrier completes, which is when every worker has either finished its work or crashed.
+    """Return when every worker has finished or crashed, and the mask of those that are then up.
 
-    A worker passes the barrier if it has finished its work and is still up when the barrier completes. At equal times, gradients
-    finish before workers crash. A worker therefore still passes if it crashes at the instant when the last gradient completes the
-    barrier.
-
-    Args:
-        finish_ns: The time at which each worker finishes unless it crashes first.
-        crash_ns: The time of each worker's next crash.
-
-    Returns:
-        The time at which the barrier is complete, and a mask of the workers that pass it.
+    A worker still passes if it crashes at the instant when the last gradient completes the barrier.
     """
     finishes = finish_ns <= crash_ns
     time_ns = int(np.minimum(finish_ns, crash_ns).max())
     completed_by_crash = time_ns in crash_ns[~finishes].tolist()
-    return time_ns, finishes & (crash_ns > time_ns if completed_by_crash else crash_ns >= time_ns)
+    is_up = crash_ns > time_ns if completed_by_crash else crash_ns >= time_ns
+    return time_ns, finishes & is_up
 
 
 class SynchronousRun:
-    """Base class for one run of a synchronous protocol. A subclass implements :meth:`rounds`.
-
-    Args:
-        environment: The topology, the cluster and the algorithm's requirements.
-        seed: The seed of all random streams.
-        horizon_s: The end of the run in simulated seconds.
-        ops: The event types that the trace can contain.
-        events: The approximate number of events in each yielded part of the trace.
-    """
+    """Base class of synchronous runs, whose traces come in pieces of about ``events`` events."""
 
     def __init__(
         self, environment: Environment, seed: int, horizon_s: float, ops: tuple[Op, ...], events: int
     ) -> None:
-        self.n, self.seed = environment.topology.n, seed
+        self.n = environment.topology.n
+        self.seed = seed
         self.cluster = environment.cluster_or_default
         self.horizon_ns = horizon_of(horizon_s)
         self.outages = Outages(self.cluster.faults, self.n, seed, horizon_s)
@@ -184,19 +170,16 @@ class SynchronousRun:
         self.downloads = StateDownloads(environment, seed)
         self.outdated = np.zeros(self.n, bool)  # workers that have missed an update of the shared state
         self.observer = environment.observer
-        self.log = (RoundLog if self.observer is None else ObservedLog)(ops, self.n, events)
-        if self.observer is not None:
+        if self.observer is None:
+            self.log = RoundLog(ops, self.n, events)
+        else:
+            self.log = ObservedLog(ops, self.n, events)
             self.observer.begin(self.log.take_all())
 
     def rounds(self) -> Iterator[int]:
-        """Simulate round after round and add the events to :attr:`log`. Subclasses implement this generator.
+        """Add round after round to :attr:`log`, yielding the time in nanoseconds at least once per round.
 
-        The generator must yield the current simulated time at least once per round, and must not add events earlier than a time
-        that it has yielded. After each yield, the caller applies all crashes and recoveries up to that time to :attr:`outages`.
-        The caller stops resuming the generator once the time is past the end of the run.
-
-        Yields:
-            The current simulated time in nanoseconds.
+        No later event may precede a yielded time. The caller advances :attr:`outages` to it, and stops after the horizon.
         """
         raise NotImplementedError
 
@@ -208,28 +191,16 @@ class SynchronousRun:
 
     def reachable(self, worker: int, candidates: np.ndarray, time_ns: int) -> np.ndarray:
         """Return the ranks in ``candidates`` that no network partition separates from ``worker``."""
-        for k in self.cuts(time_ns):
-            candidates = candidates[(candidates < k) == (worker < k)]
+        for cut in self.cuts(time_ns):
+            candidates = candidates[(candidates < cut) == (worker < cut)]
         return candidates
 
     def download_shared_state(self, now_ns: int, *, copies: bool = False) -> dict[int, int]:
-        """Let the outdated workers that are up download the state, each from another up-to-date worker if possible.
+        """Let outdated workers download the state, and return when each has it or has crashed again.
 
-        Args:
-            now_ns: The time at which the downloads start.
-            copies: Whether each worker has a state of its own in the trace, so that the copy is an event.
-
-        Returns:
-            For each worker that can reach a source, the time at which it has the state or has crashed again.
+        Workers that reach no source are left out. With ``copies``, each copy of the state is an event.
         """
-        holders = np.flatnonzero(self.outages.up & ~self.outdated)
-        if len(holders) == 0:  # A global model outlives its workers, like a checkpoint on their disks.
-            holders = np.flatnonzero(~self.outdated)
-        sources: dict[int, int] = {}
-        for worker in np.flatnonzero(self.outages.up & self.outdated).tolist():
-            candidates = self.reachable(worker, holders, now_ns)
-            if len(candidates):
-                sources[worker] = int(candidates[len(sources) % len(candidates)])
+        sources = self._download_sources(now_ns)
         arrivals_ns = self.downloads.arrivals_ns(list(sources.values()), list(sources), now_ns)
         ends_ns = {}
         for (worker, source), arrival_ns in zip(sources.items(), arrivals_ns, strict=True):
@@ -241,6 +212,18 @@ class SynchronousRun:
                 if copies:
                     self.log.add(COPY, arrival_ns, worker, source)
         return ends_ns
+
+    def _download_sources(self, now_ns: int) -> dict[int, int]:
+        """Assign a reachable holder of the state to each outdated worker that is up, in turn."""
+        holders = np.flatnonzero(self.outages.up & ~self.outdated)
+        if len(holders) == 0:  # A global model outlives its workers, like a checkpoint on their disks.
+            holders = np.flatnonzero(~self.outdated)
+        sources: dict[int, int] = {}
+        for worker in np.flatnonzero(self.outages.up & self.outdated).tolist():
+            candidates = self.reachable(worker, holders, now_ns)
+            if len(candidates):
+                sources[worker] = int(candidates[len(sources) % len(candidates)])
+        return sources
 
     def next_change_ns(self, now_ns: int) -> int:
         """Return the time of the next crash, recovery or end of a partition."""
@@ -260,11 +243,7 @@ class SynchronousRun:
         yield from self.log.pieces(self.horizon_ns + 1, last=True)
 
     def senders(self, time_ns: int) -> np.ndarray:
-        """Return a boolean mask, shape ``(n,)``, of the workers that send a message in the next mixing step.
-
-        This is for algorithms whose workers may skip messages. Each worker decides from its current state, which includes the
-        effects of all events logged so far.
-        """
+        """Ask the observer for the mask of the workers that do not skip their next message."""
         assert self.observer is not None
         assert isinstance(self.log, ObservedLog)
         return self.observer.will_send(self.log.unobserved.take_all(), time_ns / 1e9)
@@ -274,34 +253,28 @@ class SynchronousRun:
 
         A boundary k separates the workers with ranks below k from all others.
         """
-        return [k for from_ns, until_ns, k in self.partitions.intervals if from_ns <= time_ns < until_ns]
+        return [cut for from_ns, until_ns, cut in self.partitions.intervals if from_ns <= time_ns < until_ns]
 
     def connected_ns(self, workers: np.ndarray, time_ns: int, waiting_from_ns: int = 0) -> int:
-        """Return the time at which an all-reduce can start, after waiting for any network partition between its workers to end.
+        """Return the first time from ``time_ns`` on at which no partition divides the sorted ``workers``.
 
-        Args:
-            workers: The ranks of the participants, in increasing order.
-            time_ns: The time at which the all-reduce would start without partitions.
-            waiting_from_ns: The time at which the workers stop computing and wait for the result, if that is after ``time_ns``.
-                It is used only to determine when a deadlock begins.
-
-        Raises:
-            RunFailed: The run is deadlocked, because a partition that never ends separates the workers.
+        If there is none, the run fails with a deadlock, which begins no earlier than ``waiting_from_ns``.
         """
         if not self.partitions.intervals or len(workers) == 0:
             return time_ns
-        low, high = int(workers[0]), int(workers[-1])
+        low = int(workers[0])
+        high = int(workers[-1])
         healed_ns = self.partitions.healed_ns(time_ns, low, high)
         time_ns = max(time_ns, waiting_from_ns)
         if healed_ns >= LONGEST_NS and time_ns < self.horizon_ns:
-            from_ns, k = min(
-                (from_ns, k)
-                for from_ns, until_ns, k in self.partitions.intervals
-                if until_ns >= LONGEST_NS and low < k <= high
+            from_ns, cut = min(
+                (from_ns, cut)
+                for from_ns, until_ns, cut in self.partitions.intervals
+                if until_ns >= LONGEST_NS and low < cut <= high
             )
             raise RunFailed(
                 f"all-reduce: the run is deadlocked from {time_ns / 1e9:g} s on, because a partition that began at "
-                f"{from_ns / 1e9:g} s and never ends separates workers {k} ... {self.n - 1} from the others. "
+                f"{from_ns / 1e9:g} s and never ends separates workers {cut} ... {self.n - 1} from the others. "
                 "Give the partition an end time in cluster.faults.partitions, or stop the run earlier.",
                 time_ns / 1e9,
             )

@@ -43,10 +43,7 @@ FIXED_DURATION_NEEDS: Needs = {
 
 
 def check_times(collective_s: float | None, optimizer_s: float) -> None:
-    """Validate a protocol's durations of an all-reduce (``collective_s``) and of an optimizer step (``optimizer_s``).
-
-    Both are in seconds, and ``collective_s`` may be None. A value that is out of range raises :class:`InvalidInput`.
-    """
+    """Validate a protocol's durations of an all-reduce and of an optimizer step."""
     if collective_s is not None:
         check_number("protocol.collective_s", collective_s, 0, LONGEST_NS / 2e9)
     check_number("protocol.optimizer_s", optimizer_s, 0, LONGEST_NS / 2e9)
@@ -76,15 +73,9 @@ def simultaneous_transmissions_ns(table: LinkTable, links: np.ndarray) -> np.nda
 
 
 def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None = None) -> float:
-    """Return the duration in nanoseconds of a communication step, in which equally large messages are sent at once.
+    """Return when the last of several equal messages arrives, if they start at once on distinct ``links``.
 
-    The step ends when the last message arrives. The messages share links and network interfaces (NICs) with max-min fairness. A
-    closed form gives the time in most cases, and :func:`~decentral.cluster.transport.finish_times_ns` gives it in all others.
-
-    Args:
-        table: Links whose messages all have the same size.
-        links: The indices in ``table`` of the links that carry a message, without repetitions, shape ``(messages,)``.
-        latency_ns: The latency of each message, shape ``(messages,)``. The default is that of the table.
+    ``latency_ns`` replaces the table's latency of each message.
     """
     latency_ns = table.latency_ns[links] if latency_ns is None else latency_ns
     if len(links) == 0 or len(table.capacity_bytes_per_s) == 0:
@@ -123,13 +114,6 @@ def all_reduce_ns(links: LinkModel, members: np.ndarray, message_bytes: float, s
     * ``gather`` is an all-gather of messages that cannot be summed in transit. In each of k - 1 steps, every member passes one
       whole message to the next one.
 
-    Args:
-        links: Link model of the cluster.
-        members: The ranks of the workers, shape ``(k,)``.
-        message_bytes: The size of each member's vector.
-        seed: The seed of the links' latencies.
-        kind: ``"ring"``, ``"ring_by_rank"``, ``"tree"`` or ``"gather"``.
-
     References:
         Thakur, Rabenseifner, Gropp: Optimization of collective communication operations in MPICH (2005). The step counts are
         checked against the ring and binomial-tree algorithms of MPICH, https://github.com/pmodels/mpich (``src/mpi/coll``).
@@ -138,14 +122,24 @@ def all_reduce_ns(links: LinkModel, members: np.ndarray, message_bytes: float, s
     if k < 2:
         return 0.0
     members = collective_order(links, members, kind)
-    if kind != "tree":
-        steps = k - 1 if kind == "gather" else 2 * (k - 1)
-        size_bytes = message_bytes if kind == "gather" else message_bytes / k
-        table = LinkTable.between(links, members, np.roll(members, -1), size_bytes, seed)
-        return steps * step_ns(table, np.arange(k))
-    child = np.arange(1, k)
-    parent = child & (child - 1)
-    source, target = np.concatenate([child, parent]), np.concatenate([parent, child])
+    if kind == "tree":
+        return _tree_ns(links, members, message_bytes, seed)
+    if kind == "gather":
+        steps = k - 1
+        size_bytes = message_bytes
+    else:
+        steps = 2 * (k - 1)
+        size_bytes = message_bytes / k
+    table = LinkTable.between(links, members, np.roll(members, -1), size_bytes, seed)
+    return steps * step_ns(table, np.arange(k))
+
+
+def _tree_ns(links: LinkModel, members: np.ndarray, message_bytes: float, seed: int) -> float:
+    """Return the duration of a reduction and a broadcast along a binomial tree."""
+    child = np.arange(1, len(members))
+    parent = child & (child - 1)  # Clear the lowest bit that is set.
+    source = np.concatenate([child, parent])
+    target = np.concatenate([parent, child])
     table = LinkTable.between(links, members[source], members[target], message_bytes, seed)
     latency_ns = np.full(len(table), table.latency_ns.max())
     # The difference of the two positions identifies the level, and its sign the direction.
@@ -167,12 +161,7 @@ def communicator_of(links: LinkModel, members: np.ndarray, seed: int) -> Communi
 
 
 def all_reduce_caveat(links: LinkModel, n_workers: int) -> str | None:
-    """Return a note for reports if an all-reduce may run over TCP and its bandwidth has not been measured.
-
-    Args:
-        links: The links between workers, each of which is at most one node.
-        n_workers: The number of workers.
-    """
+    """Return a note for reports if an all-reduce may run over TCP and its bandwidth has not been measured."""
     workers = communicator_of(links.for_workers(n_workers), np.arange(n_workers), 0)
     may_use_tcp = round(workers.s_per_byte * _FASTEST_TCP_BYTES_PER_S, 6) >= 1
     if workers.nodes == 1 or not may_use_tcp or np.isfinite(links.bus_bytes_per_s):
@@ -184,20 +173,13 @@ def all_reduce_caveat(links: LinkModel, n_workers: int) -> str | None:
 
 
 class CollectiveQueue:
-    """A queue of pending all-reduces, for algorithms that overlap averaging with local steps.
+    """The all-reduces whose results are applied ``delay_steps`` local steps after their sending.
 
-    A worker sends its message, takes some more local steps, and only then applies the average. The all-reduces use the links one
-    after the other.
-
-    Args:
-        delay_steps: The number of local steps between sending a message and applying the average.
-        round_steps: The number of local steps per round. One message is sent in every round, and averages are applied at the ends
-            of rounds.
+    Each round sends one message and applies one result at its end. The all-reduces run one after the other.
 
     Attributes:
-        steps_before_sending: The number of local steps in a round that precede the sending of its message, from 1 to
-            ``round_steps``.
-        idle_from_ns: The time at which the latest all-reduce ends. The caller must set this attribute.
+        steps_before_sending: The steps of a round before its message, from 1 to ``round_steps``.
+        idle_from_ns: The end of the latest all-reduce, which the caller sets.
     """
 
     def __init__(self, delay_steps: int, round_steps: int) -> None:
@@ -207,20 +189,11 @@ class CollectiveQueue:
         self.idle_from_ns = 0
 
     def advance(self, sent_ns: int) -> int | None:
-        """Queue the current round's all-reduce, and dequeue the one whose result is due at the end of this round.
-
-        Call it once per round. An algorithm may apply each average several rounds after sending its messages, so the all-reduce
-        that is due can be an older one.
-
-        Args:
-            sent_ns: The time at which the last worker has sent its message for the current round.
-
-        Returns:
-            The earliest start time of the all-reduce that is due, in nanoseconds. It is None in the first rounds, while no result
-            is due yet.
-        """
+        """Queue this round's all-reduce, and return the earliest start of the one that is due, if any."""
         self._sent_ns.append(sent_ns)
-        return max(self._sent_ns.popleft(), self.idle_from_ns) if len(self._sent_ns) > self._rounds else None
+        if len(self._sent_ns) <= self._rounds:
+            return None
+        return max(self._sent_ns.popleft(), self.idle_from_ns)
 
 
 class Collective:
@@ -231,14 +204,7 @@ class Collective:
     their means are used.
 
     On real devices, the kinds ``"auto"`` and ``"gather"`` follow NCCL (see :mod:`decentral.cost.step.network`).
-    On other clusters, ``"auto"`` is ``"ring"``.
-
-    Args:
-        environment: The run's cluster and workers.
-        kind: ``"auto"``, or an algorithm of :func:`all_reduce_ns`.
-        message_bytes: The size of each member's vector.
-        seed: The seed of the links' latencies.
-        collective_s: Fixed duration of every all-reduce in seconds, or None to compute it from the links.
+    On other clusters, ``"auto"`` is ``"ring"``. Other kinds are those of :func:`all_reduce_ns`.
     """
 
     def __init__(
@@ -250,7 +216,7 @@ class Collective:
         collective_s: float | None = None,
     ) -> None:
         cluster = environment.cluster_or_default
-        self._links = links = cluster.links
+        self._links = cluster.links
         self._n = environment.topology.n
         self._kind = kind
         self._bytes = message_bytes
@@ -258,7 +224,7 @@ class Collective:
         self._replicas = environment.costs.replicas
         self._attempts = 1 / (1 - cluster.faults.mean_loss)
         self._fixed_ns = None if collective_s is None else round(collective_s * 1e9)
-        self._identical_links = has_identical_links(links)
+        self._identical_links = has_identical_links(cluster.links)
         self._cache: dict[int | bytes, int] = {}
 
     def ns(self, members: np.ndarray) -> int:
@@ -279,23 +245,31 @@ class Collective:
         return self._cache[key]
 
     def _lossless_ns(self, members: np.ndarray) -> float:
-        k = len(members)
-        if k == 1:
+        if len(members) == 1:
             return 0.0
-        if self._replicas is None or self._kind not in ("auto", "gather"):
-            kind = "ring" if self._kind == "auto" else self._kind
-            duration_ns = all_reduce_ns(self._links, members, self._bytes, self._seed, kind)
-            if np.ptp(self._links.nic_of(members, members)) == 0:
-                return duration_ns
-            bus_bytes = self._bytes * (k - 1 if kind == "gather" else 2 * (k - 1) / k)
-            return max(duration_ns, 1e9 * bus_bytes / self._links.bus_bytes_per_s)
+        if self._replicas is not None and self._kind in ("auto", "gather"):
+            return self._nccl_ns(members, self._replicas)
+        return self._stepwise_ns(members)
 
+    def _stepwise_ns(self, members: np.ndarray) -> float:
+        """Return the duration of the collective's steps, at no more than the bus bandwidth."""
+        kind = "ring" if self._kind == "auto" else self._kind
+        duration_ns = all_reduce_ns(self._links, members, self._bytes, self._seed, kind)
+        is_within_node = np.ptp(self._links.nic_of(members, members)) == 0
+        if is_within_node:
+            return duration_ns
+        k = len(members)
+        bus_factor = k - 1 if kind == "gather" else 2 * (k - 1) / k
+        bus_bytes = self._bytes * bus_factor
+        return max(duration_ns, 1e9 * bus_bytes / self._links.bus_bytes_per_s)
+
+    def _nccl_ns(self, members: np.ndarray, replicas: Communicator) -> float:
+        k = len(members)
         workers = communicator_of(self._links, members, self._seed)
         if self._kind == "gather":
             return 1e9 * float(workers.ring_s(k * self._bytes, 1))
         # One all-reduce spans the replicas of all workers, however they are grouped. Its ring enters each node
         # once, so the NICs of a worker's nodes do not add up. The compute time includes the part within a worker.
-        replicas = self._replicas
         everyone = workers._replace(
             ranks=k * replicas.ranks,
             nodes=workers.nodes * replicas.nodes,

@@ -15,13 +15,9 @@ BUFFERED_DRAWS = 2**17
 
 
 class StartedGradients(NamedTuple):
-    """The timing of the gradients that a group of workers has started, with one array entry per gradient.
+    """The gradients that a group of workers has started, with one array entry per gradient.
 
-    Attributes:
-        owner: The position of the gradient's worker within the group. If the group's ranks are in the array ``workers``, then
-            ``workers[owner]`` gives the rank for each gradient.
-        duration_ns: The compute time of the gradient.
-        end_ns: The time at which the gradient ends, unless it is interrupted.
+    ``owner`` is the worker's position in the group, and ``end_ns`` ignores interruptions.
     """
 
     owner: np.ndarray
@@ -33,9 +29,9 @@ class StartedGradients(NamedTuple):
         """Concatenate several ``StartedGradients`` into one, field by field."""
         if len(parts) == 1:
             return parts[0]
-        return (
-            cls(*map(np.concatenate, zip(*parts, strict=True))) if parts else cls(*np.empty((3, 0), np.int64))
-        )
+        if not parts:
+            return cls(*np.empty((3, 0), np.int64))
+        return cls(*map(np.concatenate, zip(*parts, strict=True)))
 
 
 class ComputeTimeBuffer:
@@ -50,7 +46,9 @@ class ComputeTimeBuffer:
     """
 
     def __init__(self, cluster: Cluster, n: int, seed: int, horizon_s: float) -> None:
-        self._model, self._seed, self._horizon_s = cluster.compute, seed, horizon_s
+        self._model = cluster.compute
+        self._seed = seed
+        self._horizon_s = horizon_s
         self._speeds = cluster.speed_of(n, seed)
         self.gradients_per_s = float(self._speeds.sum()) / self._model.mean_s
         expected = horizon_s * float(self._speeds.max()) / self._model.mean_s
@@ -63,13 +61,9 @@ class ComputeTimeBuffer:
     def peek(
         self, workers: np.ndarray, start_ns: int | np.ndarray, count: int, limits: np.ndarray | None = None
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Look up the durations and end times of the next ``count`` gradients of some workers, without marking them as started.
+        """Return the durations and ends, shape ``(count, workers)``, of the next gradients.
 
-        If a worker computes fewer gradients, ``limits`` gives their number, and its further times are meaningless.
-
-        Returns:
-            ``(duration_ns, end_ns)``, both of shape ``(count, workers)``, if each worker computes the gradients one after
-            the other from ``start_ns`` on.
+        They run back to back from ``start_ns``. A worker's times beyond its entry of ``limits`` are meaningless.
         """
         if count > self._available:
             self._refill(count)
@@ -81,10 +75,7 @@ class ComputeTimeBuffer:
         return durations, np.maximum.accumulate(np.add.accumulate(durations) + start_ns)
 
     def consume(self, workers: np.ndarray, counts: int | np.ndarray, stop_ns: int = NEVER) -> None:
-        """Mark buffered compute times as used, after each of the ``workers`` has started ``counts`` gradients.
-
-        The times must have been looked up with :meth:`peek` just before. Gradients are interrupted at ``stop_ns``.
-        """
+        """Start ``counts`` gradients of the latest :meth:`peek`, which are interrupted at ``stop_ns``."""
         self._next[workers] += counts
         self._available -= counts if isinstance(counts, int) else int(counts.max())
 
@@ -100,46 +91,47 @@ class ComputeTimeBuffer:
     def compute(
         self, workers: np.ndarray, clock_ns: np.ndarray, remaining: np.ndarray, until_ns: np.ndarray
     ) -> StartedGradients:
-        """Let each worker start one gradient after another until it has none remaining or reaches its time limit.
+        """Let each worker start at most ``remaining`` gradients before ``until_ns``, in order of time.
 
-        Args:
-            workers: The ranks of the workers. The other arguments have the same shape.
-            clock_ns: The time at which each worker starts. It is advanced in place to the end of its last gradient.
-            remaining: The largest number of gradients to start. It is decreased in place.
-            until_ns: A worker starts no gradient at this time or later.
-
-        Returns:
-            The gradients that were started. Those of one worker are in chronological order.
+        All arguments have the same shape. ``clock_ns`` and ``remaining`` are updated in place.
         """
-        parts, count = [], 2
-        while (busy := ((remaining > 0) & (clock_ns < until_ns)).nonzero()[0]).size:
-            count = min(4 * count, self.block)
+        parts = []
+        lookahead = 2
+        while True:
+            (busy,) = ((remaining > 0) & (clock_ns < until_ns)).nonzero()
+            if busy.size == 0:
+                break
+            lookahead = min(4 * lookahead, self.block)
             ranks = workers[busy]
-            durations, ends = self.peek(ranks, clock_ns[busy], count)
-            counts = np.minimum(count_started(ends, until_ns[busy]), remaining[busy])
+            durations_ns, ends_ns = self.peek(ranks, clock_ns[busy], lookahead)
+            counts = np.minimum(count_started(ends_ns, until_ns[busy]), remaining[busy])
             self.consume(ranks, counts)
             remaining[busy] -= counts
-            clock_ns[busy] = ends[counts - 1, np.arange(len(busy))]
-            started = np.arange(count) < counts[:, None]
-            parts.append(StartedGradients(busy.repeat(counts), durations.T[started], ends.T[started]))
+            clock_ns[busy] = ends_ns[counts - 1, np.arange(len(busy))]
+            started = np.arange(lookahead) < counts[:, None]
+            parts.append(StartedGradients(busy.repeat(counts), durations_ns.T[started], ends_ns.T[started]))
         return StartedGradients.joined(parts)
 
     def _refill(self, count: int) -> None:
-        """Draw new compute times for the workers whose buffers run low, so that each has at least ``count`` unused ones."""
+        """Draw compute times so that each worker has at least ``count`` unused ones."""
         n, width = self._buffer.shape
         unused = (np.arange(n) + 1) * width - self._next
         check_surprise(self._model, self._speeds, float((self._drawn - unused).sum()), self._horizon_s)
         self.block = max(self.block, count)
-        rows = np.flatnonzero((unused < max(count, width // 2)) | (width < self.block))
-        kept = self._buffer[rows][np.arange(width) >= width - unused[rows, None]]
+        runs_low = unused < max(count, width // 2)
+        is_widened = width < self.block
+        rows = np.flatnonzero(runs_low | is_widened)
+        is_unused = np.arange(width) >= width - unused[rows, None]
+        kept_ns = self._buffer[rows][is_unused]
         missing = self.block - unused[rows]
-        seconds = self._model.draw(self._seed, rows, self._drawn[rows], missing, n)
+        draws_s = self._model.draw(self._seed, rows, self._drawn[rows], missing, n)
 
+        # The unused times move to the front of their rows, and the new ones follow.
         refilled = np.empty((len(rows), self.block), np.int64)
         is_kept = np.arange(self.block) < unused[rows, None]
-        refilled[is_kept] = kept
-        refilled[~is_kept] = duration_ns(seconds, self._speeds[rows].repeat(missing))
-        if width < self.block:
+        refilled[is_kept] = kept_ns
+        refilled[~is_kept] = duration_ns(draws_s, self._speeds[rows].repeat(missing))
+        if is_widened:
             self._buffer = refilled
         else:
             self._buffer[rows] = refilled
@@ -150,13 +142,5 @@ class ComputeTimeBuffer:
 
 
 def count_started(end_ns: np.ndarray, until_ns: np.ndarray) -> np.ndarray:
-    """Return how many gradients each worker starts before a deadline, if it computes them back to back.
-
-    Args:
-        end_ns: The time at which each gradient would end, shape ``(gradients, workers)``.
-        until_ns: The deadline of each worker, shape ``(workers,)``.
-
-    Returns:
-        The counts, shape ``(workers,)``. Each is at least 1, because the first gradient is assumed to have started.
-    """
+    """Count the gradients, at least 1, that start before ``until_ns``, given ends ``(steps, workers)``."""
     return 1 + (end_ns[:-1] < until_ns).sum(axis=0)

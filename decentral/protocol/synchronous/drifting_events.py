@@ -194,11 +194,10 @@ def map_rounds(function: Callable[[np.ndarray], np.ndarray], state: State) -> St
 def advance(
     arrays, network_arrays, links, messages, durations_ns, next_duration, crash_ns, fault_ns, fault_phase
 ):
-    """Process events until the caller has to act. The event that makes a request stays in the queue.
+    """Process events until the caller has to act, and return a :class:`Request` with its argument.
 
-    Returns:
-        The value of a :class:`Request`, and the rank of the worker that makes it, or the time for ``LOG`` and ``FAULT``.
-        ``LOG`` is also requested, with the time of the next event, when the horizon is reached.
+    The argument is a worker's rank, or the time for ``LOG`` and ``FAULT``. The requesting event stays in the queue.
+    At the horizon, the request is ``LOG`` with the time of the next event.
     """
     state = State(*arrays)
     network = Network(*network_arrays)
@@ -207,7 +206,7 @@ def advance(
     heaps.put(state.queue, state.positions, n, fault_ns, fault_phase * _PHASE_STRIDE)
     while True:
         owner = state.queue[1].owner
-        if state.queue[1].key > status.now_ns:
+        if state.queue[1].key > status.now_ns:  # Nothing is left at this instant.
             if status.can_log:
                 status.can_log = False
                 return Request.LOG.value, status.now_ns
@@ -223,7 +222,7 @@ def advance(
                     index = network.messages[index].next_finished
         elif owner == n:
             return Request.FAULT.value, status.now_ns
-        elif owner > n:
+        elif owner > n:  # A message arrives.
             heaps.discard(state.queue, state.positions, owner)
             _arrive(state, messages[owner - n - 1], owner - n - 1)
         elif not state.workers[owner].is_up:
@@ -352,12 +351,8 @@ def _send(state, network, links, messages, worker):
                 port.is_awaited = messages[index].is_transmitting = True
                 max_min.send(network, link.flow, link.sizes_bytes[draw], index, status.now_ns)
             else:
-                _travel(
-                    state,
-                    messages[index],
-                    index,
-                    link.empty_latency_ns if seat.is_silent else link.latency_ns,
-                )
+                latency_ns = link.empty_latency_ns if seat.is_silent else link.latency_ns
+                _travel(state, messages[index], index, latency_ns)
         else:
             port.is_awaited = not peer_port.has_arrived
         seat.n_awaited += port.is_awaited

@@ -68,7 +68,7 @@ class DriftingRoundsRun(RoundsRun):
         self._next_number = np.zeros(self.n, np.int64)  # of each worker's next new cohort
         self._free_from = self._workers["free_from"]
 
-        self._open_rounds: deque[list[_Cohort]] = deque()  # The first has the index ``self.number``.
+        self._open_rounds: deque[list[_Cohort]] = deque()  # The first has the index ``self.round_index``.
         self._logged_ns = 0  # No further event is logged before this time.
         self._last_round = NEVER
 
@@ -94,9 +94,12 @@ class DriftingRoundsRun(RoundsRun):
             self._schedule(from_ns, COMPUTE, self._apply_partitions)
             self._schedule(until_ns, COMPUTE, self._apply_partitions)
 
-        while (next_ns := self._advance()) <= self.horizon_ns:
+        while True:
+            next_ns = self._advance()
+            if next_ns > self.horizon_ns:
+                break
             while self._log_oldest_round():
-                if self.gradients_left <= 0 or self.number > self._last_round:
+                if self.gradients_left <= 0 or self.round_index > self._last_round:
                     return
             yield min(self._logged_ns, self._now_ns)
         self._log_oldest_round()
@@ -152,7 +155,7 @@ class DriftingRoundsRun(RoundsRun):
         members = np.flatnonzero(self._components == self._components[rank])
         number = int(self._next_number[members].max())
         steps = [self._traffic.wiring(number * self._mixings + k) for k in range(self._mixings)]
-        row = self._row_from(int(self._free_from[members].max()) - self.number)
+        row = self._row_from(int(self._free_from[members].max()) - self.round_index)
         self._open_rounds[row].append(_Cohort(number, steps))
         if steps[0].plan.links not in self._traffic.first_link:
             cohorts = itertools.chain.from_iterable(self._open_rounds)
@@ -179,10 +182,10 @@ class DriftingRoundsRun(RoundsRun):
         """Add workers to the cohort ``self._open_rounds[row][position]``."""
         cohort = self._open_rounds[row][position]
         self._next_number[ranks] = cohort.number + 1
-        for k, step in enumerate(cohort.steps):
+        for step_index, step in enumerate(cohort.steps):
             first_link = self._traffic.first_link[step.plan.links]
             events.enroll(
-                tuple(self._state), ranks, row, k, position, step.ports, step.port_counts, first_link
+                tuple(self._state), ranks, row, step_index, position, step.ports, step.port_counts, first_link
             )
 
     def _find_components(self) -> np.ndarray:
@@ -199,13 +202,13 @@ class DriftingRoundsRun(RoundsRun):
         assert self.observer is not None
         times_ns = np.full((self.local_steps, self.n), self._now_ns)
         self._preview.add_many(GRADIENT, times_ns, self.outages.up_workers)
-        for k, step in enumerate(steps):
+        for step_index, step in enumerate(steps):
             try:
                 senders = self.observer.will_send(self._preview.take_all(), self._now_ns / 1e9)
             except EndOfEvents:
-                self._last_round = self.number + row
+                self._last_round = self.round_index + row
                 return
-            self._state.seats["is_silent"][row, k, members] = ~senders[members]
+            self._state.seats["is_silent"][row, step_index, members] = ~senders[members]
             weights = step.plan.matrix.table(np.ones(len(step.plan.rows), bool), self.outages.up)
             self._preview.add(MIX, self._now_ns, 0, self._preview.add_table(*weights))
 
@@ -237,7 +240,7 @@ class DriftingRoundsRun(RoundsRun):
         crashed.is_up = False
         if crashed.round_index == NONE:
             return
-        row = crashed.round_index - self.number
+        row = crashed.round_index - self.round_index
         cohort = self._open_rounds[row][self._state.seats["cohort"][row, 0, worker]]
         self._free_from[worker] = crashed.round_index + crashed.has_begun
         self._next_number[worker] = cohort.number + crashed.has_begun
@@ -262,7 +265,7 @@ class DriftingRoundsRun(RoundsRun):
         slowest = self._workers[min(self._neighbors(rank), key=self._current_round, default=rank)]
         if slowest.round_index == NONE:
             return
-        first_row = max(slowest.round_index + slowest.has_begun, self._free_from[rank]) - self.number
+        first_row = max(slowest.round_index + slowest.has_begun, self._free_from[rank]) - self.round_index
         seats = self._state.seats[first_row:, 0, slowest.rank]
         for offset in np.flatnonzero(seats["is_member"]):
             self._enroll(np.array([rank]), first_row + offset, int(seats["cohort"][offset]))
@@ -282,14 +285,14 @@ class DriftingRoundsRun(RoundsRun):
     def _current_round(self, rank: int) -> int:
         """Return the index of the round to which a worker's present state belongs."""
         index = int(self._workers["round_index"][rank])
-        return max(int(self._free_from[rank]), self.number) if index == NONE else index
+        return max(int(self._free_from[rank]), self.round_index) if index == NONE else index
 
     def log_membership(self, op: Op, time_ns: int, *workers: int, duration_ns: int = 0) -> None:
         """Hold a departure or a return until the earlier rounds of its workers are logged."""
         index = max(map(self._current_round, workers))
         if op == COPY:
             self._free_from[workers[0]] = index
-        self._hold(index - self.number, op, time_ns, workers, duration_ns)
+        self._hold(index - self.round_index, op, time_ns, workers, duration_ns)
 
     def _hold(self, row: int, op: Op, time_ns: int, operands: tuple[int, ...], duration_ns: int = 0) -> None:
         counts = self._state.rounds["n_held"]
@@ -308,23 +311,16 @@ class DriftingRoundsRun(RoundsRun):
         """Log what has happened so far in the oldest round, and return whether that round has ended."""
         state = self._state
         oldest = state.rounds[0]
-        held = state.held[0, : oldest["n_held"]]
-        if self.overlap:  # Gradients that overlapped with the mixing step are logged after it.
-            is_commit = held["op"] == events.OPS.index(GRADIENT_COMMIT)
-            self._log_events(held[~is_commit])
-            commits = held[is_commit]
-            held[: len(commits)] = commits
-        else:
-            self._log_events(held)
-            commits = held[:0]
-        oldest["n_held"] = len(commits)
+        commits = self._log_events_before_mixing()
         if not self._open_rounds:
             return False
-        for k in range(oldest["logged_steps"], self._mixings):
-            if state.steps["unfinished"][0, k]:
+        for step_index in range(oldest["logged_steps"], self._mixings):
+            if state.steps["unfinished"][0, step_index]:
                 return False
-            self._logged_ns = max(self._now_ns, self._logged_ns + (k == 0 and not self.overlap))
-            self._log_mixing(k)
+            if step_index == 0 and not self.overlap:
+                self._logged_ns += 1  # The local steps are logged up to one nanosecond later.
+            self._logged_ns = max(self._now_ns, self._logged_ns)
+            self._log_mixing(step_index)
             oldest["logged_steps"] += 1
         self._log_events(commits)
         oldest["n_held"] = 0
@@ -333,9 +329,24 @@ class DriftingRoundsRun(RoundsRun):
         self._logged_ns = max(self._now_ns, self._logged_ns)
         self._open_rounds.popleft()
         self._state = events.map_rounds(lambda array: array[1:], state)
-        self.number += 1
-        self._status["first_round"] = self.number
+        self.round_index += 1
+        self._status["first_round"] = self.round_index
         return True
+
+    def _log_events_before_mixing(self) -> np.ndarray:
+        """Log the oldest round's held events, but keep and return the commits of overlapped gradients."""
+        oldest = self._state.rounds[0]
+        held = self._state.held[0, : oldest["n_held"]]
+        if self.overlap:
+            is_commit = held["op"] == events.OPS.index(GRADIENT_COMMIT)
+            self._log_events(held[~is_commit])
+            commits = held[is_commit]
+            held[: len(commits)] = commits
+        else:
+            self._log_events(held)
+            commits = held[:0]
+        oldest["n_held"] = len(commits)
+        return commits
 
     def _log_events(self, held: np.ndarray) -> None:
         if len(held) == 0:
@@ -354,15 +365,16 @@ class DriftingRoundsRun(RoundsRun):
                 # As in a vectorized round, gradients with a lag follow the previous mixing step by one nanosecond.
                 earliest_ns=self._logged_ns + is_local_step,
             )
-            self.gradients_left -= is_local_step * len(batch)
+            if is_local_step:
+                self.gradients_left -= len(batch)
 
-    def _log_mixing(self, k: int) -> None:
-        """Log the k-th mixing steps of all cohorts of the oldest round as one."""
-        seats = self._state.seats[0, k]
-        ports = self._state.ports[0, k]
-        duration_ns = int(self._state.steps["longest_transit_ns"][0, k])
+    def _log_mixing(self, step_index: int) -> None:
+        """Log one mixing step of all cohorts of the oldest round as a single step."""
+        seats = self._state.seats[0, step_index]
+        ports = self._state.ports[0, step_index]
+        duration_ns = int(self._state.steps["longest_transit_ns"][0, step_index])
         is_delivered = ports["is_open"] & ports["has_arrived"] & ~ports["is_lost"]
-        steps = [cohort.steps[k] for cohort in self._open_rounds[0]]
+        steps = [cohort.steps[step_index] for cohort in self._open_rounds[0]]
         active_cohorts = np.flatnonzero(np.bincount(seats["cohort"][seats["has_sent"]]))
         outcomes = []
         for step in dict.fromkeys(steps[position] for position in active_cohorts):

@@ -67,10 +67,11 @@ class Traffic:
     def _wire(self, plan: MixingStep) -> Wiring:
         owners = _port_owners(plan)
         counts = np.bincount(owners, minlength=self._n)
+        # The ports are sorted by worker, with a gap for those that a worker does not use in this step.
         unused = self.port_counts - counts
         indices = (np.cumsum(unused) - unused)[owners]
         indices[np.argsort(owners, kind="stable")] += np.arange(len(owners))
-        opposite = np.arange(len(owners)) ^ 1
+        opposite = np.arange(len(owners)) ^ 1  # the other end of the same message
         ports = np.zeros(self.port_counts.sum(), events.PORT)
         ports["peer"][indices] = owners[opposite]
         ports["peer_port"][indices] = indices[opposite]
@@ -89,7 +90,10 @@ class Traffic:
             links["n_drawn"] = np.iinfo(np.int64).max
             return
         ahead = events.DRAWS_PER_LINK if self._cycle else 1  # The link of a random pair is used once.
-        while len(rows := np.flatnonzero(links["n_drawn"] < links["n_sent"] + ahead)):
+        while True:
+            rows = np.flatnonzero(links["n_drawn"] < links["n_sent"] + ahead)
+            if len(rows) == 0:
+                return
             columns = links["n_drawn"][rows] % events.DRAWS_PER_LINK
             links["sizes_bytes"][rows, columns] = link_set.sizes_bytes(rows)
             links["losses"][rows, columns] = ~link_set.draw_deliveries(rows)

@@ -61,72 +61,65 @@ class Mixing(NamedTuple):
         With ``paired``, the messages are ordered so that the one from i to j is directly followed by the one from j to i.
         """
         entries = schedule.rounds[k].tocoo()
-        target, source = entries.row.astype(np.int64), entries.col.astype(np.int64)
+        target = entries.row.astype(np.int64)
+        source = entries.col.astype(np.int64)
         order = np.arange(len(target))
         if paired:
             order = np.lexsort((source, np.maximum(source, target), np.minimum(source, target)))
-        away = order[target[order] != source[order]]
+        off_diagonal = order[target[order] != source[order]]
         push_sum = schedule.name == "push_sum" or not schedule.row_stochastic
-        return cls(target[away], source[away], entries.data[away], entries.diagonal(), push_sum)
+        return cls(
+            target[off_diagonal],
+            source[off_diagonal],
+            entries.data[off_diagonal],
+            entries.diagonal(),
+            push_sum,
+        )
 
     def table(self, arrived: np.ndarray, members: np.ndarray) -> tuple[np.ndarray, ...]:
-        """Return the mixing matrix that a gossip step actually applies if some of its messages do not arrive.
-
-        The weight of a missing message is added to the receiver's weight for its own value, which preserves the row sums. Under
-        push-sum it is added to the sender's instead, which preserves the column sums.
-
-        Args:
-            arrived: The mask of the messages that arrived, shape ``(messages,)``.
-            members: The mask of the workers that take part, shape ``(n,)``.
-
-        Returns:
-            The matrix in sparse coordinate format, as the arrays ``(receiver, sender, weight)``. Receivers are the rows.
-        """
-        own, present = self.own.copy(), np.flatnonzero(members)
-        np.add.at(own, (self.source if self.push_sum else self.target)[~arrived], self.weight[~arrived])
+        """Return the entries ``(receiver, sender, weight)``, given masks of the messages and workers."""
+        diagonal = self.own.copy()
+        present = np.flatnonzero(members)
+        keeps_lost_weight = self.source if self.push_sum else self.target
+        np.add.at(diagonal, keeps_lost_weight[~arrived], self.weight[~arrived])
         return (
             np.concatenate([self.target[arrived], present]),
             np.concatenate([self.source[arrived], present]),
-            np.concatenate([self.weight[arrived], own[present]]),
+            np.concatenate([self.weight[arrived], diagonal[present]]),
         )
 
 
 def shuffled(seed: int, n: int, purpose: Purpose, number: int) -> np.ndarray:
-    """Return a reproducible random permutation of the ranks of n workers.
-
-    ``purpose`` selects an independent random stream, and ``number`` is the index of the permutation in that stream.
-    """
+    """Return the permutation of n ranks with the index ``number`` in the stream ``purpose``."""
     workers = np.arange(n)
     drawn = uniform_runs(seed, int(purpose), workers, workers, np.full(n, number), np.ones(n, np.int64))
     return np.argsort(drawn, kind="stable")
 
 
 def random_pairs(seed: int, n: int, number: int) -> np.ndarray:
-    """Pair the n workers at random for the mixing step with the index ``number``, and return the pairs, shape ``(n // 2, 2)``."""
-    return np.sort(shuffled(seed, n, Purpose.ROUND_PAIRS, number)[: n // 2 * 2].reshape(-1, 2), axis=1)
+    """Return the random pairs of the mixing step ``number``, shape ``(n // 2, 2)``."""
+    ranks = shuffled(seed, n, Purpose.ROUND_PAIRS, number)
+    pairs = ranks[: n // 2 * 2].reshape(-1, 2)
+    return np.sort(pairs, axis=1)
 
 
 class MixingLinks:
-    """The network model for synchronous mixing steps, which computes how long a step takes and which messages are lost.
+    """The links of mixing steps, with their random jitter and losses.
 
-    Args:
-        table: The table of the links that the steps can use.
-        cluster: Jitter and loss models.
-        seed: The seed of the links' random streams.
-        first_message: The serial number from which each link counts its messages. A message's serial number selects the random
-            numbers for its jitter and its loss.
-
-    Attributes:
-        is_random: Whether messages have jitter or can be lost.
+    Each link numbers its messages from ``first_message``, and the number selects a message's random draws.
     """
 
     def __init__(self, table: LinkTable, cluster: Cluster, seed: int, first_message: int = 0) -> None:
-        self.table, self._cluster, self._seed = table, cluster, seed
-        self._lossy, self._jittery = cluster.faults.mean_loss > 0, cluster.links.jitter != "none"
+        self.table = table
+        self._cluster = cluster
+        self._seed = seed
+        self._lossy = cluster.faults.mean_loss > 0
+        self._jittery = cluster.links.jitter != "none"
         self.is_random = self._lossy or self._jittery
         self._messages = np.full(len(table), first_message)
         self._in_burst = np.zeros(len(table), bool)
-        self._last_links, self._last_ns = np.empty(0, np.int64), 0
+        self._last_links = np.empty(0, np.int64)
+        self._last_ns = 0
 
     @property
     def size_matters(self) -> bool:
@@ -137,24 +130,16 @@ class MixingLinks:
     def send(
         self, links: np.ndarray, members: np.ndarray, cuts: list[int], senders: np.ndarray | None = None
     ) -> tuple[int, np.ndarray]:
-        """Simulate the messages of one mixing step, with one message on each of the given links, all sent at once.
+        """Send one message on each link at once, and return the nanoseconds taken and a mask of arrivals.
 
-        A link is skipped if one of its two workers does not take part, or if a network partition separates them.
-
-        Args:
-            links: The indices of the links in ``self.table``.
-            members: The mask of the workers that take part, shape ``(n,)``.
-            cuts: The boundaries of the active network partitions. A boundary k separates the ranks below k from all others.
-            senders: The mask of the workers whose messages have a payload, shape ``(n,)``. The default is all.
-
-        Returns:
-            The duration of the step in nanoseconds, and a mask of the ``links`` whose message arrived. A lost message takes
-            as long as one that arrives.
+        Links outside the mask ``members`` or across ``cuts`` are skipped. Workers outside the mask ``senders`` send
+        empty messages. A lost message takes as long as one that arrives.
         """
-        source, target = self.table.source[links], self.table.target[links]
+        source = self.table.source[links]
+        target = self.table.target[links]
         arrived = members[source] & members[target]
-        for k in cuts:
-            arrived &= (source < k) == (target < k)
+        for cut in cuts:
+            arrived &= (source < cut) == (target < cut)
         used = links[arrived]
         if senders is None:
             duration_ns = self._duration_ns(used)
@@ -198,20 +183,16 @@ class MixingLinks:
         return transmission_ns, _later_ns(transmission_ns, latency_ns)
 
     def _uniforms(self, purpose: Purpose, links: np.ndarray) -> np.ndarray:
-        """Return the uniform random numbers that decide the loss or the jitter of the next message on each of the ``links``.
-
-        ``purpose`` selects loss or jitter. Each message gets two numbers, so the result has the shape ``(2, links)``.
-        """
+        """Return the random numbers of each link's next message, shape ``(2, links)``."""
         # Each link has one random stream per purpose. Its message k uses the positions 4 k and 4 k + 1 of that stream.
-        source, target, first = self.table.source[links], self.table.target[links], 4 * self._messages[links]
-        return (
-            uniform_runs(self._seed, int(purpose), source, target, first, np.full(len(links), 2))
-            .reshape(-1, 2)
-            .T
-        )
+        source = self.table.source[links]
+        target = self.table.target[links]
+        first = 4 * self._messages[links]
+        draws = uniform_runs(self._seed, int(purpose), source, target, first, np.full(len(links), 2))
+        return draws.reshape(-1, 2).T
 
     def _duration_ns(self, links: np.ndarray) -> int:
-        """Return the time in nanoseconds until all messages have arrived, if one is sent on each of the ``links`` at once."""
+        """Return the time until simultaneous messages on all ``links`` have arrived."""
         table = self.table
         if self._jittery:
             factors = self._cluster.links.jitter_factor(self._uniforms(Purpose.LINK_JITTER, links))
@@ -219,7 +200,8 @@ class MixingLinks:
             return min(int((finish_ns + table.latency_ns[links]).max(initial=0)), LONGEST_NS)
         # Consecutive steps use the same links until a worker crashes or recovers, or a partition changes.
         if not np.array_equal(links, self._last_links):
-            self._last_links, self._last_ns = links, round(min(step_ns(table, links), LONGEST_NS))
+            self._last_links = links
+            self._last_ns = round(min(step_ns(table, links), LONGEST_NS))
         return self._last_ns
 
 
@@ -283,10 +265,6 @@ class MixingSteps:
         links: The links of all matrices of the schedule, or None for random pairs.
         cycle: The steps of the schedule. It is empty for random pairs.
         queries_senders: Whether the timing depends on which workers skip their messages.
-
-    Raises:
-        ObserverRequired: The run simulates only the timing, but skipping a message depends on the workers' states.
-        InvalidInput: Random pairs are combined with bursts of losses.
     """
 
     def __init__(self, environment: Environment, schedule: Schedule | None, paired: bool, seed: int) -> None:
@@ -305,11 +283,11 @@ class MixingSteps:
         matrices = [Mixing.of(schedule, k, paired=paired) for k in range(len(schedule.rounds))]
         # A link that occurs in several matrices has one random stream and one loss state.
         keys = [matrix.source * n + matrix.target for matrix in matrices]
-        unique = np.unique(np.concatenate(keys))
-        table = LinkTable.between(cluster.links, unique // n, unique % n, self.message_bytes, seed)
+        link_keys = np.unique(np.concatenate(keys))
+        table = LinkTable.between(cluster.links, link_keys // n, link_keys % n, self.message_bytes, seed)
         self.links = MixingLinks(table, cluster, seed)
-        for matrix, own_keys in zip(matrices, keys, strict=True):
-            self.cycle.append(MixingStep(matrix, self.links, np.searchsorted(unique, own_keys)))
+        for matrix, matrix_keys in zip(matrices, keys, strict=True):
+            self.cycle.append(MixingStep(matrix, self.links, np.searchsorted(link_keys, matrix_keys)))
         self.queries_senders = environment.requirements.may_stay_silent and self.links.size_matters
         if self.queries_senders and environment.observer is None:
             raise ObserverRequired("Rounds")
@@ -320,8 +298,8 @@ class MixingSteps:
         pairs = random_pairs(self._seed, self._n, number)
         source = pairs.ravel()
         target = pairs[:, ::-1].ravel()
-        own = np.where(mask_of(source, self._n), 0.5, 1.0)
-        matrix = Mixing(target, source, np.full(len(source), 0.5), own, push_sum=False)
+        diagonal = np.where(mask_of(source, self._n), 0.5, 1.0)
+        matrix = Mixing(target, source, np.full(len(source), 0.5), diagonal, push_sum=False)
         table = LinkTable.between(self._cluster.links, source, target, self.message_bytes, self._seed)
         links = MixingLinks(table, self._cluster, self._seed, first_message=number)
         return MixingStep(matrix, links, np.arange(len(table)))

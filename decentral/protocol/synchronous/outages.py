@@ -16,18 +16,17 @@ NEVER = LONGEST_NS + 1
 
 
 class Outages:
-    """A tracker of which workers are up, as they crash and recover during a synchronous run.
+    """A tracker of which workers are up.
 
     Attributes:
-        up: Whether each worker is up, shape ``(n,)``.
-        up_workers: The ranks of the workers that are up, in increasing order.
-        crash_ns: For each worker that is up, the time of its next crash or :data:`NEVER`. For each worker that is down, the
-            time at which it crashed.
-        next_change_ns: The time of the next crash or recovery of any worker, or :data:`NEVER`.
+        up_workers: The ranks in the mask ``up``, in increasing order.
+        crash_ns: Each worker's next crash or :data:`NEVER`, or its latest crash while it is down.
+        next_change_ns: The next crash or recovery of any worker, or :data:`NEVER`.
     """
 
     def __init__(self, faults: Faults, n: int, seed: int, horizon_s: float) -> None:
-        self.up, self.up_workers = np.ones(n, bool), np.arange(n)
+        self.up = np.ones(n, bool)
+        self.up_workers = np.arange(n)
         self.crash_ns = np.full(n, NEVER)
         self._changes: list[tuple[int, int, int, int]] = []  # a heap of (time, phase, worker, outage)
         if faults.outage:
@@ -39,10 +38,7 @@ class Outages:
     def advance(
         self, time_ns: int, on_crash: Callable[[int, int], None], on_recovery: Callable[[int, int], None]
     ) -> None:
-        """Update which workers are up, by applying all crashes and recoveries up to and including the time ``time_ns``.
-
-        The two functions are called with the worker and the time of each change, in chronological order.
-        """
+        """Apply the changes up to and including ``time_ns``, calling back with the worker and time."""
         if time_ns < self.next_change_ns:
             return
         while self._changes and self._changes[0][0] <= time_ns:

@@ -125,17 +125,15 @@ class Overlapped(ClusterProtocol):
         return 2 / (environment.topology.n * self.group)
 
     def _source(self, environment: Environment, stop: Stop, seed: int, *, keeps: bool) -> Pieces:
-        """Return an object that generates the run's events until the stopping condition ``stop`` is met.
-
-        Raises:
-            InvalidInput: The run would stop before every worker has contributed one gradient.
-        """
+        """Reject a stop before the first all-reduce, and return the run's lazy trace."""
         n = environment.topology.n
         if isinstance(stop, StopAtGradients) and stop.gradients < n:
             raise InvalidInput(
-                "stop.gradients", stop.gradients, f"at least {n}, the number of workers",
+                "stop.gradients",
+                stop.gradients,
+                f"at least {n}, the number of workers",
                 "The first all-reduce needs one gradient from every worker.",
-            )  # fmt: skip
+            )
         return super()._source(environment, stop, seed, keeps=keeps)
 
     def run(
@@ -156,14 +154,15 @@ class Overlapped(ClusterProtocol):
 
 
 class _OverlappedRun(SynchronousRun):
-    """The simulation of one run of the :class:`Overlapped` protocol, in which workers keep computing during all-reduces."""
+    """One run of :class:`Overlapped`."""
 
     def __init__(
         self, protocol: Overlapped, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> None:
         ops = (FETCH, LOAD, REDUCE) if environment.cluster_or_default.faults.outage else (LOAD, REDUCE)
         super().__init__(environment, seed, horizon_s, ops, events)
-        self.group, self.warm_up = protocol.group, protocol.warm_up
+        self.group = protocol.group
+        self.warm_up = protocol.warm_up
         self.optimizer_ns = round((protocol.optimizer_s + environment.costs.optimizer_s) * 1e9)
         self.collective = Collective(
             environment,
@@ -176,23 +175,16 @@ class _OverlappedRun(SynchronousRun):
     def rounds(self) -> Iterator[int]:
         """Simulate the overlapped all-reduces one after the other, see :meth:`SynchronousRun.rounds`."""
         number = 0  # collectives that have started
-        now_ns = reduced_ns = 0  # reduced_ns is the end of the latest collective
-        posted_ns = np.full(
-            self.n, NEVER
-        )  # last post of each worker that has kept computing since, else NEVER
+        now_ns = 0
+        reduced_ns = 0  # the end of the latest collective
+        posted_ns = np.full(self.n, NEVER)  # the last post of each worker that has kept computing since
         self.log.add(LOAD, 0, 0, 0, 0)
         while True:
             yield now_ns
-            # The members of the latest collective continue from their posts, and the other workers that are up join now.
-            ready_ns = np.minimum(posted_ns, now_ns)
-            if self.cluster.faults.outage:
-                for worker, end_ns in self.download_shared_state(now_ns).items():
-                    ready_ns[worker] = end_ns
-            workers = ((self.outages.up & ~self.outdated) | (posted_ns < NEVER)).nonzero()[0]
+            workers, clock_ns = self._ready_workers(now_ns, posted_ns)
             if len(workers) == 0:
                 now_ns = self.next_change_ns(now_ns)
                 continue
-            clock_ns = ready_ns[workers]
             crash_ns = self.outages.crash_ns[workers]
             posted_ns.fill(NEVER)
             group = 1 if number == 0 and self.warm_up == 0 else self.group
@@ -200,8 +192,9 @@ class _OverlappedRun(SynchronousRun):
             now_ns, passed = barrier(post_ns, crash_ns)
             if now_ns > self.horizon_ns:
                 continue
-            members, synchronous = workers[passed], number < self.warm_up
-            if len(members) < len(workers) and not synchronous:
+            members = workers[passed]
+            is_warm_up = number < self.warm_up
+            if len(members) < len(workers) and not is_warm_up:
                 # Workers that posted and then crashed had kept computing until the crash, which consumed draws.
                 self.compute_times.compute(workers, clock_ns, np.where(passed, 0, NEVER), crash_ns)
             if len(members) == 0:
@@ -210,40 +203,48 @@ class _OverlappedRun(SynchronousRun):
 
             self.outdated.fill(True)
             self.outdated[members] = False
-            if not synchronous:
+            if not is_warm_up:
                 self.log.add(LOAD, now_ns, 0, 0, number + 1)
                 posted_ns[members] = post_ns[passed]
-            duration_ns = self.collective.ns_among(members) + self.optimizer_ns
-            reduced_ns = self.connected_ns(members, now_ns) + duration_ns
-            # Downloads and requests to OPUs go on during a collective that outlasts the run, but only up to the horizon.
-            reduced_ns = min(reduced_ns, self.horizon_ns + 1)
-            order = gradients.owner.argsort(kind="stable")  # the table lists the gradients worker by worker
-            order = order[passed[gradients.owner[order]]]
-            table = self.log.add_table(workers[gradients.owner[order]], gradients.duration_ns[order])
-            self.log.add(REDUCE, reduced_ns, 0, 0, number, table, duration_ns=duration_ns)
-            if synchronous:
+            table = self._add_table(gradients, workers, passed)
+            reduced_ns = self._all_reduce(number, members, table, now_ns)
+            if is_warm_up:
                 now_ns = reduced_ns
                 self.log.add(LOAD, now_ns, 0, 0, number + 1)
             number += 1
 
+    def _ready_workers(self, now_ns: int, posted_ns: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the workers that compute for the next collective, and when each begins."""
+        # The members of the latest collective continue from their posts, and the other workers that are up join now.
+        ready_ns = np.minimum(posted_ns, now_ns)
+        if self.cluster.faults.outage:
+            for worker, end_ns in self.download_shared_state(now_ns).items():
+                ready_ns[worker] = end_ns
+        can_join = self.outages.up & ~self.outdated
+        (workers,) = (can_join | (posted_ns < NEVER)).nonzero()
+        return workers, ready_ns[workers]
+
+    def _add_table(self, gradients: StartedGradients, workers: np.ndarray, passed: np.ndarray) -> int:
+        """Store the gradients of the workers that passed the barrier, worker by worker."""
+        by_worker = gradients.owner.argsort(kind="stable")
+        posted = by_worker[passed[gradients.owner[by_worker]]]
+        return self.log.add_table(workers[gradients.owner[posted]], gradients.duration_ns[posted])
+
+    def _all_reduce(self, number: int, members: np.ndarray, table: int, start_ns: int) -> int:
+        """Log a collective and its optimizer step, and return when they end."""
+        duration_ns = self.collective.ns_among(members) + self.optimizer_ns
+        end_ns = self.connected_ns(members, start_ns) + duration_ns
+        # Downloads and requests to OPUs go on during a collective that outlasts the run, but only up to the horizon.
+        end_ns = min(end_ns, self.horizon_ns + 1)
+        self.log.add(REDUCE, end_ns, 0, 0, number, table, duration_ns=duration_ns)
+        return end_ns
+
     def _accumulate(
         self, workers: np.ndarray, clock_ns: np.ndarray, crash_ns: np.ndarray, group: int, reduced_ns: int
     ) -> tuple[StartedGradients, np.ndarray]:
-        """Simulate the gradients that the workers accumulate while an all-reduce runs in the background.
+        """Compute groups of gradients until ``reduced_ns``, and return them and each worker's time of posting.
 
-        A worker checks after every ``group`` gradients whether the all-reduce has ended. If so, it stops and submits its
-        gradients to the next all-reduce.
-
-        Args:
-            workers: The ranks of the workers.
-            clock_ns: The current time of each worker. It is advanced in place.
-            crash_ns: The time of each worker's next crash.
-            group: The number of gradients between two checks.
-            reduced_ns: The time at which the running all-reduce ends.
-
-        Returns:
-            The gradients that were started, and the time at which each worker submits. The caller must ignore a submission whose
-            time is after the worker's crash or after the end of the run.
+        ``clock_ns`` is advanced in place. The caller must ignore posts after a crash or after the horizon.
         """
         unlimited = np.full(len(workers), NEVER)
         parts = [self.compute_times.compute(workers, clock_ns, unlimited, np.minimum(crash_ns, reduced_ns))]
@@ -285,11 +286,12 @@ def rounds_of_counts(counts: ArrayLike, *, seed: int | None = None) -> Trace:
             "counts", got, "an integer array of shape (collectives, workers) with at least two workers"
         )
     if counts.size and counts.min() < 1:
-        r, i = np.argwhere(counts < 1)[0]
+        collective, worker = np.argwhere(counts < 1)[0]
         raise Conflict(
             "counts",
-            f"Every worker must contribute at least one micro-batch to every collective, but worker {i} has {counts[r, i]} "
-            f"in collective {r}. Each row of counts is one collective (all-reduce). Make every entry at least 1.",
+            f"Every worker must contribute at least one micro-batch to every collective, but worker {worker} has "
+            f"{counts[collective, worker]} in collective {collective}. Each row of counts is one collective (all-reduce). "
+            "Make every entry at least 1.",
         )
     rounds, n = counts.shape
     number = np.arange(2 * rounds + 1)  # load 0, load 1, reduce 0, load 2, reduce 1, ...

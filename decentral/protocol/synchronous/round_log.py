@@ -1,4 +1,7 @@
-"""The event log of synchronous protocols, which sorts events by time and cuts them into pieces of a trace."""
+"""The event log of synchronous protocols, which sorts events by time and cuts them into pieces of a trace.
+
+A *group event*, such as an all-reduce, lists its participants in a *table*, whose index is the event's last operand.
+"""
 
 from __future__ import annotations
 
@@ -21,20 +24,15 @@ _TIME, _PRIORITY, _DURATION, _LAG, _OP, _OPERANDS = range(6)
 
 
 class RoundLog:
-    """A buffer for the events of a synchronous run, such as gradients and all-reduces.
+    """A buffer that takes events in any order, and yields them sorted by time.
 
-    Events can be added in any order. They are read back sorted by time, in chunks of bounded size. Each chunk is a ``Trace``.
-
-    Args:
-        ops: The event types that can occur. At most one of them may involve a whole group of workers, as an all-reduce does, and
-            it must be listed last.
-        n: The number of workers.
-        piece_size: The approximate number of events per chunk. Lists of participants take memory too, so a chunk whose events
-            have such lists holds fewer events.
+    Only the last of ``ops`` may be a group event. ``piece_size`` counts events and the rows of their tables.
     """
 
     def __init__(self, ops: tuple[Op, ...], n: int, piece_size: int) -> None:
-        self.ops, self._n, self.piece_size = ops, n, piece_size
+        self.ops = ops
+        self._n = n
+        self.piece_size = piece_size
         self._codes = {op.name: code for code, op in enumerate(ops)}
         self._unused = (-1,) * max(len(op.operands) for op in ops)
         self._chunks: list = [np.empty((0, _OPERANDS + len(self._unused)), np.int64)]
@@ -57,17 +55,7 @@ class RoundLog:
         phase: int = SYNC,
         earliest_ns: int = 0,
     ) -> None:
-        """Add one event to the log.
-
-        Args:
-            op: The type of the event.
-            time_ns: The time of the event.
-            *operands: The indices of the workers and buffers that the event acts on. For a group event, such as an all-reduce,
-                the last operand is the index that :meth:`add_table` has returned for its list of participants.
-            duration_ns: The duration of the event.
-            phase: The sort key among simultaneous events. The order is ``COMPUTE``, ``CRASH``, ``RECOVERY``, ``SYNC``.
-            earliest_ns: An event before this time is recorded at this time, with the difference as its lag.
-        """
+        """Add an event. One before ``earliest_ns`` is recorded then, with the difference as its lag."""
         priority = phase * self._n + (0 if phase == SYNC else operands[0])
         lag_ns = max(earliest_ns - time_ns, 0)
         row = (
@@ -96,17 +84,9 @@ class RoundLog:
         phase: int = SYNC,
         earliest_ns: int = 0,
     ) -> None:
-        """Add several events of the same type to the log, such as one gradient for each worker.
+        """Add an event for each worker, with an optional ``second`` operand, as in :meth:`add`.
 
-        Args:
-            op: The type of the events.
-            time_ns: One time for all events, or one time per worker. The shape ``(steps, workers)`` adds several events for each
-                worker.
-            workers: The ranks of the workers, shape ``(workers,)``.
-            second: A second index for each worker's event, such as its partner in an exchange, or None.
-            duration_ns: The durations of the events, as one number or one per event.
-            phase: The sort key among simultaneous events, as in :meth:`add`.
-            earliest_ns: The earliest time at which an event is recorded, as in :meth:`add`.
+        Times of shape ``(steps, workers)`` add several events per worker.
         """
         shape = time_ns.shape if isinstance(time_ns, np.ndarray) else workers.shape
         rows = np.empty((*shape, _OPERANDS + len(self._unused)), np.int64)
@@ -123,14 +103,9 @@ class RoundLog:
         self._size += len(rows)
 
     def add_table(self, *columns: np.ndarray, reusable: bool = False) -> int:
-        """Store a table that describes the participants of a group event, such as an all-reduce, and return the table's index.
+        """Store a table and return its index. Unless ``reusable``, it is dropped after one event.
 
-        Args:
-            *columns: The columns of the table, as arrays of equal length. For an update with the mean of gradients, the columns
-                are ``(worker, duration_ns)``, with one row per gradient. For an average or a mixing step, they are
-                ``(receiver, sender, weight)``, with one row per entry of the mixing matrix.
-            reusable: Whether several events will refer to the table, so that it is kept for the whole run. By default it is
-                dropped after its first event.
+        The columns are ``(worker, duration_ns)`` for a mean of gradients, and otherwise ``(receiver, sender, weight)``.
         """
         number = self._next_table
         self._next_table += 1
@@ -141,15 +116,11 @@ class RoundLog:
         return number
 
     def pieces(self, before_ns: int, *, last: bool = False) -> Iterator[Trace]:
-        """Remove the events before ``before_ns`` from the log, and yield them as traces of about ``piece_size`` events.
+        """Remove and yield full pieces of the events before ``before_ns``, and the rest too if ``last``.
 
-        Args:
-            before_ns: The time up to which the log is complete. The caller must not add earlier events afterward.
-            last: Whether the run ends here. If so, the remaining events are yielded as a last, shorter trace. Otherwise, they
-                stay in the log until there are enough for a full one.
+        The caller must not add earlier events afterward.
         """
-        rows = np.concatenate(self._chunks)
-        rows = rows.take(np.lexsort((rows[:, _PRIORITY], rows[:, _TIME])), axis=0)
+        rows = self._sorted_rows()
         complete = rows[: np.searchsorted(rows[:, _TIME], before_ns)]
         # sizes[k] is the size of the first k events, including their tables.
         sizes = np.concatenate([[0], np.cumsum(self._sizes(complete))])
@@ -166,50 +137,39 @@ class RoundLog:
 
     def take_all(self) -> Trace:
         """Remove all events from the log and return them."""
-        rows, self._chunks, self._size = np.concatenate(self._chunks), [self._chunks[0][:0]], 0
-        return self._trace(rows.take(np.lexsort((rows[:, _PRIORITY], rows[:, _TIME])), axis=0))
+        rows = self._sorted_rows()
+        self._chunks = [self._chunks[0][:0]]
+        self._size = 0
+        return self._trace(rows)
+
+    def _sorted_rows(self) -> np.ndarray:
+        rows = np.concatenate(self._chunks)
+        return rows.take(np.lexsort((rows[:, _PRIORITY], rows[:, _TIME])), axis=0)
 
     def _group_events(self, rows: np.ndarray) -> tuple[np.ndarray, list[int]]:
-        """Find the group events, such as all-reduces, among some logged events.
-
-        The log stores the participants of a group event separately, in a numbered table (see :meth:`add_table`).
-
-        Args:
-            rows: An integer array with one row per logged event.
-
-        Returns:
-            The row indices of the group events, and the number of each one's table of participants.
-        """
+        """Return the positions of the group events in ``rows``, and the indices of their tables."""
         op = self.ops[-1]
         indices = np.flatnonzero((rows[:, _OP] == len(self.ops) - 1) & op.is_group)
         return indices, rows[indices, _OPERANDS + len(op.operands) - 1].tolist()
 
     def _sizes(self, rows: np.ndarray) -> np.ndarray:
-        """Estimate the memory of each logged event, so that the log can be split into chunks of similar size.
-
-        ``rows`` has one row per event, and the result has one integer per event. An event counts as 1. If it has its own table of
-        participants, as an all-reduce may, the length of that table is added.
-        """
+        """Return the size of each event: 1 plus the length of its single-use table."""
         sizes = np.ones(len(rows), np.int64)
         indices, numbers = self._group_events(rows)
         sizes[indices] = [1 + self._single_use_sizes.get(number, 0) for number in numbers]
         return sizes
 
     def _trace(self, rows: np.ndarray) -> Trace:
-        """Build a ``Trace`` from some of the logged events.
-
-        ``rows`` is an integer array with one row per event, sorted by time. The log stores the participants of all-reduces and
-        other group events in separate tables. The trace receives the tables that its events need, and the log deletes those that
-        are not marked as reusable.
-        """
+        """Build a trace from sorted rows, and drop their single-use tables."""
         operands = rows[:, _OPERANDS:].astype(np.int32)
         indices, numbers = self._group_events(rows)
-        renumbered = {number: k for k, number in enumerate(dict.fromkeys(numbers))}
+        renumbered = {number: position for position, number in enumerate(dict.fromkeys(numbers))}
         operands[indices, len(self.ops[-1].operands) - 1] = [renumbered[number] for number in numbers]
         groups = self._groups([self._tables[number] for number in renumbered])
         for number in renumbered.keys() & self._single_use_sizes.keys():
             del self._tables[number], self._single_use_sizes[number]
-        time_s, duration_s = rows[:, _TIME] / 1e9, rows[:, _DURATION] / 1e9
+        time_s = rows[:, _TIME] / 1e9
+        duration_s = rows[:, _DURATION] / 1e9
         codes = rows[:, _OP].astype(np.uint8)
         lag_s = rows[:, _LAG] / 1e9 if rows[:, _LAG].any() else None
         return Trace(
@@ -227,14 +187,7 @@ class RoundLog:
 
 
 class ObservedLog(RoundLog):
-    """An event log for synchronous runs whose timing depends on the training state, such as the workers' parameters.
-
-    In such a run, an *observer* executes the algorithm on the events while they are still being generated. The observer reads
-    events at other times than the normal consumer of the log, so every event is also added to a second log.
-
-    Attributes:
-        unobserved: The second log, which holds the events that the observer has not executed yet.
-    """
+    """A log that also adds each event to ``unobserved``, which the observer reads at its own pace."""
 
     def __init__(self, ops: tuple[Op, ...], n: int, piece_size: int) -> None:
         super().__init__(ops, n, piece_size)

@@ -211,20 +211,27 @@ class Rounds(ClusterProtocol):
         check_flag("protocol.overlap", self.overlap)
         check_flag("protocol.barrier", self.barrier)
         check_choice("protocol.collective", self.collective, COLLECTIVES)
+        self._convert_mixing()
+        self._check_schedule_arguments()
+
+    def _convert_mixing(self) -> None:
+        """Turn a path into a string and a matrix into a schedule, and reject unknown names."""
         kinds = (*SCHEDULES, RANDOM_PAIRS)
         if isinstance(self.mixing, os.PathLike):
             object.__setattr__(self, "mixing", os.fspath(self.mixing))
         if self.mixing is not None and not isinstance(self.mixing, str | Schedule):
             object.__setattr__(self, "mixing", Schedule.of(self.mixing))
-        if isinstance(self.mixing, str) and self.mixing not in kinds and self._own is None:
+        if isinstance(self.mixing, str) and self.mixing not in kinds and self._user_schedule is None:
             allowed = (
                 "the name of a known schedule of mixing matrices, or a .npy, .npz or .csv file with a matrix"
             )
             raise InvalidInput("protocol.mixing", self.mixing, allowed, suggest(self.mixing, kinds))
+
+    def _check_schedule_arguments(self) -> None:
         allowed = ()
         if isinstance(self.mixing, str) and self.mixing in SCHEDULES:
             allowed = inspect.signature(SCHEDULES[self.mixing]).parameters
-        for name, value in self._arguments.items():
+        for name, value in self._schedule_arguments.items():
             if name not in allowed:
                 schedule = (
                     f"The schedule {self.mixing!r}" if isinstance(self.mixing, str) else "The mixing schedule"
@@ -247,19 +254,24 @@ class Rounds(ClusterProtocol):
         return self.overlap
 
     @cached_property
-    def _own(self) -> Schedule | None:
-        """The mixing matrices that the user passed as an object or a file, or None if ``mixing`` is unset or a built-in name."""
+    def _user_schedule(self) -> Schedule | None:
+        """The mixing matrices that the user passed as an object or a file, or None."""
         if isinstance(self.mixing, str) and self.mixing.endswith((".npy", ".npz", ".csv")):
             return Schedule.load(self.mixing)
         return self.mixing if isinstance(self.mixing, Schedule) else None
 
     @property
-    def _arguments(self) -> dict:
-        given = {
-            name: getattr(self, name) for name in ("directed", "k", "budget", "rounds", "radius", "graphs")
+    def _schedule_arguments(self) -> dict:
+        options = {
+            "directed": self.directed,
+            "k": self.k,
+            "budget": self.budget,
+            "rounds": self.rounds,
+            "radius": self.radius,
+            "graphs": self.graphs,
+            "seed": self.mixing_seed,
         }
-        given["seed"] = self.mixing_seed
-        return {name: value for name, value in given.items() if value is not None}
+        return {name: value for name, value in options.items() if value is not None}
 
     def schedule(self, topology: Topology | DirectedTopology, default: str = "metropolis") -> Schedule | None:
         """Return the sequence of mixing matrices that the rounds cycle through.
@@ -274,35 +286,33 @@ class Rounds(ClusterProtocol):
         Raises:
             InvalidInput: The mixing matrices cannot be built on this topology, or they never connect all workers.
         """
-        if self._own is not None:
-            if self._own.n != topology.n:
+        if self._user_schedule is not None:
+            if self._user_schedule.n != topology.n:
                 raise Conflict(
                     "protocol.mixing",
-                    f"The mixing matrices are for {self._own.n} workers, but the topology has {topology.n}. "
+                    f"The mixing matrices are for {self._user_schedule.n} workers, but the topology has {topology.n}. "
                     "Use the same number of workers in both.",
                 )
-            if self._own.on_graph:
-                self._own.check_links(topology)
-            return self._own
+            if self._user_schedule.on_graph:
+                self._user_schedule.check_links(topology)
+            return self._user_schedule
         if self.mixing == RANDOM_PAIRS:
             return None
         if topology.n == 1:
             return Schedule("alone", 1, (sp.csr_matrix([[1.0]]),))
         mixing = default if self.mixing is None else str(self.mixing)
         # Metropolis weights need an undirected graph, so a directed one uses push-sum instead.
-        directed = isinstance(topology, DirectedTopology) and mixing == "metropolis"
-        return SCHEDULES["push_sum" if directed else mixing](topology, **self._arguments)
+        if isinstance(topology, DirectedTopology) and mixing == "metropolis":
+            mixing = "push_sum"
+        return SCHEDULES[mixing](topology, **self._schedule_arguments)
 
     def _pattern(self, requirements: Requirements, schedule: Schedule | None) -> str:
-        """Choose how the workers communicate in each round, and check that the protocol's settings suit the algorithm.
-
-        Returns:
-            The name of the communication pattern: ``"average"``, ``"mix"``, ``"push_sum"``, ``"exchange"`` or ``"pairs"``.
-        """
+        """Choose the communication pattern, and check that the settings suit it."""
         offered = ["average", "pairs"]
         if schedule is not None:
-            mean = "mix" in requirements.patterns and schedule.row_stochastic
-            offered.append("mix" if mean or "push_sum" not in requirements.patterns else "push_sum")
+            can_mix = "mix" in requirements.patterns and schedule.row_stochastic
+            needs_push_sum = "push_sum" in requirements.patterns and not can_mix
+            offered.append("push_sum" if needs_push_sum else "mix")
         if schedule is None or schedule.matchings_only:
             offered.append("exchange")
         pattern = requirements.choose("rounds", tuple(offered))
@@ -313,23 +323,10 @@ class Rounds(ClusterProtocol):
                 f"{schedule.name!r} cycles through {schedule.period} matrices. Use mixing = {requirements.mixing!r}.",
                 got=schedule.name,
             )
-        if requirements.exact_rounds and (
-            self.round_s is not None or self.overlap or self._steps(requirements) != requirements.local_steps
-        ):
-            name = "overlap" if self.overlap else "round_s" if self.round_s is not None else "local_steps"
-            steps = (
-                "one local step"
-                if requirements.local_steps == 1
-                else f"{requirements.local_steps} local steps"
-            )
-            raise Conflict(
-                f"protocol.{name}",
-                f"{requirements.algorithm_name} needs exactly {steps} per round, followed by the communication, but "
-                f"protocol.{name} is {getattr(self, name)}. Remove this setting.",
-                got=getattr(self, name),
-            )
-        once = self._steps(requirements) == requirements.mixings == 1
-        if self.overlap and (pattern not in ("mix", "push_sum") or not once):
+        if requirements.exact_rounds:
+            self._check_exact_rounds(requirements)
+        has_single_steps = self._steps(requirements) == requirements.mixings == 1
+        if self.overlap and (pattern not in ("mix", "push_sum") or not has_single_steps):
             raise Conflict(
                 "protocol.overlap",
                 f"{requirements.algorithm_name} runs {self._steps(requirements)} local step(s) and {requirements.mixings} "
@@ -338,6 +335,24 @@ class Rounds(ClusterProtocol):
                 got=self.overlap,
             )
         return pattern
+
+    def _check_exact_rounds(self, requirements: Requirements) -> None:
+        if self.overlap:
+            name = "overlap"
+        elif self.round_s is not None:
+            name = "round_s"
+        elif self._steps(requirements) != requirements.local_steps:
+            name = "local_steps"
+        else:
+            return
+        count = requirements.local_steps
+        steps = "one local step" if count == 1 else f"{count} local steps"
+        raise Conflict(
+            f"protocol.{name}",
+            f"{requirements.algorithm_name} needs exactly {steps} per round, followed by the communication, but "
+            f"protocol.{name} is {getattr(self, name)}. Remove this setting.",
+            got=getattr(self, name),
+        )
 
     def _steps(self, requirements: Requirements) -> int:
         return requirements.local_steps if self.local_steps is None else self.local_steps
@@ -371,32 +386,51 @@ class Rounds(ClusterProtocol):
             InvalidInput: The algorithm supports none of this protocol's communication patterns, or the mixing matrices never
                 connect all workers.
         """
-        cluster = Cluster() if cluster is None else cluster
+        cluster = cluster or Cluster()
         if self.participants is not None:
-            check_integer("protocol.participants", self.participants, 1, topology.n)
-            if cluster.faults.outage:
-                raise Conflict(
-                    "protocol.participants",
-                    "Client sampling in synchronous rounds cannot be combined with the crashes in cluster.faults. "
-                    "Remove one of the two, or use FedBuff with Federated(), which supports client dropout.",
-                    got=self.participants,
-                )
-            if (
-                requirements.gathered
-                or requirements.delay_steps
-                or requirements.patterns[0] != "average"
-                or self.round_s
-            ):
-                raise Conflict(
-                    "protocol.participants",
-                    f"{requirements.algorithm_name} does not support client sampling with these settings. Sampling needs a "
-                    "fixed number of local steps (no round_s) and an undelayed all-reduce of whole models, as in local_sgd and "
-                    "diloco. Remove protocol.participants, or use one of these algorithms.",
-                    got=self.participants,
-                )
-        if requirements.delay_steps and (
-            self.round_s or self._steps(requirements) != requirements.local_steps
-        ):
+            self._check_sampling(topology.n, requirements, cluster)
+        if requirements.delay_steps:
+            self._check_delayed_averages(requirements)
+        schedule = self.schedule(topology, requirements.mixing)
+        pattern = self._pattern(requirements, schedule)
+        if schedule is not None and pattern in ("mix", "push_sum"):
+            _check_weights(schedule, requirements, is_from_user=self._user_schedule is not None)
+        _check_faults(requirements, cluster, pattern)
+        requirements.check_clocks("rounds")
+
+        time_unit_s = 1 / gradient_rate(topology, costs.service, cluster)
+        environment = Environment(
+            topology,
+            gradients_per_s=1 / time_unit_s,
+            time_unit_s=time_unit_s,
+            requirements=dataclasses.replace(requirements, patterns=(pattern,)),
+            cluster=cluster,
+            costs=costs,
+            schedule=schedule if pattern == "mix" else None,
+        )
+        return self._with_exchange_rates(environment, pattern, schedule)
+
+    def _check_sampling(self, n: int, requirements: Requirements, cluster: Cluster) -> None:
+        check_integer("protocol.participants", self.participants, 1, n)
+        if cluster.faults.outage:
+            raise Conflict(
+                "protocol.participants",
+                "Client sampling in synchronous rounds cannot be combined with the crashes in cluster.faults. "
+                "Remove one of the two, or use FedBuff with Federated(), which supports client dropout.",
+                got=self.participants,
+            )
+        all_reduces = requirements.patterns[0] == "average" and not requirements.gathered
+        if not all_reduces or requirements.delay_steps or self.round_s:
+            raise Conflict(
+                "protocol.participants",
+                f"{requirements.algorithm_name} does not support client sampling with these settings. Sampling needs a "
+                "fixed number of local steps (no round_s) and an undelayed all-reduce of whole models, as in local_sgd and "
+                "diloco. Remove protocol.participants, or use one of these algorithms.",
+                got=self.participants,
+            )
+
+    def _check_delayed_averages(self, requirements: Requirements) -> None:
+        if self.round_s or self._steps(requirements) != requirements.local_steps:
             name = "round_s" if self.round_s else "local_steps"
             raise Conflict(
                 f"protocol.{name}",
@@ -405,46 +439,28 @@ class Rounds(ClusterProtocol):
                 "Remove this setting, and set algorithm.local_steps instead.",
                 got=getattr(self, name),
             )
-        schedule = self.schedule(topology, requirements.mixing)
-        pattern = self._pattern(requirements, schedule)
-        if schedule is not None and pattern in ("mix", "push_sum"):
-            _check_weights(schedule, requirements, own=self._own is not None)
-        faults = cluster.faults
-        if (requirements.fixed_weights or requirements.exact_rounds) and (
-            faults.mean_loss or faults.outage or faults.partitions
-        ):
-            raise Conflict(
-                "cluster.faults",
-                f"{requirements.algorithm_name} needs every worker and every message in every round, but the cluster has "
-                "losses, crashes or partitions. Remove them, or use an algorithm that tolerates them, such as dpsgd, local_sgd "
-                "or diloco.",
-                got=faults,
-            )
-        requirements.check_sum(
-            cluster,
-            "rounds, if messages of a 'mix' are lost," if pattern == "mix" and faults.mean_loss else "",
-        )
-        requirements.check_clocks("rounds")
-        requirements = dataclasses.replace(requirements, patterns=(pattern,))
-        n = topology.n
-        time_unit_s = 1 / gradient_rate(topology, costs.service, cluster)
-        mixed = schedule if pattern == "mix" else None
-        environment = Environment(
-            topology, 1 / time_unit_s, time_unit_s, requirements, cluster, costs, schedule=mixed
-        )
+
+    def _with_exchange_rates(
+        self, environment: Environment, pattern: str, schedule: Schedule | None
+    ) -> Environment:
+        """Set the edge rates to those of the rounds, unless the communication is directed."""
+        graph = environment.topology
         if pattern in ("average", "pairs") or schedule is None:
-            links, own = n // 2, topology
+            pairs_per_step = graph.n // 2
         elif schedule.symmetric:
-            links = sum(len(schedule.pairs(r)) for r in range(schedule.period)) / schedule.period
+            pairs_per_cycle = sum(len(schedule.pairs(step)) for step in range(schedule.period))
+            pairs_per_step = pairs_per_cycle / schedule.period
             on_graph = self.mixing is None or (isinstance(self.mixing, str) and self.mixing in ON_GRAPH)
-            own = topology if on_graph else schedule.union()
+            if not on_graph:
+                graph = schedule.union()
         else:
             return environment
-        if isinstance(own, DirectedTopology):
+        if isinstance(graph, DirectedTopology):
             return environment
+        pairs_per_round = pairs_per_step * environment.requirements.mixings
         # _gradients_per_round has a lower bound, so that this rate stays finite for very short rounds.
-        own = own.with_total_rate(links * requirements.mixings / self._gradients_per_round(environment))
-        return dataclasses.replace(environment, topology=own)
+        total_rate = pairs_per_round / self._gradients_per_round(environment)
+        return dataclasses.replace(environment, topology=graph.with_total_rate(total_rate))
 
     def message_rate(self, environment: Environment) -> float:
         """Return the expected number of different messages that a worker creates per gradient."""
@@ -517,22 +533,22 @@ class Rounds(ClusterProtocol):
         has_one_time = _has_one_compute_time(cluster) and environment.costs.service is None
         computes_evenly = self.round_s is not None or has_one_time
         has_barrier = self.barrier or (computes_evenly and not is_interrupted and mixing.keep_lockstep)
-        needs_events = not has_barrier and (is_interrupted or mixing.can_contend)
-        if needs_events and environment.costs.service is not None:
+        needs_event_queue = not has_barrier and (is_interrupted or mixing.can_contend)
+        if needs_event_queue and environment.costs.service is not None:
             warnings.warn(
                 "With OPUs, rounds on shared NICs or with outages are simulated with a barrier, which can only "
                 "approximate workers that wait for their neighbors. Set protocol.barrier = true to accept this.",
                 stacklevel=2,
             )
             has_barrier = True
-            needs_events = False
+            needs_event_queue = False
         if cluster.links.jitter != "none":
             mixing.warn_if_expensive("with cluster.links.jitter", "remove the jitter")
-        elif needs_events:
+        elif needs_event_queue:
             mixing.warn_if_expensive("without a barrier", "set protocol.barrier = true")
-        run = DriftingRoundsRun if needs_events else RoundsRun
+        run_class = DriftingRoundsRun if needs_event_queue else RoundsRun
         options = options._replace(barrier=has_barrier)
-        return run(options, pattern, mixing, environment, seed, horizon_s, events).pieces()
+        return run_class(options, pattern, mixing, environment, seed, horizon_s, events).pieces()
 
 
 def _has_one_compute_time(cluster: Cluster) -> bool:
@@ -540,24 +556,38 @@ def _has_one_compute_time(cluster: Cluster) -> bool:
     return type(cluster.compute).draw is ComputeModel.draw and not cluster.unequal
 
 
-def _check_weights(schedule: Schedule, requirements: Requirements, own: bool) -> None:
-    """Reject mixing matrices with which the algorithm would converge to a wrong point.
+def _check_faults(requirements: Requirements, cluster: Cluster, pattern: str) -> None:
+    """Reject faults that the algorithm does not tolerate."""
+    faults = cluster.faults
+    needs_all_messages = requirements.fixed_weights or requirements.exact_rounds
+    if needs_all_messages and (faults.mean_loss or faults.outage or faults.partitions):
+        raise Conflict(
+            "cluster.faults",
+            f"{requirements.algorithm_name} needs every worker and every message in every round, but the cluster has "
+            "losses, crashes or partitions. Remove them, or use an algorithm that tolerates them, such as dpsgd, local_sgd "
+            "or diloco.",
+            got=faults,
+        )
+    is_one_sided = pattern == "mix" and faults.mean_loss
+    requirements.check_sum(cluster, "rounds, if messages of a 'mix' are lost," if is_one_sided else "")
 
-    The check covers the row sums, the column sums and the symmetry of the matrices. ``own`` is true if the matrices come from the
-    user and not from a built-in schedule. It only changes the advice in the error message.
-    """
-    rows, columns = schedule.row_stochastic, schedule.column_stochastic
-    pushes = "push_sum" in requirements.patterns
-    algorithm, transpose = requirements.algorithm_name, "Pass the transpose of the matrix."
+
+def _check_weights(schedule: Schedule, requirements: Requirements, is_from_user: bool) -> None:
+    """Reject mixing matrices with which the algorithm would converge to a wrong point."""
+    uses_push_sum = "push_sum" in requirements.patterns
+    algorithm = requirements.algorithm_name
+    transpose = "Pass the transpose of the matrix."
 
     def conflict(needed: str, advice: str) -> Conflict:
-        actual = f"only the {'rows' if rows else 'columns'} of {schedule.name!r} do"
+        actual = f"only the {'rows' if schedule.row_stochastic else 'columns'} of {schedule.name!r} do"
         return Conflict("protocol.mixing", f"{algorithm} {needed}, but {actual}. {advice}", got=schedule.name)
 
-    if pushes and not columns:
+    if uses_push_sum and not schedule.column_stochastic:
         raise conflict("uses push-sum and needs a mixing matrix whose columns sum to one", transpose)
-    if not pushes and not rows:
-        advice = transpose if own else "On this graph, only push-sum converges to the mean. Use SGP()."
+    if not uses_push_sum and not schedule.row_stochastic:
+        advice = (
+            transpose if is_from_user else "On this graph, only push-sum converges to the mean. Use SGP()."
+        )
         raise conflict(
             "needs a mixing matrix whose rows sum to one",
             f"Row i holds the weights that worker i gives to the messages that it receives. {advice}",
@@ -569,9 +599,9 @@ def _check_weights(schedule: Schedule, requirements: Requirements, own: bool) ->
             f"{algorithm} needs a symmetric mixing matrix, but {schedule.name!r} is not symmetric. {advice}",
             got=schedule.name,
         )
-    if (requirements.exact_rounds or requirements.conserved_sum) and not columns:
+    if (requirements.exact_rounds or requirements.conserved_sum) and not schedule.column_stochastic:
         raise conflict("needs a mixing matrix whose rows and columns both sum to one", advice)
-    if not columns:
+    if not schedule.column_stochastic:
         warnings.warn(
             f"protocol.mixing: The rows of {schedule.name!r} sum to one, but its columns do not. The workers therefore have "
             "unequal weights, and the run converges to the minimum of a weighted mean of their objectives.",

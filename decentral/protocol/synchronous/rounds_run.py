@@ -47,11 +47,14 @@ class RoundOptions(NamedTuple):
 
 
 def _ops(options: RoundOptions, environment: Environment, pattern: str) -> tuple[Op, ...]:
-    """Return the event types (ops) that a run of synchronous rounds can contain. The communication event comes last."""
-    requirements, faults = environment.requirements, environment.cluster_or_default.faults
+    """Return the ops that a run can contain, with that of the communication last."""
+    requirements = environment.requirements
+    faults = environment.cluster_or_default.faults
     ops = []
     if options.overlap:
-        ops += [GRADIENT_START, GRADIENT_COMMIT, *([ABANDON] if faults.outage else [])]
+        ops += [GRADIENT_START, GRADIENT_COMMIT]
+        if faults.outage:
+            ops.append(ABANDON)
     if faults.outage:
         ops += [LEAVE, JOIN]
         ops += {"keep": [], "copy": [COPY, FETCH], "reset": [RESET]}[environment.on_return]
@@ -63,19 +66,10 @@ def _ops(options: RoundOptions, environment: Environment, pattern: str) -> tuple
 
 
 class RoundsRun(SynchronousRun):
-    """The simulation of one run of :class:`~decentral.protocol.synchronous.rounds.Rounds`: local steps, then communication.
+    """One run of ``Rounds``, vectorized over the workers. ``mixing`` is None for averages.
 
-    All workers are simulated at once, round by round. Without a barrier, this is valid only if there are no crashes or
-    partitions and messages cannot compete.
-
-    Args:
-        options: The protocol's settings that determine the timing of a round.
-        pattern: The communication pattern, a key of :data:`~decentral.protocol.COMMUNICATION_PATTERNS`.
-        mixing: The mixing steps, or None for the pattern ``average``.
-        environment: The topology, the cluster and the algorithm's requirements.
-        seed: The seed of all random streams.
-        horizon_s: The end of the run in simulated seconds.
-        events: The approximate number of events in each yielded part of the trace.
+    Without a barrier, this is valid only if there are no crashes or partitions and messages cannot compete. A round
+    then has a common ``start_ns``, when the previous one has ended, and an earlier ``began_ns`` for each worker.
     """
 
     def __init__(
@@ -90,13 +84,12 @@ class RoundsRun(SynchronousRun):
     ) -> None:
         ops = _ops(options, environment, pattern)
         super().__init__(environment, seed, horizon_s, ops, events)
-        n, requirements = self.n, environment.requirements
-        self.requirements, self.overlap, self.pattern, self.sync_op = (
-            requirements,
-            options.overlap,
-            pattern,
-            ops[-1],
-        )
+        n = self.n
+        requirements = environment.requirements
+        self.requirements = requirements
+        self.overlap = options.overlap
+        self.pattern = pattern
+        self.sync_op = ops[-1]
         self.mixing = mixing
         self.has_barrier = options.barrier
         self.runs_ahead = requirements.delay_steps > 0 or not options.barrier
@@ -106,12 +99,11 @@ class RoundsRun(SynchronousRun):
         self.round_ns = None if options.round_s is None else max(round(options.round_s * 1e9), 1)
         self.participants = options.participants or n
         if environment.costs.service is not None:
-            events = (
-                PIECE_EVENTS  # The slices order the requests to OPUs, so they must not vary between runs.
-            )
+            # The slices order the requests to OPUs, so they must not vary between runs.
+            events = PIECE_EVENTS
         # Long rounds are simulated in slices of time that are expected to fill one piece each.
         self.slice_ns = 1 + int(min(1e9 * max(events, n) / self.compute_times.gradients_per_s, NEVER / 2))
-        self.number = 0  # rounds that have been completed
+        self.round_index = 0  # rounds that have been completed
         self.gradients_left = environment.gradient_budget
         self.gradients_started = 0  # numbers the gradients of overlapped rounds
         self.on_return = environment.on_return
@@ -151,12 +143,10 @@ class RoundsRun(SynchronousRun):
                 elif self.pattern == "average":
                     now_ns = self._average(members, barrier_ns, min(sent_ns, barrier_ns))
                     if self.requirements.delay_steps:
-                        # A worker continues as soon as it has finished its steps and the result has arrived.
-                        merged_ns = np.maximum(finish_ns, self.queue.idle_from_ns) + self.optimizer_ns
-                        self.head_start_ns[members] = np.maximum(now_ns - merged_ns, 0)
+                        self._let_run_ahead(members, finish_ns, now_ns)
                 else:
                     now_ns = self._end_mixing_round(self._mix(members, barrier_ns, finish_ns))
-            self.number += 1
+            self.round_index += 1
             if self.gradients_left == 0 and self.horizon_ns < now_ns < LONGEST_NS:
                 raise RoundIncomplete
             if self.gradients_left <= 0:
@@ -166,9 +156,8 @@ class RoundsRun(SynchronousRun):
     def _select_workers(self, now_ns: int) -> np.ndarray:
         """Return the workers that take part in the round that begins now, in increasing order."""
         if self.participants < self.n:
-            return np.sort(
-                shuffled(self.seed, self.n, Purpose.PARTICIPANTS, self.number)[: self.participants]
-            )
+            ranks = shuffled(self.seed, self.n, Purpose.PARTICIPANTS, self.round_index)
+            return np.sort(ranks[: self.participants])
         if self.cluster.faults.outage:
             return np.flatnonzero(self.joined_ns <= now_ns)
         return self.outages.up_workers
@@ -176,17 +165,7 @@ class RoundsRun(SynchronousRun):
     # -- computation ------------------------------------------------------------------------------------------------------
 
     def _early_sending_ns(self, workers: np.ndarray, began_ns: int | np.ndarray) -> int:
-        """Return the time at which all workers have sent their messages, if the all-reduce starts in the middle of a round.
-
-        Algorithms such as Streaming DiLoCo send before their last local step, so that averaging overlaps with computation.
-
-        Args:
-            workers: The ranks of the round's workers.
-            began_ns: The time at which each of them began its local steps.
-
-        Returns:
-            The time in nanoseconds, or the very large constant ``NEVER`` if the algorithm sends only at the end of the round.
-        """
+        """Return when all workers have sent in the middle of a round, or ``NEVER`` if they do not."""
         if self.queue.steps_before_sending == self.local_steps:
             return NEVER
         _, ends = self.compute_times.peek(workers, began_ns, self.queue.steps_before_sending)
@@ -196,34 +175,33 @@ class RoundsRun(SynchronousRun):
     def _take_local_steps(
         self, workers: np.ndarray, start_ns: int, began_ns: int | np.ndarray
     ) -> Generator[int, None, tuple[int, np.ndarray, np.ndarray]]:
-        """Simulate the local gradient steps of one round, and add them to the event log.
+        """Simulate and log a round's local steps, yielding the time now and then.
 
-        Args:
-            workers: The ranks of the round's workers.
-            start_ns: The time at which the previous round ended.
-            began_ns: The time at which each worker began its local steps. Without a barrier, this can be earlier than
-                ``start_ns``.
-
-        Yields:
-            The current simulated time at intervals, so that the caller can process the events of a long round in parts.
-
-        Returns:
-            A tuple ``(barrier_ns, members, finish_ns)``. At ``barrier_ns``, every worker has finished or crashed. ``members``
-            holds the ranks of those that have not crashed, and ``finish_ns`` the time at which each of these finished.
+        The result is the time of the barrier, the workers that have not crashed, and when each of them finished.
         """
         # Gradients that began early are still logged after start_ns, so that they follow the previous round's communication.
         earliest_ns = start_ns + self.runs_ahead
         if self.round_ns is None and self.local_steps <= self.compute_times.block:
-            durations, ends = self.compute_times.peek(workers, began_ns, self.local_steps)
-            barrier_ns = max(int(ends[-1].max()), earliest_ns)
+            durations_ns, ends_ns = self.compute_times.peek(workers, began_ns, self.local_steps)
+            barrier_ns = max(int(ends_ns[-1].max()), earliest_ns)
             if barrier_ns < self.outages.next_change_ns:  # the common case: no worker is interrupted
                 self.compute_times.consume(workers, self.local_steps)
                 self.log.add_many(
-                    GRADIENT, ends, workers, duration_ns=durations, phase=COMPUTE, earliest_ns=earliest_ns
+                    GRADIENT,
+                    ends_ns,
+                    workers,
+                    duration_ns=durations_ns,
+                    phase=COMPUTE,
+                    earliest_ns=earliest_ns,
                 )
-                self.gradients_left -= ends.size
-                return barrier_ns, workers, ends[-1]
+                self.gradients_left -= ends_ns.size
+                return barrier_ns, workers, ends_ns[-1]
+        return (yield from self._take_steps_in_slices(workers, start_ns, began_ns, earliest_ns))
 
+    def _take_steps_in_slices(
+        self, workers: np.ndarray, start_ns: int, began_ns: int | np.ndarray, earliest_ns: int
+    ) -> Generator[int, None, tuple[int, np.ndarray, np.ndarray]]:
+        """Simulate a round that is long, timed or interrupted, see :meth:`_take_local_steps`."""
         crash_ns = self.outages.crash_ns[workers]
         deadline_ns = NEVER if self.round_ns is None else began_ns + self.round_ns
         stop_ns = np.minimum(crash_ns, deadline_ns)
@@ -232,13 +210,13 @@ class RoundsRun(SynchronousRun):
         now_ns = start_ns
         while True:
             until_ns = np.minimum(stop_ns, now_ns + self.slice_ns)
-            owner, durations, ends = self.compute_times.compute(workers, clock_ns, remaining, until_ns)
-            done = ends <= stop_ns[owner]
+            owner, durations_ns, ends_ns = self.compute_times.compute(workers, clock_ns, remaining, until_ns)
+            done = ends_ns <= stop_ns[owner]
             self.log.add_many(
                 GRADIENT,
-                ends[done],
+                ends_ns[done],
                 workers[owner[done]],
-                duration_ns=durations[done],
+                duration_ns=durations_ns[done],
                 phase=COMPUTE,
                 earliest_ns=earliest_ns,
             )
@@ -253,37 +231,34 @@ class RoundsRun(SynchronousRun):
         return barrier_ns, workers[passed], finish_ns[passed]
 
     def _compute_while_mixing(self, workers: np.ndarray, start_ns: int, began_ns: int | np.ndarray) -> int:
-        """Simulate a round in which each worker computes one gradient while it communicates.
-
-        The events are added to the log, and the round's end time is returned in nanoseconds.
-        """
+        """Simulate and log a round whose one gradient overlaps with the mixing, and return its end."""
         slots = np.arange(self.gradients_started, self.gradients_started + len(workers))
         self.gradients_started += len(workers)
         self.log.add_many(GRADIENT_START, began_ns, workers, slots, earliest_ns=start_ns)
-        (durations,), (ends,) = self.compute_times.peek(workers, began_ns, 1)
+        (durations_ns,), (ends_ns,) = self.compute_times.peek(workers, began_ns, 1)
         self.compute_times.consume(workers, 1)
         received_ns = self._mix(workers, start_ns, np.full(len(workers), began_ns))
         mixed_ns = int(received_ns.max())
 
         # A gradient is applied after the mix or when it ends, whichever is later. A crash before that loses it.
         crash_ns = self.outages.crash_ns[workers]
-        early = (ends <= mixed_ns) & (mixed_ns < crash_ns)
-        late = (ends > mixed_ns) & (ends <= crash_ns)
-        applied_ns = np.maximum(received_ns, np.minimum(ends, crash_ns))
+        early = (ends_ns <= mixed_ns) & (mixed_ns < crash_ns)
+        late = (ends_ns > mixed_ns) & (ends_ns <= crash_ns)
+        applied_ns = np.maximum(received_ns, np.minimum(ends_ns, crash_ns))
         self.log.add_many(
             GRADIENT_COMMIT,
             applied_ns[early],
             workers[early],
             slots[early],
-            duration_ns=durations[early],
+            duration_ns=durations_ns[early],
             earliest_ns=mixed_ns,
         )
         self.log.add_many(
             GRADIENT_COMMIT,
-            ends[late],
+            ends_ns[late],
             workers[late],
             slots[late],
-            duration_ns=durations[late],
+            duration_ns=durations_ns[late],
             phase=COMPUTE,
         )
         if self.cluster.faults.outage:
@@ -296,7 +271,7 @@ class RoundsRun(SynchronousRun):
     def _mix(self, members: np.ndarray, barrier_ns: int, ready_ns: np.ndarray) -> np.ndarray:
         """Simulate and log the mixing steps of a round, and return when each of the ``members`` ends the last one."""
         assert self.mixing is not None
-        first = self.number * self.requirements.mixings
+        first = self.round_index * self.requirements.mixings
         for number in range(first, first + self.requirements.mixings):
             if self.has_barrier:
                 barrier_ns = self.mixing.with_barrier(self, number, members, barrier_ns)
@@ -312,19 +287,9 @@ class RoundsRun(SynchronousRun):
         return last_ns
 
     def _average(self, members: np.ndarray, barrier_ns: int, sent_ns: int) -> int:
-        """Simulate the averaging at the end of a round of local steps, and add it to the event log.
+        """Log the average at the end of a round, and return when it is applied.
 
-        The workers wait until the result of an all-reduce is available, and apply it. Usually this is the current round's
-        all-reduce. With delayed averaging, as in Streaming DiLoCo, it can be one from an earlier round.
-
-        Args:
-            members: The ranks of the workers whose messages are averaged.
-            barrier_ns: The time at which all of them have finished their local steps.
-            sent_ns: The time at which all of them have sent this round's message. With delayed averaging, it can be earlier than
-                ``barrier_ns``.
-
-        Returns:
-            The time at which the result is applied.
+        With delayed averages, ``sent_ns`` can precede ``barrier_ns``, and the result can be that of an earlier round.
         """
         receivers = members if self.participants == self.n else self.outages.up_workers
         if len(members) == self.n:
@@ -334,7 +299,8 @@ class RoundsRun(SynchronousRun):
             table = self.log.add_table(receivers, receivers, weights)
             if self.shares_state:
                 self.outdated = ~mask_of(receivers, self.n)
-        collective_ns, start_ns = 0, self.queue.advance(sent_ns)
+        collective_ns = 0
+        start_ns = self.queue.advance(sent_ns)
         if start_ns is not None:
             collective_ns = self.collective.ns_among(members)
             start_ns = self.connected_ns(receivers, start_ns, waiting_from_ns=barrier_ns)
@@ -344,6 +310,11 @@ class RoundsRun(SynchronousRun):
             self.sync_op, end_ns, 0, table, duration_ns=min(collective_ns + self.optimizer_ns, NEVER)
         )
         return end_ns
+
+    def _let_run_ahead(self, members: np.ndarray, finish_ns: np.ndarray, end_ns: int) -> None:
+        """Let each worker continue once it has finished its steps and the delayed average has arrived."""
+        merged_ns = np.maximum(finish_ns, self.queue.idle_from_ns) + self.optimizer_ns
+        self.head_start_ns[members] = np.maximum(end_ns - merged_ns, 0)
 
     # -- recovery ---------------------------------------------------------------------------------------------------------
 
@@ -384,7 +355,8 @@ class RoundsRun(SynchronousRun):
 
     def _admit_workers(self, now_ns: int) -> Generator[int, None, int]:
         """Let returning workers download the shared state and join, and return when the next round can begin."""
-        while len(up_workers := self.outages.up_workers):
+        while len(self.outages.up_workers):
+            up_workers = self.outages.up_workers
             if self.outdated[up_workers].all():
                 # Every worker that has the state is down, so the state of the first worker that is up replaces it.
                 self.outdated.fill(True)
@@ -404,5 +376,6 @@ class RoundsRun(SynchronousRun):
     def _join_current_workers(self, now_ns: int, arrivals_ns: dict[int, int]) -> None:
         """Let the returned workers that are up to date join, now or when their download arrives."""
         for worker in np.flatnonzero(self.outages.up & ~self.outdated & (self.joined_ns == NEVER)).tolist():
-            self.joined_ns[worker] = time_ns = arrivals_ns.get(worker, now_ns)
+            time_ns = arrivals_ns.get(worker, now_ns)
+            self.joined_ns[worker] = time_ns
             self.log.add(JOIN, time_ns, worker)
