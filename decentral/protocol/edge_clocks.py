@@ -1,42 +1,19 @@
-"""Poisson clocks on the edges of a cluster, where gradients and messages take time.
-
-The nodes in this module define the protocol. Unless workers fail, the times of its ticks and gradients do not depend on any
-message, and :func:`bulk_pieces` generates the same trace with array operations. Only the transfers on links of limited
-bandwidth are then simulated one by one.
-"""
+"""The nodes of :class:`~decentral.Poisson` on a cluster, where gradients and messages take time."""
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import math
-from collections.abc import Generator, Iterator
-from typing import NamedTuple, Protocol
+from collections.abc import Iterator
 
 import numpy as np
 
-from decentral.cluster.bulk import AFTER_ANY_RUN_NS, IndependentLosses, Transfers
-from decentral.cluster.compute import check_surprise, duration_ns
-from decentral.cluster.faults import Faults
 from decentral.cluster.limits import LONGEST_NS
-from decentral.cluster.links import Links
-from decentral.protocol.base import Environment
-from decentral.protocol.cluster_protocol import horizon_of
-from decentral.protocol.context import Context, ProtocolRules
+from decentral.protocol.context import Context
 from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
-from decentral.trace.ops import CANCEL, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT_COMMIT, GRADIENT_START, Op
-from decentral.trace.trace import Trace
 
 _BLOCK_TICKS = 1024
 """The number of ticks that the coordinator draws at a time, unless the graph has more edges."""
-
-
-class Clocks(Protocol):
-    """Poisson clocks whose ticks are read in consecutive spans of time."""
-
-    def until(self, border_ns: int, expected: float, /) -> tuple[np.ndarray, np.ndarray]:
-        """Return the times and the clocks of the ticks since the previous call."""
-        ...
 
 
 class ClockedWorker(ExchangeWorker):
@@ -74,9 +51,9 @@ class EdgeClocks(ExchangeCoordinator):
         clocks = self.protocol.edge_clocks(environment, self.ctx.shared.seed)
         count = max(_BLOCK_TICKS, topology.n)
         ticks_per_s = topology.total_rate / environment.time_unit_s
-        span_ns = _span_ns(max(count, len(topology.edges) // 4), ticks_per_s)
-        for border_ns in _borders(span_ns, LONGEST_NS):
-            ticks_ns, edge = _in_order(*clocks.until(border_ns, count))
+        span_ns = expected_span_ns(max(count, len(topology.edges) // 4), ticks_per_s)
+        for border_ns in borders_ns(span_ns, LONGEST_NS):
+            ticks_ns, edge = sorted_by_key(*clocks.until(border_ns, count))
             yield from zip(ticks_ns.tolist(), topology.edges[edge].tolist(), strict=True)
 
     def on_start(self) -> None:
@@ -96,314 +73,17 @@ class EdgeClocks(ExchangeCoordinator):
             ctx.call_at(time_ns, self._tick, next_ends)
 
 
-def can_generate_in_bulk(environment: Environment) -> bool:
-    """Return whether a run has no OPUs, and no faults other than independent losses."""
-    other_faults = dataclasses.replace(environment.cluster_or_default.faults, loss=0.0)
-    return other_faults == Faults() and environment.costs.service is None
-
-
-def bulk_pieces(
-    protocol: ProtocolRules,
-    environment: Environment,
-    seed: int,
-    clocks: Clocks,
-    horizon_s: float,
-    events: int,
-) -> Generator[Trace, None, str | None]:
-    """Yield the trace in pieces of about ``events`` events, and return any saturation warning."""
-    topology = environment.undirected
-    horizon_ns = horizon_of(horizon_s)
-    ops = protocol.ops(environment)
-    gradients = _Gradients(environment, seed, ops, horizon_s)
-    exchanges = _Exchanges(protocol, environment, seed, horizon_ns)
-    ticks_per_s = topology.total_rate / environment.time_unit_s
-    events_per_s = 2 * topology.n * environment.gradients_per_s + 3 * ticks_per_s
-    # Every piece reads every clock, so pieces must not be much smaller than the graph.
-    span_ns = _span_ns(max(events, topology.n + len(topology.edges)), events_per_s)
-    for border_ns in _borders(span_ns, horizon_ns):
-        commits, starts = gradients.until(border_ns)
-        ticks = _in_order(*clocks.until(border_ns, span_ns / 1e9 * ticks_per_s))
-        arrivals, begun, last_arrivals = exchanges.until(border_ns, *ticks)
-        # This is the order in which the simulator handles simultaneous events, and the sort is stable.
-        rows = np.concatenate([arrivals, commits, begun, starts, last_arrivals])
-        rows = rows.take(np.argsort(rows["time_ns"], kind="stable"))
-        rows = exchanges.postpone_cancellations(rows)
-        yield Trace(
-            rows["time_ns"] / 1e9,
-            rows["op"].astype(np.uint8),
-            np.ascontiguousarray(rows["operands"]),
-            ops,
-            topology.n,
-            duration_s=rows["took_ns"] / 1e9,
-        )
-    return exchanges.saturation_warning()
-
-
-_ROW = np.dtype([("time_ns", np.int64), ("took_ns", np.int64), ("operands", np.int32, 4), ("op", np.int64)])
-
-
-def _rows(op: int, time_ns: np.ndarray, took_ns: np.ndarray | int, *operands: np.ndarray) -> np.ndarray:
-    rows = np.empty(len(time_ns), _ROW)
-    rows["time_ns"] = time_ns
-    rows["took_ns"] = took_ns
-    rows["op"] = op
-    for k in range(4):
-        rows["operands"][:, k] = operands[k] if k < len(operands) else -1
-    return rows
-
-
-def _slots(first: int, count: int) -> np.ndarray:
-    """Return consecutive slots, which wrap around because a trace stores them in 32 bits."""
-    return np.arange(first, first + count) & 0x7FFFFFFF
-
-
-def _span_ns(count: int, rate_per_s: float) -> int:
+def expected_span_ns(count: int, rate_per_s: float) -> int:
     """Return the time in which about ``count`` events happen."""
     return math.ceil(min(1e9 * count / rate_per_s, LONGEST_NS)) if rate_per_s else LONGEST_NS
 
 
-def _borders(span_ns: int, last_ns: int) -> Iterator[int]:
+def borders_ns(span_ns: int, last_ns: int) -> Iterator[int]:
+    """Return the ends of consecutive spans of time, of which the last may be shorter."""
     return itertools.chain(range(span_ns, last_ns, span_ns), [last_ns])
 
 
-def _cumsum_by_group(values: np.ndarray, sizes: np.ndarray, initial: np.ndarray | int = 0) -> np.ndarray:
-    """Return cumulative sums that restart from ``initial`` in each group of consecutive values."""
-    # Differences of the cumulative sum are exact even if the sum itself overflows.
-    total = np.cumsum(values)
-    before_group = np.append(0, total[np.cumsum(sizes)[:-1] - 1])
-    return total + np.repeat(initial - before_group, sizes)
-
-
-def _in_order(keys: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def sorted_by_key(keys: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Sort both arrays by ``keys``, keeping the order of ties."""
     order = np.argsort(keys, kind="stable")
     return keys[order], values[order]
-
-
-class _DrawnGradients(NamedTuple):
-    """Gradients whose compute times are known, with one array entry per gradient."""
-
-    end_ns: np.ndarray
-    took_ns: np.ndarray
-    worker: np.ndarray
-
-    def select(self, index: np.ndarray) -> _DrawnGradients:
-        return _DrawnGradients(self.end_ns[index], self.took_ns[index], self.worker[index])
-
-
-class _Gradients:
-    """A vectorized generator of the gradient events of workers that compute back to back."""
-
-    def __init__(self, environment: Environment, seed: int, ops: tuple[Op, ...], horizon_s: float) -> None:
-        n = environment.topology.n
-        cluster = environment.cluster_or_default
-        self._compute = cluster.compute
-        self._seed = seed
-        self._n = n
-        self._horizon_s = horizon_s
-        self._speeds = cluster.speed_of(n, seed)
-        self._start = ops.index(GRADIENT_START)
-        self._commit = ops.index(GRADIENT_COMMIT)
-        self._workers = np.arange(n if environment.gradients_per_s else 0)
-        self._drawn = np.zeros(len(self._workers), np.int64)
-        self._drawn_until_ns = np.zeros(len(self._workers), np.int64)
-        self._open_slot = self._workers.copy()
-        self._started = 0
-        self._pending = _DrawnGradients(*np.zeros((3, 0), np.int64))
-
-    def _draw(self, workers: np.ndarray, border_ns: int) -> _DrawnGradients:
-        """Draw the next gradients of ``workers``, very likely enough to last until ``border_ns``."""
-        left_s = (border_ns - self._drawn_until_ns[workers]) / 1e9
-        counts = (1.02 * left_s * self._speeds[workers] / self._compute.mean_s).astype(np.int64) + 4
-        worker = np.repeat(workers, counts)
-        draws_s = self._compute.draw(self._seed, workers, self._drawn[workers], counts, self._n)
-        took_ns = duration_ns(draws_s, self._speeds[worker])
-        end_ns = _cumsum_by_group(took_ns, counts, self._drawn_until_ns[workers])
-        is_too_late = end_ns > LONGEST_NS
-        if is_too_late.any():  # A worker's later sums may have overflowed.
-            end_ns[_cumsum_by_group(is_too_late, counts) > 0] = AFTER_ANY_RUN_NS
-        self._drawn[workers] += counts
-        self._drawn_until_ns[workers] = end_ns[np.cumsum(counts) - 1]
-        check_surprise(self._compute, self._speeds, self._drawn.sum(), self._horizon_s)
-        return _DrawnGradients(end_ns, took_ns, worker)
-
-    def until(self, border_ns: int) -> tuple[np.ndarray, np.ndarray]:
-        """Return the commits and the starts since the previous call, both sorted by time."""
-        due = self._take_due(border_ns)
-        by_time = np.argsort(due.end_ns, kind="stable")
-        unstarted = self._workers[self._started :]  # all workers in the first call, and later none
-        self._started += len(unstarted)
-        opened_slots = np.empty(len(by_time), np.int64)
-        opened_slots[by_time] = _slots(self._started, len(by_time))
-        self._started += len(by_time)
-        closed_slots = self._replace_slots(due.worker, opened_slots)
-
-        due = due.select(by_time)
-        commits = _rows(self._commit, due.end_ns, due.took_ns, due.worker, closed_slots[by_time])
-        starts = _rows(self._start, due.end_ns, 0, due.worker, opened_slots[by_time])
-        if len(unstarted):
-            at_time_zero = _rows(self._start, np.zeros_like(unstarted), 0, unstarted, unstarted)
-            starts = np.concatenate([at_time_zero, starts])
-        return commits, starts
-
-    def _take_due(self, border_ns: int) -> _DrawnGradients:
-        """Return the next gradients that end by ``border_ns``, sorted by worker and then time."""
-        parts = [self._pending]
-        while True:
-            behind = self._workers[self._drawn_until_ns <= border_ns]
-            if len(behind) == 0:
-                break
-            parts.append(self._draw(behind, border_ns))
-        drawn = _DrawnGradients(*map(np.concatenate, zip(*parts, strict=True)))
-        is_due = drawn.end_ns <= border_ns
-        self._pending = drawn.select(~is_due)
-        due = np.flatnonzero(is_due)
-        by_worker = np.argsort(drawn.worker[due], kind="stable")
-        return drawn.select(due[by_worker])
-
-    def _replace_slots(self, worker: np.ndarray, opened: np.ndarray) -> np.ndarray:
-        """Return the slot that each commit closes, which its worker opened at its previous commit."""
-        is_first = np.diff(worker, prepend=-1) != 0
-        is_last = np.roll(is_first, -1)
-        closed = np.roll(opened, 1)
-        closed[is_first] = self._open_slot[worker[is_first]]
-        self._open_slot[worker[is_last]] = opened[is_last]
-        return closed
-
-
-class _Exchanges:
-    """A vectorized generator of the events of pairwise exchanges.
-
-    Exchange k on edge e sends message 2k over link 2e to the worker of lower rank, and message 2k + 1 over link 2e + 1
-    to the other worker.
-    """
-
-    def __init__(self, protocol: ProtocolRules, environment: Environment, seed: int, horizon_ns: int) -> None:
-        ops = protocol.ops(environment)
-        self._start = ops.index(EXCHANGE_START)
-        self._commit = ops.index(EXCHANGE_COMMIT)
-        self._cancel = ops.index(CANCEL)
-        self._messages = 0
-        self._in_flight = np.zeros(0, _ROW)
-        self._in_flight_numbers = np.zeros(0, np.int64)
-        self._in_flight_latency_ns = np.zeros(0, np.int64)
-        self._postponed = np.zeros(0, _ROW)
-
-        cluster = environment.cluster_or_default
-        topology = environment.undirected
-        source = topology.edges[:, ::-1].ravel()
-        self._target = topology.edges.ravel()
-        self._losses: IndependentLosses | None = None
-        if cluster.faults.loss:
-            self._losses = IndependentLosses(cluster.faults, source, self._target, seed)
-
-        self._transfers: Transfers | None = None
-        self._latency_ns = np.broadcast_to(np.int64(0), source.shape)
-        if cluster.links == Links():  # Instant links need no table, which is large on dense graphs.
-            return
-        table = protocol.links(environment, seed)
-        self._table_rows = np.empty(len(table), np.int64)  # the row in the table of each link
-        self._table_rows[np.lexsort((self._target, source))] = np.lexsort((table.target, table.source))
-        self._latency_ns = table.latency_ns[self._table_rows]
-        self._is_limited = table.transmission_ns[self._table_rows] > 0
-        if self._is_limited.any():
-            self._transfers = Transfers(table, cluster, seed, topology.n, horizon_ns)
-
-    def until(
-        self, border_ns: int, ticks_ns: np.ndarray, edge: np.ndarray
-    ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Start an exchange at each tick, and return the events up to ``border_ns``.
-
-        The three arrays hold the arrivals that come first at their instant, the starts together with
-        the arrivals of instant messages, and the arrivals that come last at their instant.
-        """
-        first_new = len(self._in_flight)
-        links = np.column_stack([2 * edge, 2 * edge + 1]).ravel()
-        sent_ns = np.repeat(ticks_ns, 2)
-        starts = self._send(links, sent_ns)
-        substep = self._transfer(border_ns, links, sent_ns)
-
-        arrivals = self._in_flight
-        is_due = arrivals["time_ns"] <= border_ns
-        self._in_flight = arrivals.compress(~is_due)
-        self._in_flight_numbers = self._in_flight_numbers[~is_due]
-        self._in_flight_latency_ns = self._in_flight_latency_ns[~is_due]
-
-        is_instant = (arrivals["took_ns"] == 0) & (substep == 0)
-        if is_instant.any():  # An instant message must be applied before the next exchange starts.
-            by_exchange = np.column_stack([starts, arrivals[first_new:].reshape(-1, 2)])
-            is_kept = np.column_stack([np.ones(len(edge), bool), is_instant[first_new:].reshape(-1, 2)])
-            starts = by_exchange.compress(is_kept.ravel())
-        is_first = is_due & ~is_instant & (substep == 0)
-        last = np.flatnonzero(substep)
-        last = last[np.argsort(substep[last], kind="stable")]
-        return arrivals.compress(is_first), starts, arrivals[last]
-
-    def _send(self, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
-        """Put two messages per exchange in flight, and return the events that start the exchanges."""
-        numbers = self._messages + np.arange(len(links))
-        slots = _slots(self._messages, len(links))
-        self._messages += len(links)
-        target = self._target[links]
-        latency_ns = self._latency_ns[links]
-        arrivals = _rows(self._commit, sent_ns + latency_ns, latency_ns, target, slots)
-        if self._losses is not None:
-            is_lost = self._losses.draw(links)
-            exchange_fails = is_lost[::2] | is_lost[1::2]
-            arrivals["op"][np.repeat(exchange_fails, 2)] = self._cancel
-        self._in_flight = np.concatenate([self._in_flight, arrivals])
-        self._in_flight_numbers = np.concatenate([self._in_flight_numbers, numbers])
-        self._in_flight_latency_ns = np.concatenate([self._in_flight_latency_ns, latency_ns])
-        return _rows(self._start, sent_ns[::2], 0, target[::2], target[1::2], slots[::2], slots[1::2])
-
-    def _transfer(self, border_ns: int, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
-        """Delay the messages in flight by their transmissions, given the links and times of the newest.
-
-        The result is each arrival's substep, which is positive if it comes last at its instant.
-        """
-        substep = np.zeros(len(self._in_flight), np.int64)
-        if self._transfers is None:
-            return substep
-        limited = np.flatnonzero(self._is_limited[links])
-        started = len(self._in_flight) - len(links) + limited
-        table_rows = self._table_rows[links[limited]]
-        ends = self._transfers.until(
-            border_ns, sent_ns[limited], table_rows, self._in_flight_numbers[started]
-        )
-        # The end of a transfer can depend on later messages, so it stays in flight until its arrival is known.
-        _reschedule(self._in_flight, started, AFTER_ANY_RUN_NS)
-        ended = np.searchsorted(self._in_flight_numbers, ends.number)
-        remaining_ns = np.minimum(self._in_flight_latency_ns[ended], AFTER_ANY_RUN_NS - ends.time_ns)
-        _reschedule(self._in_flight, ended, ends.time_ns + remaining_ns)
-        substep[ended] = np.where(remaining_ns == 0, ends.substep, 0)
-        return substep
-
-    def postpone_cancellations(self, rows: np.ndarray) -> np.ndarray:
-        """Move the first cancellation of each failed exchange directly behind the second, in events sorted by time.
-
-        The workers learn of a loss only when both messages are due, which may be in a later piece.
-        """
-        if self._losses is None:
-            return rows
-        rows = np.concatenate([self._postponed, rows])
-        canceled = np.flatnonzero(rows["op"] == self._cancel)
-        exchange, canceled = _in_order(rows["operands"][canceled, 1] // 2, canceled)
-        pairs = np.flatnonzero(np.diff(exchange) == 0)
-        first = canceled[pairs]
-        second = canceled[pairs + 1]
-        self._postponed = rows[np.delete(canceled, np.append(pairs, pairs + 1))]
-        rows["took_ns"][canceled] = 0
-        rows["time_ns"][first] = rows["time_ns"][second]
-        is_in_place = rows["op"] != self._cancel
-        is_in_place[second] = True
-        in_place = np.flatnonzero(is_in_place)
-        return rows.take(np.insert(in_place, np.searchsorted(in_place, second) + 1, first))
-
-    def saturation_warning(self) -> str | None:
-        """Return the text of a warning about a saturated link or NIC in the finished run, or None."""
-        return None if self._transfers is None else self._transfers.saturation.warning()
-
-
-def _reschedule(rows: np.ndarray, positions: np.ndarray, time_ns: np.ndarray | int) -> None:
-    """Change the arrival times of some messages in place, and keep their send times."""
-    rows["took_ns"][positions] += time_ns - rows["time_ns"][positions]
-    rows["time_ns"][positions] = time_ns

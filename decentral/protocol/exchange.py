@@ -52,6 +52,7 @@ class ExchangeWorker(Node):
         ctx = self.ctx
         link = ctx.link(partner)
         if self.semantics == "paired":
+            # The even slot of an exchange goes to the lower rank, and the odd one to the higher rank.
             inbound = 2 * number + (ctx.rank > partner)
             self._open_slots[number] = inbound
             outbound = inbound ^ 1
@@ -124,7 +125,7 @@ class ExchangeCoordinator(Node):
     def pair(self, low: int, high: int) -> None:
         """Start an exchange between two workers, given in ascending order."""
         number = self.exchanges
-        self.exchanges = number + 1
+        self.exchanges += 1
         self.in_progress[number] = (low, high)
         self.ctx.notify(high, "begin_exchange", low, number)
         self.ctx.notify(low, "begin_exchange", high, number)

@@ -17,9 +17,10 @@ from decentral.cluster import Cluster, Links, PoissonClocks, Purpose, poisson_ti
 from decentral.cluster.edge_links import EdgeLinks
 from decentral.errors import Conflict, InvalidInput, Needs, check_number, suggest
 from decentral.protocol.base import Environment, Requirements, StepCosts
+from decentral.protocol.bulk_trace import bulk_pieces, can_generate_in_bulk
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
 from decentral.protocol.context import COORDINATOR, Context
-from decentral.protocol.edge_clocks import ClockedWorker, EdgeClocks, bulk_pieces, can_generate_in_bulk
+from decentral.protocol.edge_clocks import ClockedWorker, EdgeClocks, borders_ns
 from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol
 from decentral.protocol.service import gradient_rate
 from decentral.protocol.simulator import Simulator
@@ -451,16 +452,10 @@ class _IdealTrace:
         # Every piece reads every clock, so pieces must not be much smaller than the graph.
         events = max(events, (topology.n + len(topology.edges)) // 2)
         span_ns = math.ceil(1e9 * events / (gradients_per_s + exchanges_per_s))
-        last_ns = round(end_s * 1e9)
-        border_ns = 0
-        done = False
-        while not done:
-            border_ns = min(border_ns + span_ns, last_ns)
-            done = border_ns == last_ns
+        for border_ns in borders_ns(span_ns, round(end_s * 1e9)):
             gradient_ns, worker = gradient_clocks.until(border_ns, span_ns / 1e9 * gradients_per_s)
-            if (
-                len(gradient_ns) > gradients_left
-            ):  # Other workers may tick at the instant of the last gradient.
+            if len(gradient_ns) > gradients_left:
+                # Other workers may tick at the instant of the last gradient.
                 kept = np.sort(np.argsort(gradient_ns, kind="stable")[:gradients_left])
                 gradient_ns = gradient_ns[kept]
                 worker = worker[kept]
@@ -496,7 +491,7 @@ class _TimeVaryingClocks:
             self._ticks_ns = np.append(self._ticks_ns, ticks_ns[order])
             self._edge = np.append(self._edge, edge[order])
             self._drawn_s = self._next_s
-            self._next_s = 2 * self._next_s
+            self._next_s *= 2
         count = int(np.searchsorted(self._ticks_ns, border_ns, side="right"))
         ticks_ns, self._ticks_ns = np.split(self._ticks_ns, [count])
         edge, self._edge = np.split(self._edge, [count])

@@ -232,7 +232,7 @@ class TreeWorker(Node):
         """Process a message from the parent or a child, and acknowledge it."""
         ctx = self.ctx
         kind, version, value = message.tag
-        if kind <= Kind.SUM:
+        if kind <= Kind.SUM:  # Control messages are not recorded.
             ctx.execute(HOP, message.sender, ctx.rank, took_ns=ctx.now_ns - message.sent_ns)
         arrived = ctx.is_up and not message.lost
         ctx.notify(message.sender, "acknowledge", kind, ctx.rank, arrived)

@@ -53,7 +53,7 @@ class OpticalComputeTimes(ComputeTimeBuffer):
         durations_ns = np.zeros_like(draws_ns)
         ends_ns = np.full_like(draws_ns, NEVER)
         copies = {queue: queue.copy() for queue in set().union(*self._queues.values())}
-        pending: list[tuple[int, int, int, int]] = []
+        pending: list[tuple[int, int, int, int]] = []  # a heap of gradients, by the end of their first phase
         self._peeked = []
 
         def begin(owner: int, step: int, time_ns: int) -> None:

@@ -262,7 +262,8 @@ class DriftingRoundsRun(RoundsRun):
         self._components = None
         if not self._open_rounds:
             return
-        slowest = self._workers[min(self._neighbors(rank), key=self._current_round, default=rank)]
+        slowest_rank = min(self._neighbors(rank), key=self._current_round, default=rank)
+        slowest = self._workers[slowest_rank]
         if slowest.round_index == NONE:
             return
         first_row = max(slowest.round_index + slowest.has_begun, self._free_from[rank]) - self.round_index
@@ -377,7 +378,8 @@ class DriftingRoundsRun(RoundsRun):
         steps = [cohort.steps[step_index] for cohort in self._open_rounds[0]]
         active_cohorts = np.flatnonzero(np.bincount(seats["cohort"][seats["has_sent"]]))
         outcomes = []
-        for step in dict.fromkeys(steps[position] for position in active_cohorts):
+        distinct_steps = dict.fromkeys(steps[position] for position in active_cohorts)
+        for step in distinct_steps:
             uses_step = np.array([other is step for other in steps])
             members = seats["has_sent"] & uses_step[seats["cohort"]]
             arrived = is_delivered[step.sending_ports] & members[step.plan.matrix.source]

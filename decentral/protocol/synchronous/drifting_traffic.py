@@ -81,8 +81,8 @@ class Traffic:
 
     def draw(self) -> None:
         """Replace the sizes and losses that the links have used up."""
-        for link_set, first in self.first_link.items():
-            self._draw(link_set, self.links[first : first + len(link_set.table)])
+        for link_set in self.first_link:
+            self._draw(link_set, self.links[self._rows_of(link_set)])
 
     def _draw(self, link_set: MixingLinks, links: np.ndarray) -> None:
         if not link_set.is_random:
@@ -116,19 +116,14 @@ class Traffic:
 
     def use_links(self, link_sets: list[MixingLinks], state: events.State) -> None:
         """Switch to the given sets of links and those that still transmit, and update the links' indices in ``state``."""
-        is_transmitting = np.zeros(len(self.links), bool)
-        is_transmitting[self.messages["link"][self.messages["is_transmitting"]]] = True
         new_indices = np.zeros(len(self.links), np.int64)
         records: dict[MixingLinks, np.ndarray] = {}
         first_link = {}
         count = 0
-        needed = dict.fromkeys(link_sets)
-        for link_set in self.first_link | needed:
+        for link_set in self._sets_in_use(link_sets):
             length = len(link_set.table)
             if link_set in self.first_link:
-                rows = slice(self.first_link[link_set], self.first_link[link_set] + length)
-                if link_set not in needed and not is_transmitting[rows].any():
-                    continue
+                rows = self._rows_of(link_set)
                 new_indices[rows] = count + np.arange(length)
                 records[link_set] = self.links[rows]
             else:
@@ -141,6 +136,21 @@ class Traffic:
         self.first_link = first_link
         self.links = np.concatenate([part.view(np.uint8) for part in records.values()]).view(events.LINK)
         self._rebuild_network(state.status[0].now_ns)
+
+    def _sets_in_use(self, link_sets: list[MixingLinks]) -> list[MixingLinks]:
+        """Return the present sets that are needed or still transmit, followed by the new ones."""
+        is_transmitting = np.zeros(len(self.links), bool)
+        is_transmitting[self.messages["link"][self.messages["is_transmitting"]]] = True
+        needed = dict.fromkeys(link_sets)
+        return [
+            link_set
+            for link_set in self.first_link | needed
+            if link_set in needed or is_transmitting[self._rows_of(link_set)].any()
+        ]
+
+    def _rows_of(self, link_set: MixingLinks) -> slice:
+        first = self.first_link[link_set]
+        return slice(first, first + len(link_set.table))
 
     def _new_records(self, link_set: MixingLinks) -> np.ndarray:
         links = np.zeros(len(link_set.table), events.LINK)

@@ -95,15 +95,17 @@ class RoundsRun(SynchronousRun):
         self.runs_ahead = requirements.delay_steps > 0 or not options.barrier
         self.local_steps = int(options.local_steps or requirements.local_steps)
         self.queue = CollectiveQueue(requirements.delay_steps, self.local_steps)
-        self.head_start_ns = np.zeros(n, np.int64)  # how long before the next round each worker has begun it
         self.round_ns = None if options.round_s is None else max(round(options.round_s * 1e9), 1)
         self.participants = options.participants or n
         if environment.costs.service is not None:
             # The slices order the requests to OPUs, so they must not vary between runs.
             events = PIECE_EVENTS
         # Long rounds are simulated in slices of time that are expected to fill one piece each.
-        self.slice_ns = 1 + int(min(1e9 * max(events, n) / self.compute_times.gradients_per_s, NEVER / 2))
+        piece_ns = 1e9 * max(events, n) / self.compute_times.gradients_per_s
+        self.slice_ns = 1 + int(min(piece_ns, NEVER / 2))
+
         self.round_index = 0  # rounds that have been completed
+        self.head_start_ns = np.zeros(n, np.int64)  # how long before the next round each worker has begun it
         self.gradients_left = environment.gradient_budget
         self.gradients_started = 0  # numbers the gradients of overlapped rounds
         self.on_return = environment.on_return
