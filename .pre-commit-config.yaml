@@ -12,6 +12,11 @@ repos:
         entry: .venv/bin/ruff check --force-exclude
         language: system
         types_or: [python, pyi]
+      - id: codespell
+        name: codespell
+        entry: .venv/bin/codespell
+        language: system
+        types_or: [python, markdown, toml]
       - id: basedpyright
         name: basedpyright
         entry: .venv/bin/basedpyright --pythonpath .venv/bin/python

@@ -42,7 +42,7 @@ $(VENV)/.installed-%: pyproject.toml | $(BIN)/python
 	$(BIN)/python -m pip install --quiet --editable '.[$*]'
 	@touch $@
 
-install: $(VENV)/.installed-test ## create .venv with the package (editable) and the test dependencies
+install: $(VENV)/.installed-test ## create .venv with the package (editable) and what the quick tests need
 
 frameworks: $(VENV)/.installed-test ## add PyTorch, Flax, Equinox and Hugging Face, without which their tests are skipped
 	$(BIN)/python -m pip install --quiet '$(TORCH)' --editable '.[frameworks]'
@@ -60,24 +60,25 @@ notebooks: $(VENV)/.installed-notebooks ## open the notebooks in Jupyter
 docs: $(VENV)/.installed-docs ## build the documentation into build/docs; a warning is an error
 	$(BIN)/sphinx-build --fail-on-warning --keep-going --nitpicky docs build/docs
 
-figures: $(VENV)/.installed-test ## run the papers' experiments that are missing, draw their figures, check their claims
+figures: $(VENV)/.installed-data ## run the papers' experiments that are missing, draw their figures, check their claims
 	$(BIN)/decentral figures $(FIGURES_ARGS)
 
 test: $(VENV)/.installed-test ## run the test suite without the slow tests
 	$(PYTEST) -m "not slow" --numprocesses 2 --dist worksteal $(PYTEST_ARGS)
 
-test-slow: $(VENV)/.installed-test ## run only the slow tests
+test-slow: $(VENV)/.installed-test-slow ## run only the slow tests
 	$(PYTEST) -m slow --verbose --durations=10 --numprocesses 2 --dist worksteal $(PYTEST_ARGS)
 
-bench: $(VENV)/.installed-test ## compare the simulator's speed with hand-written loops
+bench: $(VENV)/.installed-test-slow ## compare the simulator's speed with hand-written loops
 	$(BIN)/python benchmarks/bench.py $(BENCH_ARGS)
 
 validate-cost: $(VENV)/.installed-test ## compare the cost model with published measurements (or ROWS=file.json) and write docs/validation.md
 	$(BIN)/python validation/validate_cost.py $(ROWS)
 
-lint: $(VENV)/.installed-dev ## check formatting, lint rules, types and imports without changing any file
+lint: $(VENV)/.installed-dev ## check formatting, lint rules, spelling, types and imports without changing any file
 	$(BIN)/ruff format --check $(CHECKED)
 	$(BIN)/ruff check $(CHECKED)
+	$(BIN)/codespell $(CHECKED) docs experiments topologies *.md
 	$(BIN)/basedpyright --pythonpath $(BIN)/python
 	$(BIN)/lint-imports
 

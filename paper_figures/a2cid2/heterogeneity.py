@@ -87,7 +87,7 @@ def claims(runs):
     computed = "values computed independently"
     prop = f"Prop. 3.6: the zeta² term scales with chi (not checked, high confidence); {computed}"
     table = f"Table 1: sigma² is not multiplied by chi (not checked, medium confidence); {computed}"
-    own = f"analogue of the consensus figure; {computed}"
+    own = f"analog of the consensus figure; {computed}"
     what = "stationary consensus distance of gossip over that of A2CiD2, ring of"
 
     def gain(source, n):

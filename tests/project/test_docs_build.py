@@ -7,7 +7,6 @@ import subprocess
 import sys
 
 import pytest
-from sphinx.util.inventory import InventoryFile
 
 import decentral
 from tests.helpers.optional_apps import needs_all_apps
@@ -31,6 +30,8 @@ def build(source, target, *arguments):
 @pytest.mark.slow
 def test_build(tmp_path, monkeypatch):
     """Build as `make docs` does, but execute only the first notebook, because the notebooks have their own tests."""
+    from sphinx.util.inventory import InventoryFile
+
     monkeypatch.setenv("DECENTRAL_NOTEBOOKS", "first")
     done = build(ROOT / "docs", tmp_path, "-D", "nb_execution_mode=force")
     assert done.returncode == 0, done.stderr

@@ -53,6 +53,7 @@ def test_top_level_names():
         decentral.simulat  # noqa: B018
 
 
+@pytest.mark.slow
 def test_every_public_name_has_one_meaning(reference):
     meanings = defaultdict(dict)
     for module in reference.public_modules():
@@ -62,6 +63,7 @@ def test_every_public_name_has_one_meaning(reference):
     assert not {name: list(homes.values()) for name, homes in meanings.items() if len(homes) > 1}
 
 
+@pytest.mark.slow
 def test_no_public_name_hides_a_module(reference):
     """Otherwise ``package.name`` would be a function or a module, depending on the order of imports."""
     for package in reference.public_modules():
@@ -71,6 +73,7 @@ def test_no_public_name_hides_a_module(reference):
             assert getattr(package, name) is module, module.__name__
 
 
+@pytest.mark.slow
 def test_public_names_are_documented(reference):
     entries = list(reference.entries())
     assert not [one.name for one in entries if not one.line]
@@ -78,6 +81,7 @@ def test_public_names_are_documented(reference):
     assert {f"decentral.{name}" for name in top_level} <= {one.name for one in entries}
 
 
+@pytest.mark.slow
 def test_every_public_module_has_an_api_page(reference):
     listed = re.findall(r"^   (decentral[\w.]*)$", (ROOT / "docs" / "api.rst").read_text(), re.MULTILINE)
     listed = [name for name in listed if not uses_an_absent_app(name)]
@@ -164,6 +168,7 @@ def is_module_file(name: str) -> bool:
     return (ROOT / f"{name.replace('.', '/')}.py").is_file()
 
 
+@pytest.mark.slow
 def test_dotted_names_exist(reference):
     missing = [
         (file, name)
