@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import jax
@@ -18,6 +19,7 @@ from decentral.errors import Conflict, DecentralError, InvalidInput
 from decentral.executor.instructions import INSTRUCTIONS, Actor, Local, communicate
 from decentral.problem import Problem, from_sample_loss
 from decentral.protocol import Environment, Poisson
+from decentral.pytrees import PyTree
 from decentral.topology import Topology, named
 
 __all__ = ["AlgorithmCheckFailed", "check_algorithm"]
@@ -125,38 +127,48 @@ def check_algorithm(
             "an algorithm whose workers hold whole models",
             "check_algorithm does not support pipeline algorithms.",
         )
-    n = problem.n_workers if problem is not None else topology.n if topology is not None else 6
     if topology is None:
-        topology = named("ring", n=n)
-    if topology.n != n:
+        topology = named("ring", n=6 if problem is None else problem.n_workers)
+    if problem is not None and topology.n != problem.n_workers:
         raise Conflict(
             "topology.n",
-            f"The topology has {topology.n} workers, but the problem has {n}. Use the same number for both.",
+            f"The topology has {topology.n} workers, but the problem has {problem.n_workers}. Use the same number for both.",
             topology.n,
         )
     # Without x64, JAX would silently convert an accidental float64 constant to float32. The float64 checks need x64 too.
     with jax.enable_x64(True):
-        problems = [_small_problem(n, dtype, seed) for dtype in TOLERANCE] if problem is None else [problem]
-        name, failures = type(algorithm).__name__, {}
-        for each in problems:
-            found = _attempt(failures, "resolve", lambda p=each: _resolve(algorithm, p, topology, pattern))
-            if found is None:
-                break
-            resolved, environment, checked_pattern = found
-            _attempt(failures, "pytree", lambda a=resolved: _check_pytree(a))
-            if "pytree" in failures:
-                break
-            _run_checks(_Bench.of(resolved, environment, each, seed, checked_pattern), failures)
+        if problem is None:
+            problems = [_small_problem(topology.n, dtype, seed) for dtype in TOLERANCE]
+        else:
+            problems = [problem]
+        failures = _failures(algorithm, problems, topology, seed, pattern)
     if failures:
-        raise AlgorithmCheckFailed(name, failures)
+        raise AlgorithmCheckFailed(type(algorithm).__name__, failures)
+
+
+def _failures(
+    algorithm: Algorithm, problems: list[Problem], topology: Topology, seed: int, pattern: str | None
+) -> dict[str, str]:
+    """Run all checks on each problem, and describe those that fail."""
+    failures: dict[str, str] = {}
+    for problem in problems:
+        resolution = _attempt(failures, "resolve", partial(_resolve, algorithm, problem, topology, pattern))
+        if resolution is None:
+            break
+        resolved, environment, checked_pattern = resolution
+        _attempt(failures, "pytree", partial(_check_pytree, resolved))
+        if "pytree" in failures:
+            break
+        _run_checks(_Bench.of(resolved, environment, problem, seed, checked_pattern), failures)
+    return failures
 
 
 class _Failed(Exception):
-    """The exception by which one check of :func:`check_algorithm` reports its failure. The message says what went wrong."""
+    """The failure of one check."""
 
 
 def _attempt(failures: dict[str, str], check: str, function: Callable[[], Any]) -> Any:
-    """Run one check and return its result. If it raises an exception, record that in ``failures`` and return None."""
+    """Return the result of a check, or record its exception in ``failures`` and return None."""
     try:
         return function()
     except _Failed as verdict:
@@ -194,14 +206,13 @@ def _run_checks(bench: _Bench, failures: dict[str, str]) -> None:
 
 @dataclasses.dataclass(frozen=True)
 class _Bench:
-    """The inputs that all checks of :func:`check_algorithm` share, which are an algorithm, a problem, a graph and a precision.
+    """The inputs that all checks share.
 
-    The attribute ``algorithm`` is the algorithm under test, with its step sizes filled in. The attribute ``as_arrays`` is a copy
-    whose hyperparameters are arrays of the precision ``dtype``, as they are in a simulation.
+    ``algorithm`` is resolved. ``as_arrays`` is a copy whose hyperparameters are arrays of ``dtype``, as in a simulation.
     """
 
     algorithm: Algorithm
-    as_arrays: Any
+    as_arrays: Algorithm
     problem: Problem
     environment: Environment
     dtype: str
@@ -218,13 +229,13 @@ class _Bench:
 
     @property
     def topology(self) -> Topology:
-        """The communication graph on which the algorithm is checked, with the exchange rates that a run would use."""
+        """The graph, with the exchange rates that a run would use."""
         assert isinstance(self.environment.topology, Topology)
         return self.environment.topology
 
     @property
     def sends(self) -> bool:
-        """Whether the algorithm under test exchanges messages. It does not if all workers update a single shared model."""
+        """Whether the workers send messages, instead of updating one shared model."""
         return self.pattern not in ("gradient", "batches")
 
     @property
@@ -244,10 +255,7 @@ class _Bench:
 
 
 def _small_problem(n: int, dtype: str, seed: int) -> Problem:
-    """Return the default problem of :func:`check_algorithm`, a quadratic with strong convexity 1 and smoothness 2.
-
-    Its parameters are a dict of a matrix and a vector.
-    """
+    """Return a quadratic of a matrix and a vector, with strong convexity 1 and smoothness 2."""
     rng = np.random.default_rng(seed)
     data = {
         "curvature": 1 + rng.random((n, 1)),
@@ -256,8 +264,8 @@ def _small_problem(n: int, dtype: str, seed: int) -> Problem:
     }
 
     def loss(params, sample):
-        away = ((params[name] - sample[name]) ** 2 for name in ("matrix", "vector"))
-        return sample["curvature"] / 2 * sum(jnp.sum(square) for square in away)
+        squares = ((params[name] - sample[name]) ** 2 for name in ("matrix", "vector"))
+        return sample["curvature"] / 2 * sum(jnp.sum(square) for square in squares)
 
     def dual(y, shard):
         sample = jax.tree.map(lambda leaf: leaf[0], shard["samples"])
@@ -269,12 +277,7 @@ def _small_problem(n: int, dtype: str, seed: int) -> Problem:
 
 
 def _functions(bench: _Bench) -> dict[str, Callable]:
-    """Wrap the methods of the algorithm under test as plain functions, so that they can be passed to jit and vmap.
-
-    Returns:
-        A dictionary from method names, such as ``"update"``, to functions. Each function takes the algorithm as its first
-        argument. The constant ``NEEDS`` lists the remaining arguments for each method.
-    """
+    """Return the methods to check, as functions of the algorithm and the arguments in ``NEEDS``."""
 
     def message(algorithm, state, worker, key):
         actor = bench.actor(algorithm, state, jnp.zeros((), bench.dtype), worker, key)
@@ -297,7 +300,9 @@ def _functions(bench: _Bench) -> dict[str, Callable]:
             server, algorithm.decode(mine), key
         )
         functions["eval_params of a server"] = lambda algorithm, server: algorithm.eval_params(server)
-    return functions | ({"message": message, "receive": receive} if bench.sends else {})
+    if bench.sends:
+        functions |= {"message": message, "receive": receive}
+    return functions
 
 
 NEEDS = {
@@ -316,26 +321,12 @@ NEEDS = {
 
 
 def _batched(functions: dict[str, Callable]) -> dict[str, Callable]:
-    """Apply ``jax.jit`` and ``jax.vmap`` to each function in a dictionary, so that it runs on a batch of test inputs.
-
-    Each function calls one method of the algorithm under test. Its first argument is the algorithm, which is not batched.
-    """
+    """Compile each function, batched over all its arguments but the algorithm."""
     return {name: jax.jit(jax.vmap(functions[name], (None, *(0 for _ in NEEDS[name])))) for name in functions}
 
 
-def _samples(bench: _Bench, batched: dict[str, Callable]) -> dict[str, Any]:
-    """Generate realistic inputs on which to test the methods of an algorithm.
-
-    A few workers start from random parameters and run two rounds of updates and communication. Their states and messages then
-    serve as the test inputs.
-
-    Args:
-        bench: The test setup, which holds the algorithm and the problem.
-        batched: The algorithm's methods by name, vmapped over the workers.
-
-    Returns:
-        A dictionary from argument names, such as ``"state"`` or ``"gradient"``, to pytrees with a leading worker axis.
-    """
+def _samples(bench: _Bench, batched: dict[str, Callable]) -> dict[str, PyTree]:
+    """Run two rounds from random parameters, and return a batch of each argument in ``NEEDS``."""
     rng = np.random.default_rng(bench.seed)
     template = jax.eval_shape(bench.problem.initial, jax.random.key(0))
 
@@ -380,31 +371,15 @@ def _samples(bench: _Bench, batched: dict[str, Callable]) -> dict[str, Any]:
     return samples
 
 
-def _call(
-    function: str, functions: dict[str, Callable], bench: _Bench, samples: dict, k: int
-) -> tuple[Any, tuple]:
-    """Call one method of the algorithm under test, without jit or vmap, and check that it leaves its arguments unchanged.
-
-    Args:
-        function: The name of the method, such as ``"update"``.
-        functions: A dictionary from method names to functions that call these methods.
-        bench: The test setup, which holds the algorithm.
-        samples: A batch of test values for each argument, by argument name.
-        k: The index in the batch of the values to use.
-
-    Returns:
-        A pair with the method's result and the tuple of arguments that it was given.
-
-    Raises:
-        _Failed: The method modified its arguments in place.
-    """
-    arguments = tuple(jax.tree.map(lambda leaf: leaf[k], samples[name]) for name in NEEDS[function])
+def _call(function: str, functions: dict[str, Callable], bench: _Bench, samples: dict, index: int) -> PyTree:
+    """Call a method eagerly on one sample, and check that it leaves its arguments unchanged."""
+    arguments = tuple(_row(samples[name], index) for name in NEEDS[function])
     leaves = jax.tree.leaves(arguments)
     value = jax.tree.map(jnp.asarray, functions[function](bench.as_arrays, *arguments))
     after = jax.tree.leaves(arguments)
     if len(after) != len(leaves) or any(a is not b for a, b in zip(after, leaves, strict=True)):
         raise _Failed(f"{function} modifies its arguments in place. Return a new state instead.")
-    return value, arguments
+    return value
 
 
 # -- the checks --------------------------------------------------------------------------------------------------------
@@ -420,11 +395,10 @@ def _resolve(
             f"The pattern {pattern!r} is not among those in the algorithm's requirements, {requirements.patterns}."
         )
     requirements = dataclasses.replace(requirements, patterns=(pattern,))
-    environment = (
-        Poisson().environment(topology, requirements)
-        if pattern in ATOMIC
-        else Environment(topology, requirements=requirements)
-    )
+    if pattern in ATOMIC:
+        environment = Poisson().environment(topology, requirements)
+    else:
+        environment = Environment(topology, requirements=requirements)
     resolved = algorithm.resolve(problem, environment)
     if type(resolved) is not type(algorithm):
         raise _Failed(
@@ -458,77 +432,80 @@ def _check_pytree(algorithm: Algorithm) -> None:
         )
 
 
-def _same_values(one: Algorithm, other: Algorithm) -> bool:
-    (leaves, structure), (others, other_structure) = jax.tree.flatten(one), jax.tree.flatten(other)
+def _same_values(algorithm: Algorithm, other: Algorithm) -> bool:
+    leaves, structure = jax.tree.flatten(algorithm)
+    others, other_structure = jax.tree.flatten(other)
     return structure == other_structure and all(
         a is b or bool(a == b) for a, b in zip(leaves, others, strict=True)
     )
 
 
-def _trace(bench: _Bench, functions: dict[str, Callable]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Check that JAX can trace every method of the algorithm under test, using ``jax.eval_shape``.
-
-    Returns:
-        Two dictionaries whose values are pytrees of ``jax.ShapeDtypeStruct``. The first holds the methods' inputs, keyed by
-        argument names such as ``"state"``. The second holds their outputs, keyed by method names such as ``"update"``.
-    """
+def _trace(bench: _Bench, functions: dict[str, Callable]) -> tuple[dict[str, PyTree], dict[str, PyTree]]:
+    """Trace every method. Return the shapes of the inputs by argument, and of the outputs by method."""
     key = jax.eval_shape(lambda: jax.random.key(0))
     params = jax.eval_shape(bench.problem.initial, key)
     scalar = jax.ShapeDtypeStruct((), bench.dtype)
     worker = jax.ShapeDtypeStruct((), jnp.int32)
-    given = {"params": params, "gradient": params, "key": key, "dt": scalar, "worker": worker}
+    inputs = {"params": params, "gradient": params, "key": key, "dt": scalar, "worker": worker}
     as_arrays = jax.tree.map(lambda leaf: scalar, bench.as_arrays)
-    out = {}
+    outputs = {}
 
     def trace(name):
         try:
             # JAX caches the traced shapes of each function object, so a new lambda is needed to trace it again.
             return jax.eval_shape(
-                lambda *a: functions[name](*a), as_arrays, *(given[need] for need in NEEDS[name])
+                lambda *a: functions[name](*a), as_arrays, *(inputs[need] for need in NEEDS[name])
             )
         except Exception as error:
             raise _Failed(f"{name}: {_first_line(error)}") from None
 
-    given["state"] = out["init"] = trace("init")
+    inputs["state"] = outputs["init"] = trace("init")
     if bench.sends:
-        out["message"] = trace("message")
-        if not isinstance(out["message"], tuple) or len(out["message"]) != 2:
+        outputs["message"] = trace("message")
+        if not isinstance(outputs["message"], tuple) or len(outputs["message"]) != 2:
             raise _Failed("message must return a pair (message, state).")
-        given["mine"], given["sent"] = out["message"]
-        given["theirs"] = given["mine"]
-        out["message again"] = trace("message")
+        inputs["mine"], inputs["sent"] = outputs["message"]
+        inputs["theirs"] = inputs["mine"]
+        outputs["message again"] = trace("message")
     if bench.has_server:
-        given["server"] = out["init_server"] = trace("init_server")
-        out["serve"] = trace("serve")
-        if not isinstance(out["serve"], tuple) or len(out["serve"]) != 2:
+        inputs["server"] = outputs["init_server"] = trace("init_server")
+        outputs["serve"] = trace("serve")
+        if not isinstance(outputs["serve"], tuple) or len(outputs["serve"]) != 2:
             raise _Failed("serve must return a pair (server, reply).")
-        served, given["theirs"] = out["serve"]
-        if differences := _differences("serve (returned server state)", served, given["server"]):
+        served, inputs["theirs"] = outputs["serve"]
+        differences = _differences("serve (returned server state)", served, inputs["server"])
+        if differences:
             raise _Failed("; ".join(differences))
-    return given, out | {name: trace(name) for name in functions if name not in out}
+    return inputs, outputs | {name: trace(name) for name in functions if name not in outputs}
 
 
-def _check_shapes(bench: _Bench, given: dict[str, Any], out: dict[str, Any]) -> bool:
-    wrong = []
-    made = {"init": "state", "message": "mine", "init_server": "server", "serve": "theirs"}
-    for name, tree in ((name, given.get(what)) for name, what in made.items()):
-        for path, leaf in jax.tree_util.tree_flatten_with_path(tree)[0]:
-            if (
-                jnp.issubdtype(leaf.dtype, jnp.floating)
-                and leaf.dtype.itemsize > np.dtype(bench.dtype).itemsize
-            ):
-                where = jax.tree_util.keystr(path) or "the result"
-                wrong.append(f"{name}: {where} is {leaf.dtype}, but the parameters are {bench.dtype}")
-    for name in ("flow", "update", *(("receive",) if bench.sends else ())):
-        wrong += _differences(name, out[name], given["state"])
+def _check_shapes(bench: _Bench, inputs: dict[str, PyTree], outputs: dict[str, PyTree]) -> bool:
+    faults = []
+    sample_made_by = {"init": "state", "message": "mine", "init_server": "server", "serve": "theirs"}
+    for method, sample in sample_made_by.items():
+        faults += _excess_precision(method, inputs.get(sample), bench.dtype)
+    for method in ("flow", "update", "receive"):
+        if method in outputs:
+            faults += _differences(method, outputs[method], inputs["state"])
     if bench.sends:
-        wrong += _differences("message (returned state)", out["message"][1], given["state"])
-        wrong += _differences("message (second call)", out["message again"][0], given["mine"])
-    for name in ("query_point", "eval_params", *(("eval_params of a server",) if bench.has_server else ())):
-        wrong += _differences(name, out[name], given["params"])
-    if wrong:
-        raise _Failed("; ".join(wrong))
+        faults += _differences("message (returned state)", outputs["message"][1], inputs["state"])
+        faults += _differences("message (second call)", outputs["message again"][0], inputs["mine"])
+    for method in ("query_point", "eval_params", "eval_params of a server"):
+        if method in outputs:
+            faults += _differences(method, outputs[method], inputs["params"])
+    if faults:
+        raise _Failed("; ".join(faults))
     return True
+
+
+def _excess_precision(method: str, result: PyTree, dtype: str) -> list[str]:
+    """Describe each floating-point array that is wider than ``dtype``."""
+    faults = []
+    for path, leaf in jax.tree.leaves_with_path(result):
+        if jnp.issubdtype(leaf.dtype, jnp.floating) and leaf.dtype.itemsize > np.dtype(dtype).itemsize:
+            where = jax.tree_util.keystr(path) or "the result"
+            faults.append(f"{method}: {where} is {leaf.dtype}, but the parameters are {dtype}")
+    return faults
 
 
 def _check_flow(bench: _Bench, batched: dict[str, Callable], samples: dict) -> None:
@@ -549,57 +526,51 @@ def _check_flow(bench: _Bench, batched: dict[str, Callable], samples: dict) -> N
 def _check_conserved(bench: _Bench, samples: dict) -> None:
     if not bench.sends or bench.has_server:
         return
-
-    def pick(tree, k):
-        return jax.tree.map(lambda leaf: leaf[k], tree)
-
-    def total(algorithm, states):
-        return jax.tree.map(lambda *leaves: sum(leaves), *(algorithm.conserved(state) for state in states))
-
-    def sums(algorithm, columns):
-        """Let the test workers communicate once, and measure the quantity that the algorithm claims to conserve.
-
-        The workers communicate either in pairs or all in one group, depending on the algorithm.
-
-        Args:
-            algorithm: The algorithm under test.
-            columns: The workers' states, elapsed times, indices and random keys, each with a leading worker axis.
-
-        Returns:
-            A list with one pair ``(before, after)`` per group. These are the sums of ``algorithm.conserved`` over the group's
-            workers, just before and just after the communication.
-        """
-
-        def actor(own):
-            return bench.actor(algorithm, *own)
-
-        ends = [actor(pick(columns, k)) for k in range(STATES)]
-        flowed = [algorithm.flow(end.state, end.elapsed) for end in ends]
-        if bench.pattern not in ("mix", "average"):
-            pairs = [slice(k, k + 2) for k in range(0, STATES, 2)]
-            groups = [(flowed[pair], INSTRUCTIONS["exchange"](*ends[pair])) for pair in pairs]
-        else:
-            weights = _stochastic() if bench.pattern == "mix" else np.full((STATES, STATES), 1 / STATES)
-
-            def combine(messages):
-                return jax.tree.map(
-                    lambda leaf: jnp.tensordot(weights.astype(leaf.dtype), leaf, 1, precision="highest"),
-                    messages,
-                )
-
-            def workers(function, *more):
-                return jax.vmap(lambda own, *more: function(actor(own), *more))(columns, *more)
-
-            after = communicate(workers, combine, jnp.ones(STATES, bool))
-            groups = [(flowed, [pick(after, k) for k in range(STATES)])]
-        return [(total(algorithm, states), total(algorithm, then)) for states, then in groups]
-
     elapsed = jnp.linspace(0.6, 1.7, STATES, dtype=bench.dtype)
     columns = (samples["state"], elapsed, samples["worker"], samples["key"])
     what = {"mix": "a mixing matrix", "average": "a mean"}.get(bench.pattern, "an exchange")
-    for before, after in jax.jit(sums)(bench.as_arrays, columns):
+    for before, after in jax.jit(partial(_conserved_sums, bench))(bench.as_arrays, columns):
         gap = _gap(after, before, max(_largest(samples["state"]), _largest(before)))
         _check_tolerance(gap, bench, f"{what} changes the sum of the values that `conserved` returns")
+
+
+def _conserved_sums(bench: _Bench, algorithm: Algorithm, columns: tuple) -> list[tuple[PyTree, PyTree]]:
+    """Communicate once, and return each group's sum of ``conserved`` before and after.
+
+    ``columns`` holds the workers' states, elapsed times, indices and keys, each with a leading worker axis.
+    """
+
+    def total(states):
+        return jax.tree.map(lambda *leaves: sum(leaves), *(algorithm.conserved(state) for state in states))
+
+    actors = [bench.actor(algorithm, *_row(columns, worker)) for worker in range(STATES)]
+    flowed = [algorithm.flow(actor.state, actor.elapsed) for actor in actors]
+    if bench.pattern in ("mix", "average"):
+        groups = [(flowed, _mixed_states(bench, algorithm, columns))]
+    else:
+        pairs = [slice(first, first + 2) for first in range(0, STATES, 2)]
+        groups = [(flowed[pair], INSTRUCTIONS["exchange"](*actors[pair])) for pair in pairs]
+    return [(total(before), total(after)) for before, after in groups]
+
+
+def _mixed_states(bench: _Bench, algorithm: Algorithm, columns: tuple) -> list[PyTree]:
+    """Return the workers' states after a mixing step or an average."""
+    weights = _stochastic() if bench.pattern == "mix" else np.full((STATES, STATES), 1 / STATES)
+
+    def combine(messages):
+        return jax.tree.map(
+            lambda leaf: jnp.tensordot(weights.astype(leaf.dtype), leaf, 1, precision="highest"), messages
+        )
+
+    def map_workers(function, *arguments):
+        return jax.vmap(lambda row, *rest: function(bench.actor(algorithm, *row), *rest))(columns, *arguments)
+
+    states = communicate(map_workers, combine, jnp.ones(STATES, bool))
+    return [_row(states, worker) for worker in range(STATES)]
+
+
+def _row(tree: PyTree, index: int) -> PyTree:
+    return jax.tree.map(lambda leaf: leaf[index], tree)
 
 
 def _stochastic() -> np.ndarray:
@@ -607,22 +578,20 @@ def _stochastic() -> np.ndarray:
     return 0.5 * np.eye(STATES) + 0.3 * np.roll(np.eye(STATES), 1, 0) + 0.2 * np.roll(np.eye(STATES), -1, 0)
 
 
-def _check_pure(bench: _Bench, functions: dict[str, Callable], samples: dict) -> dict[str, list[Any]]:
-    """Check that each method of the algorithm gives identical results when it is called twice with the same test arguments.
-
-    Returns:
-        A dict from each method's name to the list of its results, one for each set of test arguments.
-    """
+def _check_pure(bench: _Bench, functions: dict[str, Callable], samples: dict) -> dict[str, list[PyTree]]:
+    """Check that repeated calls give identical results, and return each method's results."""
     values = {}
     for name in functions:
-        first = [_call(name, functions, bench, samples, k)[0] for k in range(STATES)]
-        second = [_call(name, functions, bench, samples, k)[0] for k in range(STATES)]
-        for one, two in zip(first, second, strict=True):
-            if differences := _differences(name, two, one):
+        first = [_call(name, functions, bench, samples, index) for index in range(STATES)]
+        second = [_call(name, functions, bench, samples, index) for index in range(STATES)]
+        for result, repeated in zip(first, second, strict=True):
+            differences = _differences(name, repeated, result)
+            if differences:
                 raise _Failed(
                     f"A second call with the same arguments returns different shapes. {differences[0]}"
                 )
-            if (gap := _gap(two, one)) > 0:
+            gap = _gap(repeated, result)
+            if gap > 0:
                 raise _Failed(
                     f"{name} returns different values for the same arguments (relative difference {gap:.1e}). "
                     "Check it for hidden state, and for randomness that does not come from its key."
@@ -632,7 +601,7 @@ def _check_pure(bench: _Bench, functions: dict[str, Callable], samples: dict) ->
 
 
 def _check_vmap(
-    bench: _Bench, batched: dict[str, Callable], samples: dict, values: dict[str, list[Any]]
+    bench: _Bench, batched: dict[str, Callable], samples: dict, values: dict[str, list[PyTree]]
 ) -> None:
     for name in values:
         together = batched[name](bench.as_arrays, *(samples[need] for need in NEEDS[name]))
@@ -652,7 +621,7 @@ def _check_tolerance(gap: float, bench: _Bench, what: str) -> None:
         raise _Failed(f"{what} (relative difference {gap:.1e}, tolerance {bench.tolerance:.0e}).")
 
 
-def _differences(name: str, got: Any, expected: Any) -> list[str]:
+def _differences(name: str, got: PyTree, expected: PyTree) -> list[str]:
     """Return a description of each difference in structure, shape or dtype between two pytrees of arrays."""
     if jax.tree.structure(got) != jax.tree.structure(expected):
         return [
@@ -667,37 +636,42 @@ def _differences(name: str, got: Any, expected: Any) -> list[str]:
     ]
 
 
-def _plain(leaf: Any) -> np.ndarray:
+def _plain(leaf: jax.Array) -> np.ndarray:
     return np.asarray(unwrap_keys(leaf))
 
 
-def _float_values(tree: Any) -> np.ndarray:
+def _float_values(tree: PyTree) -> np.ndarray:
     """Return all floating-point entries of a pytree as one flat float64 array."""
     leaves = [_plain(leaf) for leaf in jax.tree.leaves(tree)]
     floats = [leaf.ravel() for leaf in leaves if jnp.issubdtype(leaf.dtype, jnp.floating)]
     return np.concatenate([leaf.astype(np.float64) for leaf in floats]) if floats else np.zeros(0)
 
 
-def _largest(tree: Any) -> float:
+def _exact_leaves(tree: PyTree) -> list[np.ndarray]:
+    leaves = [_plain(leaf) for leaf in jax.tree.leaves(tree)]
+    return [leaf for leaf in leaves if not jnp.issubdtype(leaf.dtype, jnp.floating)]
+
+
+def _largest(tree: PyTree) -> float:
     return float(np.abs(_float_values(tree)).max(initial=0.0))
 
 
-def _gap(got: Any, expected: Any, scale: float | None = None) -> float:
+def _gap(got: PyTree, expected: PyTree, scale: float | None = None) -> float:
     """Return the largest absolute difference between the entries of two pytrees, divided by ``scale``.
 
     By default, ``scale`` is the largest magnitude in either pytree. The result is infinite if the pytrees differ in an integer
     entry, or in an entry that is NaN or infinite.
     """
-    a, b = _float_values(got), _float_values(expected)
-    rest = [
-        [leaf for leaf in map(_plain, jax.tree.leaves(tree)) if not jnp.issubdtype(leaf.dtype, jnp.floating)]
-        for tree in (got, expected)
-    ]
-    if a.shape != b.shape or not all(np.array_equal(x, y) for x, y in zip(*rest, strict=True)):
+    values = _float_values(got)
+    reference = _float_values(expected)
+    exact_pairs = zip(_exact_leaves(got), _exact_leaves(expected), strict=True)
+    if values.shape != reference.shape or not all(np.array_equal(*pair) for pair in exact_pairs):
         return float("inf")
-    difference = np.abs(a - b)[~((a == b) | (np.isnan(a) & np.isnan(b)))]
+    is_equal = (values == reference) | (np.isnan(values) & np.isnan(reference))
+    difference = np.abs(values - reference)[~is_equal]
     if not difference.size:
         return 0.0
-    scale = max(_largest(got), _largest(expected)) if scale is None else scale
+    if scale is None:
+        scale = max(_largest(got), _largest(expected))
     worst = float(difference.max())
     return worst / scale if np.isfinite(worst) and scale > 0 else float("inf")

@@ -8,7 +8,7 @@ import inspect
 import warnings
 from collections.abc import Callable, Mapping
 from numbers import Real
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import jax
 import jax.numpy as jnp
@@ -38,6 +38,13 @@ from decentral.optimizer.schedules import as_schedule
 from decentral.optimizer.support import REJECTED, check_no_own_iterate, trial_state
 from decentral.optimizer.torch_groups import TorchGroups, is_from_torch, torch_groups
 from decentral.optimizer.weight_decay import check_decay, matrices, with_weight_decay
+from decentral.pytrees import PyTree
+
+if TYPE_CHECKING:
+    from decentral.problem.base import Problem
+
+ADDED_ARGUMENTS = ("weight_decay", "decay", "decoupled", "clip", "schedule", "parametrization")
+"""The arguments that every named optimizer accepts, besides those of its optax function."""
 
 _STEP_SCALE = "step_scale"
 """The entry of an optimizer's arguments that :func:`with_scaled_steps` sets."""
@@ -131,8 +138,10 @@ class Optimizer(Recipe):
                     sorted(arguments),
                 )
             return
-        completed = _torch_arguments if isinstance(kind, TorchGroups) else _named_arguments
-        arguments = completed(kind, arguments)
+        if isinstance(kind, TorchGroups):
+            arguments = _torch_arguments(kind, arguments)
+        else:
+            arguments = _named_arguments(kind, arguments)
         for name in ("learning_rate", "weight_decay", "clip"):
             if arguments.get(name) is not None:
                 arguments[name] = check_hyperparameter(f"optimizer.{name}", arguments[name])
@@ -200,7 +209,7 @@ class Optimizer(Recipe):
         """Return a copy of the optimizer with the given learning rate."""
         return Optimizer(self.kind, **{**self.arguments, "learning_rate": learning_rate})
 
-    def with_meta_parameters(self, meta_parameters: Any) -> Optimizer:
+    def with_meta_parameters(self, meta_parameters: MetaParameters) -> Optimizer:
         """Return a copy of this learned optimizer with other meta-parameters (the weights of the optimizer's neural network).
 
         Args:
@@ -221,7 +230,7 @@ class Optimizer(Recipe):
         other.arguments = {**self.arguments, "meta_parameters": meta_parameters}
         return other
 
-    def matched_to(self, problem: Any) -> Optimizer:
+    def matched_to(self, problem: Problem) -> Optimizer:
         """Return the optimizer with its masks and parameter groups tied to the tensors of the problem's model.
 
         Args:
@@ -240,7 +249,7 @@ class Optimizer(Recipe):
             matched.kind = self.kind.matched(model.parameter_names if model else {}, params)
         return matched
 
-    def checked_state(self, problem: Any, name: str = "optimizer") -> Any:
+    def checked_state(self, problem: Problem, name: str = "optimizer") -> PyTree:
         """Trace one step and return the shapes of the state, or return None if the optimizer has no special needs.
 
         Args:
@@ -266,7 +275,8 @@ class Optimizer(Recipe):
         if not self.has_groups:
             return self
         sized = self.with_learning_rate(1.0) if self.needs_learning_rate else self
-        if (shapes := self.binding.shapes) is not None:
+        shapes = self.binding.shapes
+        if shapes is not None:
             params = shapes.structure.unflatten(shapes.leaves)
         elif isinstance(self.kind, TorchGroups):
             params = {
@@ -283,7 +293,7 @@ class Optimizer(Recipe):
             return self
         return Optimizer(with_state_like(sized._transformation(), params))
 
-    def bound_to(self, problem: Any) -> Optimizer:
+    def bound_to(self, problem: Problem) -> Optimizer:
         """Return a copy of the optimizer that knows the layouts and the µP roles of the problem's tensors, if it needs them.
 
         Muon, Adafactor and learned optimizers then see every weight as ``(..., inputs, outputs)``, however the model stores it.
@@ -298,12 +308,11 @@ class Optimizer(Recipe):
         roles = roles_of(problem) if self.parametrization == "mup" else None
         bound = copy.copy(self.matched_to(problem))
         is_oriented = not self.needs_learning_rate and needs_layouts(bound._transformation())
-        bound.binding = Binding(
-            Labels.of(problem.layouts if is_oriented else None), Labels.of(roles), bound.binding.shapes
-        )
+        layouts = problem.layouts if is_oriented else None
+        bound.binding = Binding(Labels.of(layouts), Labels.of(roles), bound.binding.shapes)
         return bound
 
-    def for_part(self, part: Callable[[Any], Any]) -> Optimizer:
+    def for_part(self, part: Callable[[PyTree], PyTree]) -> Optimizer:
         """Return a copy of a bound optimizer that trains a part of the model, such as a pipeline stage.
 
         Args:
@@ -311,7 +320,8 @@ class Optimizer(Recipe):
         """
         other = copy.copy(self)
         other.binding = self.binding.select(part)
-        if (shapes := self.binding.shapes) is not None and not self.has_groups:
+        shapes = self.binding.shapes
+        if shapes is not None and not self.has_groups:
             # The matrices are chosen by their names, which the part may lack.
             chosen = part(matrices(shapes.structure.unflatten(shapes.leaves)))
             other.arguments = self.arguments | {"decay": lambda params: chosen}
@@ -330,7 +340,8 @@ class Optimizer(Recipe):
         The method can be called inside ``jax.jit`` or ``jax.grad``, where the optimizer's hyperparameters are traced values.
         """
         transformation = self._transformation()
-        if embedding := self._embedding:
+        embedding = self._embedding
+        if embedding is not None:
             transformation = embedding.wrap(transformation)
         if self.binding.layouts is not None:
             transformation = in_standard_form(transformation, self.binding.layouts)
@@ -353,7 +364,7 @@ class Optimizer(Recipe):
             optimizer = with_weight_decay(self.kind, arguments)
         return optimizer if clip is None else optax.chain(optax.clip_by_global_norm(clip), optimizer)
 
-    def descend(self, params: Any, gradient: Any, state: Any) -> tuple[Any, Any]:
+    def descend(self, params: PyTree, gradient: PyTree, state: PyTree) -> tuple[PyTree, PyTree]:
         """Take one optimizer step.
 
         Args:
@@ -367,7 +378,7 @@ class Optimizer(Recipe):
         step, state = self.transformation().update(gradient, state, params)
         return optax.apply_updates(params, step), state
 
-    def eval_params(self, params: Any, state: Any) -> Any:
+    def eval_params(self, params: PyTree, state: PyTree) -> PyTree:
         """Return the parameters to evaluate and export. They equal ``params``, except for schedule-free, lookahead and SAM.
 
         Args:
@@ -379,13 +390,14 @@ class Optimizer(Recipe):
         layouts = self.binding.layouts and layouts_like(self.binding.layouts, params)
         if layouts is not None:
             params = jax.tree.map(Layout.standardize, layouts, params)
-        if embedding := self._embedding:
+        embedding = self._embedding
+        if embedding is not None:
             params = embedding.part(evaluation_point(embedding.whole(params), state), params)
         else:
             params = evaluation_point(params, state)
         return params if layouts is None else jax.tree.map(Layout.restore, layouts, params)
 
-    def reset(self, params: Any, state: Any) -> Any:
+    def reset(self, params: PyTree, state: PyTree) -> PyTree:
         """Return a reinitialized optimizer state that keeps its position in the learning-rate schedule.
 
         Momentum, second moments and Adam's bias correction start again. Besides the position in the schedule, these are
@@ -400,15 +412,15 @@ class Optimizer(Recipe):
             state: The optimizer's state before the reset.
         """
 
-        def continues(node: Any) -> bool:
+        def continues(node: object) -> bool:
             return type(node).__name__ in _CONTINUED
 
-        def is_node(node: Any) -> bool:
+        def is_node(node: object) -> bool:
             return continues(node) or isinstance(
                 node, LearnedState | optax.MultiStepsState | optax.InjectStatefulHyperparamsState
             )
 
-        def merged(new: Any, old: Any) -> Any:
+        def merged(new: PyTree, old: PyTree) -> PyTree:
             if isinstance(old, LearnedState):
                 return new._replace(count=old.count)
             if isinstance(old, optax.InjectStatefulHyperparamsState):
@@ -422,10 +434,10 @@ class Optimizer(Recipe):
         return jax.tree.map(merged, self.transformation().init(params), state, is_leaf=is_node)
 
 
-def _parameter_shapes(problem: Any) -> Any:
+def _parameter_shapes(problem: Problem) -> PyTree:
     """Return the shapes of a problem's parameters, in the user's structure also if it is a pipeline."""
-    model = problem.model
-    return jax.eval_shape(lambda: (model.initial_params if model else problem.initial)(jax.random.key(0)))
+    initial = problem.model.initial_params if problem.model else problem.initial
+    return jax.eval_shape(lambda: initial(jax.random.key(0)))
 
 
 def _torch_arguments(groups: TorchGroups, arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -436,18 +448,24 @@ def _torch_arguments(groups: TorchGroups, arguments: Mapping[str, Any]) -> dict[
     return {"learning_rate": groups.learning_rate, **arguments}
 
 
-def _named_arguments(kind: Any, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Check the name of an optimizer and the arguments of its function, and return the completed arguments."""
-    if not isinstance(kind, str) or kind not in optimizers():
-        if reason := REJECTED.get(str(kind)):
-            raise Conflict("optimizer.kind", f"The optimizer {kind} {reason}", kind)
-        allowed = 'an optax optimizer or "learned"'
-        raise InvalidInput("optimizer.kind", kind, allowed, suggest(str(kind), optimizers()))
+def _check_kind(kind: object) -> None:
+    if isinstance(kind, str) and kind in optimizers():
+        return
+    if str(kind) in REJECTED:
+        raise Conflict("optimizer.kind", f"The optimizer {kind} {REJECTED[str(kind)]}", kind)
+    allowed = 'an optax optimizer or "learned"'
+    raise InvalidInput("optimizer.kind", kind, allowed, suggest(str(kind), optimizers()))
+
+
+def _named_arguments(kind: str, user_arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Check the arguments of a named optimizer, and return them completed."""
+    _check_kind(kind)
     accepted = inspect.signature(optimizers()[kind]).parameters
     arguments = {}
-    for name, value in given.items():
+    for name, value in user_arguments.items():
         if name not in (*accepted, *ADDED_ARGUMENTS):
-            allowed = f"only the arguments of {kind if kind == 'learned' else f'optax.{kind}'}, which has no {name!r}"
+            function_name = kind if kind == "learned" else f"optax.{kind}"
+            allowed = f"only the arguments of {function_name}, which has no {name!r}"
             raise InvalidInput(
                 f"optimizer.{name}", value, allowed, suggest(name, {*accepted, *ADDED_ARGUMENTS})
             )
@@ -490,18 +508,10 @@ def _scale_steps(
     return optax.GradientTransformation(transformation.init, update)
 
 
-ADDED_ARGUMENTS = ("weight_decay", "decay", "decoupled", "clip", "schedule", "parametrization")
-
-
 def as_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
-    """Convert an optax or ``torch.optim`` optimizer, a name or a dict of arguments to an :class:`Optimizer`.
+    """Convert an optax or PyTorch optimizer, a name, a learning rate or a dict.
 
-    Args:
-        value: An ``Optimizer``, an optax transformation, or a dict such as ``{"kind": "sgd", "learning_rate": 0.1}``.
-        name: The name of the setting, for error messages.
-
-    Raises:
-        InvalidInput: The value has another type, or the dict has an unknown optimizer name or an invalid argument.
+    ``name`` is the name of the setting in error messages.
     """
     if isinstance(value, Optimizer):
         return value
@@ -511,9 +521,9 @@ def as_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
         value = {"kind": value}
     elif callable(value):
         functions = vars(optax) | vars(optax.contrib)
-        value = next(
-            ({"kind": kind} for kind in (*optimizers(), *REJECTED) if functions.get(kind) is value), value
-        )
+        kinds = [kind for kind in (*optimizers(), *REJECTED) if functions.get(kind) is value]
+        if kinds:
+            value = {"kind": kinds[0]}
     if not isinstance(value, Mapping) or not all(isinstance(key, str) for key in value):
         raise InvalidInput(
             name,
@@ -526,25 +536,14 @@ def as_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
     except InvalidInput as error:
         if name == "optimizer":
             raise
-        renamed = (
-            name + error.name.removeprefix("optimizer") if error.name.startswith("optimizer") else error.name
-        )
-        raise error.renamed(renamed) from None
+        key = error.name
+        if key.startswith("optimizer"):
+            key = name + key.removeprefix("optimizer")
+        raise error.renamed(key) from None
 
 
 def given_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
-    """Convert a value to an :class:`Optimizer`, and check that its learning rate is set.
-
-    Algorithms that have no default learning rate use this function.
-
-    Args:
-        value: An ``Optimizer``, an optax transformation, or a dict such as ``{"kind": "sgd", "learning_rate": 0.1}``.
-        name: The name of the setting, for error messages.
-
-    Raises:
-        InvalidInput: The learning rate is missing, or an outer optimizer is "noisy_sgd", whose noise would make the workers'
-            outer steps differ.
-    """
+    """Like :func:`as_optimizer`, for algorithms that have no default learning rate."""
     optimizer = as_optimizer(value, name)
     if optimizer.needs_learning_rate:
         raise Conflict(
@@ -561,15 +560,12 @@ def given_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
     return optimizer
 
 
-def bound_to(algorithm: Any, problem: Any) -> Any:
-    """Return a copy of the algorithm whose optimizers are bound to the problem (see :meth:`Optimizer.bound_to`).
-
-    The optimizers of wrapped (inner) algorithms are included.
-    """
+def bound_to(algorithm: PyTree, problem: Problem) -> PyTree:
+    """Return a copy of the algorithm with all its optimizers, nested ones too, bound to the problem."""
     return jax.tree.map(
         lambda node: node.bound_to(problem) if _is_optimizer(node) else node, algorithm, is_leaf=_is_optimizer
     )
 
 
-def _is_optimizer(node: Any) -> bool:
+def _is_optimizer(node: object) -> bool:
     return isinstance(node, Optimizer)

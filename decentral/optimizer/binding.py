@@ -64,18 +64,19 @@ def needs_layouts(transformation: optax.GradientTransformation) -> bool:
     for name, value in contents("", transformation, set()):
         if inspect.isfunction(value) and value.__module__.startswith(("optax.", "decentral.")):
             is_oriented |= value.__qualname__.partition(".")[0] in _ORIENTED
-        if name.endswith("weight_dimension_numbers") and value not in (
-            None,
-            optax.contrib.MuonDimensionNumbers(),
-        ):
-            is_internal = inspect.isfunction(value) and value.__module__.startswith("optax.")
-            if not is_internal:
-                return False
+        if name.endswith("weight_dimension_numbers") and not _is_default_axes(value):
+            return False
     return is_oriented
 
 
+def _is_default_axes(dimension_numbers: object) -> bool:
+    if dimension_numbers in (None, optax.contrib.MuonDimensionNumbers()):
+        return True
+    return inspect.isfunction(dimension_numbers) and dimension_numbers.__module__.startswith("optax.")
+
+
 def contents(name: str, value: Any, seen: set[Callable]) -> Iterator[tuple[str, Any]]:
-    """Yield the named values inside an optax transformation, which keeps its parts and its arguments only in closures."""
+    """Yield the named parts and arguments that an optax transformation holds in its closures."""
     yield name, value
     children = []
     if isinstance(value, Mapping):

@@ -3,26 +3,21 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
+
+from decentral.pytrees import PyTree
 
 BLOCK = 2**14
 """The number of parameters whose features are computed together, so that they fit in the cache. Four times more is no faster."""
 
 
-def as_blocks(values: Any, axes: tuple[int, int] | None) -> Any:
-    """Reshape a tensor's features to a standard layout with four axes, so that one code path handles tensors of any shape.
+def as_blocks(values: jax.Array, axes: tuple[int, int] | None) -> jax.Array:
+    """Reshape features from ``(k, *tensor shape)`` to ``(k, rest, rows, columns)``.
 
-    Args:
-        values: The k features that the learned optimizer has computed for one parameter tensor, of shape ``(k, *tensor shape)``.
-            An axis along which the features are constant may have length 1.
-        axes: The indices of the tensor's two largest axes, or None if the tensor is a vector or a scalar.
-
-    Returns:
-        An array of shape ``(k, rest, rows, columns)``. ``rows`` and ``columns`` are the two largest axes, in their original
-        order. All other axes of the tensor are merged into ``rest``. A vector or a scalar gives the shape ``(k, 1, 1, size)``.
+    Rows and columns are the two ``axes``, in their original order. A vector or a scalar becomes a single row.
     """
     if axes is None:
         return values.reshape(len(values), 1, 1, -1)
@@ -30,7 +25,7 @@ def as_blocks(values: Any, axes: tuple[int, int] | None) -> Any:
     return values.reshape(len(values), -1, *values.shape[-2:])
 
 
-def from_blocks(values: Any, shape: tuple[int, ...], axes: tuple[int, int] | None) -> Any:
+def from_blocks(values: jax.Array, shape: tuple[int, ...], axes: tuple[int, int] | None) -> jax.Array:
     """Reshape an array of shape ``(rest, rows, columns)`` back to the shape of its tensor."""
     if axes is None:
         return values.reshape(shape)
@@ -40,53 +35,44 @@ def from_blocks(values: Any, shape: tuple[int, ...], axes: tuple[int, int] | Non
 
 
 class Blocks:
-    """A division of a three-dimensional array into blocks of equal shape, each with at most ``BLOCK`` elements.
+    """A division of an array with three axes into equal blocks of at most ``BLOCK`` elements.
 
-    The learned optimizer uses it to process a large tensor one block at a time. The optimizer's intermediate values are many
-    times larger than the tensor, so this bounds the memory and keeps them in the cache.
-
-    If the block length does not divide an axis, the last block along that axis overlaps the previous one.
+    The last block along an axis may overlap the previous one. If there is only one block, its index is None.
     """
 
     def __init__(self, shape: tuple[int, ...]) -> None:
-        size, left = [], BLOCK
+        size = []
+        grid = []
+        capacity = BLOCK
         for length in reversed(shape):
             # Choose the block length that minimizes the overlap, because overlapping entries are computed twice.
-            size.insert(0, -(-length // -(-length // max(min(length, left), 1))))
-            left //= size[0]
-        self.shape, self.size = shape, tuple(size)
-        self.grid = tuple(-(-length // one) for length, one in zip(shape, size, strict=True))
-        self.count = math.prod(self.grid)
+            longest = max(min(length, capacity), 1)
+            fewest_blocks = math.ceil(length / longest)
+            block_length = math.ceil(length / fewest_blocks)
+            size.insert(0, block_length)
+            grid.insert(0, math.ceil(length / block_length))
+            capacity //= block_length
+        self.shape = shape
+        self.size = tuple(size)
+        self.grid = tuple(grid)
+        self.count = math.prod(grid)
 
-    def fold(self, function: Any, initial: Any) -> Any:
-        """Loop over the blocks into which an array is divided, and return the final value of a carried variable.
-
-        The variable starts as ``initial``, and each block updates it as ``value = function(block index, value)``. If there is
-        only one block, the block index is None.
-        """
+    def fold(self, function: Callable[[jax.Array | None, PyTree], PyTree], initial: PyTree) -> PyTree:
+        """Compute ``value = function(block, value)`` for every block, and return the last value."""
         if self.count == 1:
             return function(None, initial)
         return jax.lax.fori_loop(0, self.count, function, initial)
 
-    def _begins(self, block: Any) -> list[tuple[Any, Any]]:
-        """Return the position of block number ``block`` in an array that is divided into blocks of equal shape.
+    def _begins(self, block: jax.Array) -> list[tuple[jax.Array, jax.Array]]:
+        """Return a block's start on each axis, before and after it is shifted back to fit."""
+        begins = []
+        for axis, index in enumerate(jnp.unravel_index(block, self.grid)):
+            unshifted = index * self.size[axis]
+            begins.append((unshifted, jnp.minimum(unshifted, self.shape[axis] - self.size[axis])))
+        return begins
 
-        A block that would extend past the end of the array is shifted back until it fits, so it overlaps the previous block.
-
-        Returns:
-            One pair of indices per axis of the array: the block's start before this shift, and its start after the shift.
-        """
-        indices = jnp.unravel_index(block, self.grid)
-        ends = (length - one for length, one in zip(self.shape, self.size, strict=True))
-        begins = (index * one for index, one in zip(indices, self.size, strict=True))
-        return [(begin, jnp.minimum(begin, end)) for begin, end in zip(begins, ends, strict=True)]
-
-    def cut(self, values: Any, block: Any) -> Any:
-        """Return the slice of ``values`` that belongs to the block with index ``block``.
-
-        The learned optimizer processes large arrays block by block. ``values`` has four axes, of which the last three are divided
-        into blocks. Axes of length 1 are not sliced, because they broadcast.
-        """
+    def cut(self, values: jax.Array, block: jax.Array | None) -> jax.Array:
+        """Slice one block out of the last three of four axes. Axes of length 1 broadcast."""
         if block is None:
             return values
         for axis, ((_, begin), length) in enumerate(zip(self._begins(block), self.size, strict=True), 1):
@@ -94,21 +80,18 @@ class Blocks:
                 values = jax.lax.dynamic_slice_in_dim(values, begin, length, axis)
         return values
 
-    def put(self, whole: Any, values: Any, block: Any) -> Any:
+    def put(self, whole: jax.Array, values: jax.Array, block: jax.Array | None) -> jax.Array:
         """Return a copy of the array ``whole`` in which one block is replaced by ``values``."""
         if block is None:
             return values
         return jax.lax.dynamic_update_slice(whole, values, [begin for _, begin in self._begins(block)])
 
-    def new(self, block: Any) -> Any:
-        """Return a boolean mask over one block of an array, which is False where the block overlaps an earlier block.
-
-        The last block along an axis may overlap the previous one. With this mask, a sum over all blocks counts each entry once.
-        """
-        there = jnp.ones(self.size, bool)
+    def new(self, block: jax.Array | None) -> jax.Array:
+        """Return the mask of a block's entries that are in no earlier block."""
+        is_new = jnp.ones(self.size, bool)
         if block is None:
-            return there
-        for axis, ((asked, begin), length) in enumerate(zip(self._begins(block), self.size, strict=True)):
+            return is_new
+        for axis, ((unshifted, begin), length) in enumerate(zip(self._begins(block), self.size, strict=True)):
             if self.shape[axis] % length:
-                there &= jax.lax.broadcasted_iota(jnp.int32, self.size, axis) + begin >= asked
-        return there
+                is_new &= jax.lax.broadcasted_iota(jnp.int32, self.size, axis) + begin >= unshifted
+        return is_new

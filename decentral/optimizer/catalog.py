@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 import os
 from collections.abc import Callable, Mapping
 from functools import cache
@@ -49,8 +50,10 @@ CONTRIBUTED = (
 """The optimizers of ``optax.contrib`` that are available unchanged, including their default learning rates."""
 
 
-def scheduled(kind: str, schedule: Any, /, **arguments: Any) -> optax.GradientTransformation:
-    """Build the optax optimizer named ``kind``, with its learning rate multiplied by ``schedule`` unless that is None."""
+def scheduled(
+    kind: str, schedule: optax.Schedule | None, /, **arguments: Any
+) -> optax.GradientTransformation:
+    """Build the optimizer named ``kind``, with its learning rate multiplied by ``schedule``."""
     function = optimizers()[kind]
     if schedule is None:
         return function(**arguments)
@@ -62,12 +65,9 @@ def scheduled(kind: str, schedule: Any, /, **arguments: Any) -> optax.GradientTr
     return function(**arguments)
 
 
-def learned_arguments(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Validate the arguments of a learned optimizer, and return them as a complete dict.
-
-    Meta-parameters that are given by name or path are loaded, and ``step_multiplier`` gets its default if it is unset.
-    """
-    arguments = {"meta_parameters": None, "step_multiplier": None, **given}
+def learned_arguments(user_arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Check a learned optimizer's arguments, load its weights and fill in the defaults."""
+    arguments = {"meta_parameters": None, "step_multiplier": None, **user_arguments}
     meta = arguments["meta_parameters"]
     if isinstance(meta, str | os.PathLike):
         try:
@@ -76,55 +76,52 @@ def learned_arguments(given: Mapping[str, Any]) -> dict[str, Any]:
             raise error.renamed(f"optimizer.{error.name}") from None
     elif not isinstance(meta, MetaParameters):
         raise InvalidInput(
-            "optimizer.meta_parameters", meta, "a MetaParameters object, the path of a saved one, or the name of a packaged one",
+            "optimizer.meta_parameters",
+            meta,
+            "a MetaParameters object, the path of a saved one, or the name of a packaged one",
             f"The packaged names are {', '.join(SHIPPED)}.",
-        )  # fmt: skip
+        )
     arguments["meta_parameters"] = meta
     if parametrization_for(meta, arguments.get("parametrization")) == "mup":
         arguments["parametrization"] = "mup"
     if arguments["step_multiplier"] is None:  # The released optimizers use a larger default in µP.
         arguments["step_multiplier"] = 0.01 if arguments.get("parametrization") == "mup" else 0.001
-    numeric = (
-        "step_multiplier",
-        "exponent_multiplier",
-        *(name for name in arguments if name.endswith("_epsilon")),
-    )
-    return arguments | {
-        name: check_hyperparameter(f"optimizer.{name}", arguments[name])
-        for name in numeric
-        if name in arguments
-    }
+    epsilons = [name for name in arguments if name.endswith("_epsilon")]
+    for name in ("step_multiplier", "exponent_multiplier", *epsilons):
+        if name in arguments:
+            arguments[name] = check_hyperparameter(f"optimizer.{name}", arguments[name])
+    return arguments
 
 
 def check_argument(name: str, value: Any, default: Any) -> None:
-    """Check the type and the range of one argument of an optax optimizer, because optax itself checks very little.
-
-    The expected type and range are inferred from the argument's ``name`` and from its ``default`` value in optax.
-    """
+    """Check an optax argument for the type and range that its name and default imply."""
     key = f"optimizer.{name}"
-    plain = isinstance(value, bool | int | float | str)
+    is_scalar = isinstance(value, bool | int | float | str)
     if "dtype" in name and value is not None:
-        try:
-            floating = isinstance(value, str | np.dtype | type) and jnp.issubdtype(value, jnp.floating)
-        except TypeError:
-            floating = False
-        if not floating:
+        if not _is_floating_type(value):
             raise InvalidInput(key, value, 'a floating type, such as "float32" or "bfloat16"')
-    elif name.endswith("mask") and plain and type(value) is not type(default):
+    elif name.endswith("mask") and is_scalar and type(value) is not type(default):
         raise InvalidInput(
             key, value, "a function or a pytree", 'To decay only weight matrices, set decay = "matrices".'
         )
-    elif plain and isinstance(value, bool) != isinstance(default, bool):
+    elif is_scalar and isinstance(value, bool) != isinstance(default, bool):
         raise InvalidInput(key, value, "true or false" if isinstance(default, bool) else "a number")
     elif isinstance(value, str) and not isinstance(default, str):
         raise InvalidInput(key, value, "a number")
     elif type(default) is int and not isinstance(value, Integral):
         raise InvalidInput(key, value, "an integer")
     elif isinstance(value, Real) and not isinstance(value, bool):
-        if not -float("inf") < float(value) < float("inf"):
+        if not math.isfinite(value):
             raise InvalidInput(key, value, "a finite number")
         if name in ("momentum", "b1", "b2", "b3") and not 0 <= float(value) < 1:
             raise InvalidInput(key, value, "a number, at least 0 and below 1")
+
+
+def _is_floating_type(value: object) -> bool:
+    try:
+        return isinstance(value, str | np.dtype | type) and jnp.issubdtype(value, jnp.floating)
+    except TypeError:
+        return False
 
 
 @cache
@@ -133,18 +130,13 @@ def optimizers() -> dict[str, Callable[..., optax.GradientTransformation]]:
 
     These are the learned optimizer (``"learned"``) and the optax optimizers that take a learning rate and need only gradients.
     """
-    functions = (
-        (name, getattr(optax, name)) for name in dir(optax) if not name.startswith(("_", "scale_by_"))
-    )
-    return (
-        {"learned": learned}
-        | {
-            name: function
-            for name, function in functions
-            if inspect.isfunction(getattr(function, "func", function))  # nadam is a partial function.
-            and "learning_rate" in inspect.signature(function).parameters
-            and name not in REJECTED
-        }
-        | {name: getattr(optax.contrib, name) for name in CONTRIBUTED}
-        | {"noisy_sgd": noisy_sgd, "muon": muon}
-    )
+    functions: dict[str, Callable[..., optax.GradientTransformation]] = {"learned": learned}
+    for name in dir(optax):
+        if name.startswith(("_", "scale_by_")) or name in REJECTED:
+            continue
+        function = getattr(optax, name)
+        unwrapped = getattr(function, "func", function)  # nadam is a partial function.
+        if inspect.isfunction(unwrapped) and "learning_rate" in inspect.signature(function).parameters:
+            functions[name] = function
+    functions |= {name: getattr(optax.contrib, name) for name in CONTRIBUTED}
+    return functions | {"noisy_sgd": noisy_sgd, "muon": muon}

@@ -33,9 +33,11 @@ def with_plain_params(transformation: optax.GradientTransformation) -> optax.Gra
         return SlowWeightsState(params, *lookahead.init(optax.LookaheadParams.init_synced(params)))
 
     def update(gradient, state, params: Any = None):
-        own = optax.LookaheadState(state.fast_state, state.steps_since_sync)
-        steps, own = lookahead.update(gradient, own, optax.LookaheadParams(params, state.slow))
-        return steps.fast, SlowWeightsState(optax.apply_updates(state.slow, steps.slow), *own)
+        lookahead_state = optax.LookaheadState(state.fast_state, state.steps_since_sync)
+        steps, lookahead_state = lookahead.update(
+            gradient, lookahead_state, optax.LookaheadParams(params, state.slow)
+        )
+        return steps.fast, SlowWeightsState(optax.apply_updates(state.slow, steps.slow), *lookahead_state)
 
     return optax.GradientTransformation(init, update)
 
@@ -43,7 +45,12 @@ def with_plain_params(transformation: optax.GradientTransformation) -> optax.Gra
 def nodes_of(state: PyTree) -> list[Any]:
     """Return all nodes of an optimizer's state, each before its children."""
     nodes = []
-    jax.tree.leaves(state, is_leaf=lambda node: bool(nodes.append(node)))
+
+    def visit(node: PyTree) -> bool:
+        nodes.append(node)
+        return False
+
+    jax.tree.leaves(state, is_leaf=visit)
     return nodes
 
 
@@ -62,9 +69,11 @@ def evaluation_point(params: PyTree, state: PyTree) -> PyTree:
 
 def _evaluation_point(params: PyTree, node: Any) -> PyTree:
     def combined(function, iterate: PyTree) -> PyTree:
-        def leaf(own, other):
+        def leaf(param, stored):
             # The optimizer of a parameter group has placeholders for the other groups' parameters.
-            return own if isinstance(other, optax.MaskedNode) else function(own, other).astype(own.dtype)
+            return (
+                param if isinstance(stored, optax.MaskedNode) else function(param, stored).astype(param.dtype)
+            )
 
         return jax.tree.map(leaf, params, iterate)
 

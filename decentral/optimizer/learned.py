@@ -6,17 +6,20 @@ optimizers"), which µLO (https://arxiv.org/abs/2406.00153) meta-trains under th
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.typing import ArrayLike
 
 from decentral.errors import Conflict
 from decentral.optimizer.blocks import Blocks, as_blocks, from_blocks
 from decentral.optimizer.meta_parameters import MetaParameters
+from decentral.pytrees import PyTree
 
 __all__ = ["LearnedState", "learned"]
 
@@ -55,20 +58,34 @@ class LearnedState(NamedTuple):
             over its second-largest axis.
     """
 
-    count: Any
-    momentum: Any
-    rms: Any
-    adafactor: Any
+    count: jax.Array  # type: ignore[assignment]  # This is the name that optax uses.
+    momentum: PyTree
+    rms: PyTree
+    adafactor: PyTree
 
 
 class Epsilons(NamedTuple):
-    """The small constants that prevent divisions by zero in the learned optimizer. :func:`learned` describes each of them."""
+    """The constants that prevent divisions by zero. :func:`learned` describes them."""
 
-    feature: Any
-    rms: Any
-    factor: Any
-    preconditioner: Any
-    square: Any
+    feature: ArrayLike
+    rms: ArrayLike
+    factor: ArrayLike
+    preconditioner: ArrayLike
+    square: ArrayLike
+
+
+class _Inputs(NamedTuple):
+    """The arrays from which the network's first layer is computed for one tensor.
+
+    Attributes:
+        arrays: The ingredients of the features that differ between the tensor's entries, each ``(k, *tensor shape)``.
+        weight: The first layer's weights for these features, shape ``(features, hidden)``.
+        shared_terms: The first layer's outputs for the features that entries share, which are computed only once.
+    """
+
+    arrays: list[jax.Array]
+    weight: jax.Array
+    shared_terms: list[jax.Array]
 
 
 def learned(
@@ -119,67 +136,57 @@ def learned(
     epsilons = Epsilons(feature_epsilon, rms_epsilon, factor_epsilon, preconditioner_epsilon, square_epsilon)
     multiplier = 0.001 if step_multiplier is None else step_multiplier
 
-    def init(params: Any) -> LearnedState:
+    def init(params: PyTree) -> LearnedState:
         leaves, structure = jax.tree.flatten(params)
         zeros = [jnp.zeros_like(leaf) for leaf in leaves]
-        tripled = [jnp.zeros((3, *jnp.shape(leaf)), jnp.result_type(leaf)) for leaf in leaves]
+        momenta = [jnp.zeros((3, *jnp.shape(leaf)), jnp.result_type(leaf)) for leaf in leaves]
         factors = [_initial_factors(leaf) for leaf in leaves]
-        of_params = structure.unflatten
+        unflatten = structure.unflatten
         return LearnedState(
-            jnp.zeros((), jnp.int32), of_params(tripled), of_params(zeros), of_params(factors)
+            jnp.zeros((), jnp.int32), unflatten(momenta), unflatten(zeros), unflatten(factors)
         )
 
-    def update(updates: Any, state: LearnedState, params: Any = None) -> tuple[Any, LearnedState]:
+    def update(updates: PyTree, state: LearnedState, params: PyTree = None) -> tuple[PyTree, LearnedState]:
         if params is None:
             message = "A learned optimizer needs the current parameters, but params is None. Call update(updates, state, params)."
             raise Conflict("params", message)
         gradients, structure = jax.tree.flatten(updates)
-        others = [structure.flatten_up_to(tree) for tree in (params, *state[1:])]
-        size = multiplier(state.count) if callable(multiplier) else multiplier
-        moved = [
-            _update_of_tensor(meta_parameters, epsilons, exponent_multiplier, size, state.count, *tensor)
-            for tensor in zip(gradients, *others, strict=True)
+        params_and_averages = [structure.flatten_up_to(tree) for tree in (params, *state[1:])]
+        step_size = multiplier(state.count) if callable(multiplier) else multiplier
+        results = [
+            _update_of_tensor(meta_parameters, epsilons, exponent_multiplier, step_size, state.count, *tensor)
+            for tensor in zip(gradients, *params_and_averages, strict=True)
         ]
-        steps, *memory = (structure.unflatten(column) for column in zip(*moved, strict=True))
-        return steps, LearnedState(state.count + 1, *memory)
+        steps, *averages = (structure.unflatten(column) for column in zip(*results, strict=True))
+        return steps, LearnedState(state.count + 1, *averages)
 
     return optax.GradientTransformation(init, update)
 
 
-def _decays(offsets: Any, bases: tuple[float, ...]) -> Any:
-    """Return the decay rates of the learned optimizer's moving averages.
-
-    Each rate is a fixed default from ``bases``, such as 0.9, adjusted by a meta-learned value from ``offsets``. The formula is
-    ``1 - (1 - base) * exp(10 * offset)``, so an offset of 0 gives the default.
-    """
+def _decays(offsets: jax.Array, bases: tuple[float, ...]) -> jax.Array:
+    """Return the decay rates ``bases``, adjusted by the learned ``offsets``."""
     return 1 - (1 - np.asarray(bases)).astype(offsets.dtype) * jnp.exp(10 * offsets)
 
 
 def factored_axes(shape: tuple[int, ...]) -> tuple[int, int] | None:
-    """Return the largest and the second-largest axis of a shape, or None if it has fewer than two. Later axes win ties.
-
-    As in Adafactor, the learned optimizer averages a tensor's squared gradient over each of these two axes.
-    """
+    """Return the largest and second-largest axis, if there are two. Later axes win ties."""
     if len(shape) < 2:
         return None
     order = np.argsort(shape, kind="stable")
     return int(order[-1]), int(order[-2])
 
 
-def _initial_factors(leaf: Any) -> tuple[Any, ...]:
-    shape, axes = jnp.shape(leaf), factored_axes(jnp.shape(leaf))
-    shapes = [shape] if axes is None else [(*shape[:axis], *shape[axis + 1 :]) for axis in axes]
-    return tuple(jnp.zeros((3, *one), jnp.result_type(leaf)) for one in shapes)
+def _initial_factors(leaf: jax.Array) -> tuple[jax.Array, ...]:
+    shape = jnp.shape(leaf)
+    dtype = jnp.result_type(leaf)
+    axes = factored_axes(shape)
+    if axes is None:
+        return (jnp.zeros((3, *shape), dtype),)
+    return tuple(jnp.zeros((3, *shape[:axis], *shape[axis + 1 :]), dtype) for axis in axes)
 
 
-def _average(decays: Any, before: Any, now: Any) -> Any:
-    """Return several exponential moving averages of one quantity, each with its own decay rate, after a new value.
-
-    Args:
-        decays: The k decay rates, shape ``(k,)``.
-        before: The previous averages, shape ``(k, *now.shape)``.
-        now: The new value.
-    """
+def _average(decays: jax.Array, before: jax.Array, now: jax.Array) -> jax.Array:
+    """Update k moving averages, shape ``(k, *now.shape)``, each with its own decay rate."""
     decays = decays.reshape(decays.shape + (1,) * now.ndim)
     return decays * before + (1 - decays) * now
 
@@ -187,126 +194,160 @@ def _average(decays: Any, before: Any, now: Any) -> Any:
 def _update_of_tensor(
     meta: MetaParameters,
     epsilons: Epsilons,
-    exponent_multiplier: Any,
-    step_multiplier: Any,
-    count: Any,
-    gradient: Any,
-    params: Any,
-    momentum: Any,
-    rms: Any,
-    adafactor: tuple[Any, ...],
-) -> tuple[Any, Any, Any, tuple[Any, ...]]:
-    """Compute the learned optimizer's update for one parameter tensor.
-
-    The optimizer keeps moving averages of the gradient and of its square. From these, it computes a vector of features for each
-    entry of the tensor. A small neural network with the weights ``meta`` maps each vector to the update of that entry.
-
-    Returns:
-        A tuple ``(update, momentum, rms, adafactor)``, all in the tensor's dtype. ``update`` is to be added to the tensor. The
-        others are the new moving averages: of the gradient, of its square, and of the square's row and column means.
-    """
+    exponent_multiplier: ArrayLike,
+    step_multiplier: ArrayLike,
+    count: jax.Array,
+    gradient: jax.Array,
+    params: jax.Array,
+    momentum: jax.Array,
+    rms: jax.Array,
+    adafactor: tuple[jax.Array, ...],
+) -> tuple[jax.Array, jax.Array, jax.Array, tuple[jax.Array, ...]]:
+    """Return one tensor's update and its new ``momentum``, ``rms`` and ``adafactor``."""
     dtype = params.dtype
     meta, epsilons = jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), (meta, epsilons))
     gradient = gradient.astype(dtype)
     momentum = _average(_decays(meta.momentum_decays, MOMENTUM), momentum, gradient)
-    rms = _average(jnp.clip(_decays(meta.rms_decays, RMS), 0, 1), rms[None], gradient**2)[0]
-    decays = jnp.clip(_decays(meta.adafactor_decays, ADAFACTOR), 0, 1)
-    axes, floor = factored_axes(params.shape), epsilons.preconditioner
-    # Two shortcuts save work in the first layer. A feature that a whole row or column of the tensor shares is processed only
-    # once. The features are normalized by rescaling the layer's weights instead of the features themselves.
-    (first, bias), *rest = meta.layers
-    time = time_features(count, dtype) @ first[N_FEATURES:]
-    added = [(bias + time).reshape(-1, 1, 1, 1)]
-    inputs = [gradient[None], params[None], momentum, rms[None]]
+    rms_decays = jnp.clip(_decays(meta.rms_decays, RMS), 0, 1)
+    rms = _average(rms_decays, rms[None], gradient**2)[0]
+    adafactor_decays = jnp.clip(_decays(meta.adafactor_decays, ADAFACTOR), 0, 1)
+
+    first_weight, first_bias = meta.layers[0]
+    time_term = time_features(count, dtype) @ first_weight[N_FEATURES:]
+    constant_term = (first_bias + time_term).reshape(-1, 1, 1, 1)
+    inputs = _Inputs([gradient[None], params[None], momentum, rms[None]], first_weight, [constant_term])
+    axes = factored_axes(params.shape)
     if axes is None:
-        (diagonal,) = adafactor = (_average(decays, adafactor[0], gradient**2),)
-        by_gradient = jax.lax.rsqrt(jnp.maximum(diagonal + floor, floor))
-        inputs += [
-            by_gradient,
-            jax.lax.rsqrt(diagonal + epsilons.rms),
-            *_and_inverse_root(diagonal, epsilons),
-        ]
-        first = jnp.concatenate([first[ELEMENTWISE], first[BY_ROW] + first[BY_COLUMN]])
+        adafactor = (_average(adafactor_decays, adafactor[0], gradient**2),)
+        inputs = _with_diagonal(inputs, adafactor[0], epsilons)
     else:
         square = gradient**2 + epsilons.square
-        row, column = adafactor = tuple(
-            _average(decays, before, square.mean(axis)) for before, axis in zip(adafactor, axes, strict=True)
+        adafactor = tuple(
+            _average(adafactor_decays, before, square.mean(axis))
+            for before, axis in zip(adafactor, axes, strict=True)
         )
-        row, column = (jnp.expand_dims(one, 1 + axis) for one, axis in zip(adafactor, axes, strict=True))
-        share = row / (row.mean(1 + axes[1], keepdims=True) + floor)
-        inputs += [jax.lax.rsqrt(jnp.maximum(factor, floor)) for factor in (share, column)]
-        for values, places in ((row, BY_ROW), (column, BY_COLUMN)):
-            values = as_blocks(jnp.concatenate(_and_inverse_root(values, epsilons)), axes)
-            mean_square = (values**2).mean((1, 2, 3))
-            added.append(jnp.tensordot(_scaled(first[places], mean_square, epsilons).T, values, 1))
-        first = first[ELEMENTWISE]
-    inputs = [as_blocks(values, axes) for values in inputs]
-    blocks = Blocks(inputs[0].shape[1:])
+        inputs = _with_factors(inputs, adafactor, axes, epsilons)
 
-    def features(block: Any) -> Any:
-        gradient, params, momentum, rms, *more = (blocks.cut(values, block) for values in inputs)
-        inverse = jax.lax.rsqrt(rms + epsilons.rms)
-        if axes is None:
-            by_gradient, by_momentum, *more = more
-        else:
-            by_gradient = by_momentum = more.pop() * more.pop()
-        values = [
-            gradient,
-            params,
-            momentum,
-            rms,
-            momentum * inverse,
-            inverse,
-            by_gradient * gradient,
-            by_momentum * momentum,
-        ]
-        return values + more
+    def step_of(direction: jax.Array, magnitude: jax.Array) -> jax.Array:
+        return -direction * jnp.exp(magnitude * exponent_multiplier) * step_multiplier
 
-    def squares(block: Any, totals: Any) -> Any:
-        new = blocks.new(block)
-        return [
-            total + jnp.where(new, part**2, 0) for total, part in zip(totals, features(block), strict=True)
-        ]
-
-    if blocks.count == 1:
-        mean_square = (jnp.concatenate(features(None)) ** 2).mean((1, 2, 3))
-    else:
-        shapes = jax.eval_shape(features, jnp.int32(0))
-        totals = blocks.fold(squares, [jnp.zeros(part.shape, dtype) for part in shapes])
-        mean_square = jnp.concatenate([total.sum((1, 2, 3)) for total in totals]) / params.size
-    first = _scaled(first, mean_square, epsilons).T
-
-    def stepped(block: Any, steps: Any) -> Any:
-        # Reshape to matrices, because products of arrays with more axes are slower.
-        values = first @ jnp.concatenate(features(block)).reshape(first.shape[1], -1)
-        values = values.reshape(-1, *blocks.size)
-        values = (values + sum(blocks.cut(part, block) for part in added)).reshape(len(values), -1)
-        for weight, bias in rest:
-            values = weight.T @ jax.nn.relu(values) + bias[:, None]
-        direction, magnitude = values
-        step = -direction * jnp.exp(magnitude * exponent_multiplier) * step_multiplier
-        return blocks.put(steps, step.astype(dtype).reshape(blocks.size), block)
-
-    steps = blocks.fold(stepped, jnp.zeros(inputs[0].shape[1:], dtype))
+    steps = _apply_network(meta, inputs, axes, epsilons, step_of)
     return from_blocks(steps, params.shape, axes), momentum, rms, adafactor
 
 
-def _and_inverse_root(values: Any, epsilons: Epsilons) -> list[Any]:
+def _with_diagonal(inputs: _Inputs, diagonal: jax.Array, epsilons: Epsilons) -> _Inputs:
+    """Add the Adafactor features of a vector or scalar, whose row and column features are equal."""
+    floor = epsilons.preconditioner
+    gradient_scale = jax.lax.rsqrt(jnp.maximum(diagonal + floor, floor))
+    momentum_scale = jax.lax.rsqrt(diagonal + epsilons.rms)
+    arrays = [*inputs.arrays, gradient_scale, momentum_scale, *_and_inverse_root(diagonal, epsilons)]
+    weight = jnp.concatenate([inputs.weight[ELEMENTWISE], inputs.weight[BY_ROW] + inputs.weight[BY_COLUMN]])
+    return _Inputs(arrays, weight, inputs.shared_terms)
+
+
+def _with_factors(
+    inputs: _Inputs, factors: tuple[jax.Array, ...], axes: tuple[int, int], epsilons: Epsilons
+) -> _Inputs:
+    """Add the Adafactor features of a tensor that has rows and columns."""
+    floor = epsilons.preconditioner
+    row = jnp.expand_dims(factors[0], 1 + axes[0])
+    column = jnp.expand_dims(factors[1], 1 + axes[1])
+    row_share = row / (row.mean(1 + axes[1], keepdims=True) + floor)
+    row_scale = jax.lax.rsqrt(jnp.maximum(row_share, floor))
+    column_scale = jax.lax.rsqrt(jnp.maximum(column, floor))
+    shared_terms = list(inputs.shared_terms)
+    for factor, feature_indices in ((row, BY_ROW), (column, BY_COLUMN)):
+        features = as_blocks(jnp.concatenate(_and_inverse_root(factor, epsilons)), axes)
+        mean_square = (features**2).mean((1, 2, 3))
+        weight = _scaled(inputs.weight[feature_indices], mean_square, epsilons)
+        shared_terms.append(jnp.tensordot(weight.T, features, 1))
+    return _Inputs([*inputs.arrays, row_scale, column_scale], inputs.weight[ELEMENTWISE], shared_terms)
+
+
+def _features(arrays: list[jax.Array], epsilons: Epsilons, *, is_factored: bool) -> list[jax.Array]:
+    """Compute the unnormalized features from one block of ``_Inputs.arrays``."""
+    gradient, params, momentum, rms, *adafactor = arrays
+    inverse_rms = jax.lax.rsqrt(rms + epsilons.rms)
+    if is_factored:
+        row_scale, column_scale = adafactor
+        gradient_scale = momentum_scale = column_scale * row_scale
+        diagonal = []
+    else:
+        gradient_scale, momentum_scale, *diagonal = adafactor
+    return [
+        gradient,
+        params,
+        momentum,
+        rms,
+        momentum * inverse_rms,
+        inverse_rms,
+        gradient_scale * gradient,
+        momentum_scale * momentum,
+        *diagonal,
+    ]
+
+
+def _apply_network(
+    meta: MetaParameters,
+    inputs: _Inputs,
+    axes: tuple[int, int] | None,
+    epsilons: Epsilons,
+    step_of: Callable[[jax.Array, jax.Array], jax.Array],
+) -> jax.Array:
+    """Run the network block by block, and return the steps with shape ``(rest, rows, columns)``."""
+    arrays = [as_blocks(array, axes) for array in inputs.arrays]
+    dtype = arrays[0].dtype
+    blocks = Blocks(arrays[0].shape[1:])
+
+    def features(block: jax.Array | None) -> list[jax.Array]:
+        return _features(
+            [blocks.cut(array, block) for array in arrays], epsilons, is_factored=axes is not None
+        )
+
+    first_weight = _scaled(inputs.weight, _mean_squares(features, blocks, dtype), epsilons).T
+
+    def fill_block(block: jax.Array | None, steps: jax.Array) -> jax.Array:
+        # Reshape to matrices, because products of arrays with more axes are slower.
+        outputs = first_weight @ jnp.concatenate(features(block)).reshape(first_weight.shape[1], -1)
+        outputs = outputs.reshape(-1, *blocks.size)
+        outputs = outputs + sum(blocks.cut(term, block) for term in inputs.shared_terms)
+        outputs = outputs.reshape(len(outputs), -1)
+        for weight, bias in meta.layers[1:]:
+            outputs = weight.T @ jax.nn.relu(outputs) + bias[:, None]
+        direction, magnitude = outputs
+        step = step_of(direction, magnitude)
+        return blocks.put(steps, step.astype(dtype).reshape(blocks.size), block)
+
+    return blocks.fold(fill_block, jnp.zeros(blocks.shape, dtype))
+
+
+def _mean_squares(
+    features: Callable[[jax.Array | None], list[jax.Array]], blocks: Blocks, dtype: np.dtype
+) -> jax.Array:
+    """Return the mean square of each feature over the whole tensor."""
+    if blocks.count == 1:
+        return (jnp.concatenate(features(None)) ** 2).mean((1, 2, 3))
+
+    def add_squares(block: jax.Array | None, totals: list[jax.Array]) -> list[jax.Array]:
+        is_new = blocks.new(block)
+        return [
+            total + jnp.where(is_new, part**2, 0) for total, part in zip(totals, features(block), strict=True)
+        ]
+
+    shapes = jax.eval_shape(features, jnp.int32(0))
+    totals = blocks.fold(add_squares, [jnp.zeros(part.shape, dtype) for part in shapes])
+    return jnp.concatenate([total.sum((1, 2, 3)) for total in totals]) / math.prod(blocks.shape)
+
+
+def _and_inverse_root(values: jax.Array, epsilons: Epsilons) -> list[jax.Array]:
     return [values, jax.lax.rsqrt(values + epsilons.factor)]
 
 
-def _scaled(weights: Any, mean_square: Any, epsilons: Epsilons) -> Any:
-    """Fold the normalization of a neural network's input features into the weights of its first layer.
-
-    Applying the returned weights to the raw features is the same as applying ``weights`` to features with a root mean square of
-    1. ``weights`` has the shape ``(features, hidden width)``, and ``mean_square`` holds the mean square of each feature.
-    """
+def _scaled(weights: jax.Array, mean_square: jax.Array, epsilons: Epsilons) -> jax.Array:
+    """Divide weights by their features' root mean square, which is cheaper than dividing the features."""
     return weights * jax.lax.rsqrt(mean_square + epsilons.feature)[:, None]
 
 
-def time_features(count: Any, dtype: Any) -> Any:
-    """Encode the step count as 11 input features for the learned optimizer's neural network, shape ``(11,)``.
-
-    The features are ``tanh(count / t - 1)`` for time scales t from 1 to 100,000 steps.
-    """
+def time_features(count: ArrayLike, dtype: np.dtype) -> jax.Array:
+    """Encode the step count as one feature per entry of ``TIMES``."""
     return jnp.tanh(jnp.asarray(count, dtype) / jnp.asarray(TIMES, dtype) - 1)

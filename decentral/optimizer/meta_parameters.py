@@ -83,18 +83,19 @@ class MetaParameters:
         if len(self.layers) != 3:
             message = f"The optimizer's network needs 3 layers, each a pair (weight, bias), but {len(self.layers)} were given."
             raise Conflict("meta_parameters.layers", message)
-        widths = [np.shape(weight) for weight, _ in self.layers]
-        hidden = widths[0][-1] if widths[0] else 0
+        weight_shapes = [np.shape(weight) for weight, _ in self.layers]
+        hidden = weight_shapes[0][-1] if weight_shapes[0] else 0
         for name, array in _arrays(self).items():
             expected = _shapes(hidden).get(name)
             if np.shape(array) != expected:
                 raise InvalidInput(
-                    f"meta_parameters.{name}", np.shape(array), f"an array of shape {expected}",
+                    f"meta_parameters.{name}",
+                    np.shape(array),
+                    f"an array of shape {expected}",
                     f"The optimizer's network has the layer sizes {FEATURES}-h-h-{OUTPUTS}, with h = {hidden}.",
-                )  # fmt: skip
-            if (
-                isinstance(array, np.ndarray) and not np.isfinite(array).all()
-            ):  # Traced arrays cannot be checked.
+                )
+            # Traced arrays cannot be checked.
+            if isinstance(array, np.ndarray) and not np.isfinite(array).all():
                 raise Conflict(
                     f"meta_parameters.{name}", f"The array contains NaN or infinite values. {_ADVICE}"
                 )
@@ -117,21 +118,18 @@ class MetaParameters:
 
 
 def _shapes(hidden: int) -> dict[str, tuple[int, ...]]:
-    """Return the expected shape of each array of a learned optimizer's meta-parameters, for hidden layers of width ``hidden``.
-
-    The keys are the names that the arrays have in an ``.npz`` file.
-    """
+    """Return the expected shape of each array, by its name in an ``.npz`` file."""
     sizes = (FEATURES, hidden, hidden, OUTPUTS)
-    layers = {f"w{k}": sizes[k : k + 2] for k in range(3)} | {f"b{k}": sizes[k + 1 : k + 2] for k in range(3)}
-    return layers | {"momentum_decays": (3,), "rms_decays": (1,), "adafactor_decays": (3,)}
+    weights = {f"w{layer}": (sizes[layer], sizes[layer + 1]) for layer in range(3)}
+    biases = {f"b{layer}": (sizes[layer + 1],) for layer in range(3)}
+    return weights | biases | {"momentum_decays": (3,), "rms_decays": (1,), "adafactor_decays": (3,)}
 
 
 def _arrays(meta: MetaParameters) -> dict[str, Any]:
-    layers = {
-        f"{letter}{k}": array
-        for k, layer in enumerate(meta.layers)
-        for letter, array in zip("wb", layer, strict=True)
-    }
+    layers = {}
+    for layer, (weight, bias) in enumerate(meta.layers):
+        layers[f"w{layer}"] = weight
+        layers[f"b{layer}"] = bias
     decays = ("momentum_decays", "rms_decays", "adafactor_decays")
     return layers | {name: getattr(meta, name) for name in decays}
 
@@ -148,7 +146,7 @@ def _from_arrays(arrays: Mapping[str, Any], name: str = "") -> MetaParameters:
     )
 
 
-def initial_meta_parameters(key: Any, hidden: int) -> MetaParameters:
+def initial_meta_parameters(key: jax.Array, hidden: int) -> MetaParameters:
     """Return random initial weights and decay rates (meta-parameters) for training a learned optimizer.
 
     The weights of the optimizer's neural network are normal with the standard deviation ``1 / sqrt(fan_in)``, truncated at two
@@ -164,22 +162,18 @@ def initial_meta_parameters(key: Any, hidden: int) -> MetaParameters:
     """
     hidden = check_integer("hidden", hidden)
     arrays: dict[str, Any] = {name: jnp.zeros(shape, jnp.float32) for name, shape in _shapes(hidden).items()}
-    for k, one in enumerate(jax.random.split(key, 3)):
-        shape = arrays[f"w{k}"].shape
-        arrays[f"w{k}"] = jax.random.truncated_normal(one, -2, 2, shape, jnp.float32) / np.float32(
-            np.sqrt(shape[0])
-        )
+    for layer, layer_key in enumerate(jax.random.split(key, 3)):
+        shape = arrays[f"w{layer}"].shape
+        normal = jax.random.truncated_normal(layer_key, -2, 2, shape, jnp.float32)
+        arrays[f"w{layer}"] = normal / np.float32(np.sqrt(shape[0]))
     return _from_arrays(arrays)
 
 
 def hand_made() -> MetaParameters:
-    """Return hand-written weights with which the learned optimizer behaves like Adam with normalized updates.
+    """Return hand-written weights that make the learned optimizer a normalized Adam.
 
-    A learned optimizer computes its updates with a small neural network, whose weights (meta-parameters) are normally trained.
-    These weights instead make the network output one of its input features unchanged.
-
-    That feature is Adam's direction ``m / sqrt(v + 1e-6)``, divided by its root mean square over the tensor. Here m and v are the
-    moving averages of the gradient (decay 0.9) and of its square (decay 0.999), without bias correction.
+    The network outputs the feature ``m / sqrt(v + 1e-6)``, divided by its root mean square over the tensor. The moving
+    averages m and v have the decays 0.9 and 0.999, and no bias correction.
     """
     arrays = {name: np.zeros(shape, np.float32) for name, shape in _shapes(4).items()}
     # Two of the four units of each hidden layer pass the feature through, using x = ReLU(x) - ReLU(-x).
@@ -252,18 +246,26 @@ def save_meta_parameters(
         np.savez(file, **(arrays | {"provenance": text}))  # type: ignore[arg-type]  # No key collides with an argument of savez.
 
 
-def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, Any], dict[str, Any]]:
+def _locate(name_or_path: str | os.PathLike) -> Path:
     source = os.fspath(name_or_path) if isinstance(name_or_path, str | os.PathLike) else name_or_path
     path = _FOLDER / f"{source}.npz" if source in SHIPPED else Path(str(source))
     if source and os.path.isfile(path / "model.safetensors"):
         path /= "model.safetensors"
-    if not os.path.isfile(path):
-        raise InvalidInput(
-            "meta_parameters", source, "the name of packaged meta-parameters, or a file that save_meta_parameters wrote",
+    if os.path.isfile(path):
+        return path
+    if os.path.isdir(path) and str(source):
+        advice = (
             "This is a folder. For the result of a meta-training, give the file meta_parameters.npz in it."
-            if os.path.isdir(path) and str(source)
-            else suggest(str(source), SHIPPED),
-        )  # fmt: skip
+        )
+    else:
+        advice = suggest(str(source), SHIPPED)
+    allowed = "the name of packaged meta-parameters, or a file that save_meta_parameters wrote"
+    raise InvalidInput("meta_parameters", source, allowed, advice)
+
+
+def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the arrays and the provenance in a file of meta-parameters."""
+    path = _locate(name_or_path)
     if path.suffix == ".safetensors":
         return _read_pylo(path), {"source": f"µLO weights in PyLO's format, from {path}"}
     if path.suffix in (".pt", ".pth", ".bin", ".pkl", ".pickle"):
@@ -307,7 +309,7 @@ def _read_pylo(path: Path) -> dict[str, Any]:
 
 
 def parametrization_for(meta: MetaParameters, requested: str | None) -> str:
-    """Return the parametrization in which an optimizer runs these weights, and reject a request for another one."""
+    """Return the parametrization of these weights, and reject a request for another one."""
     if requested and meta.parametrization and requested != meta.parametrization:
         raise Conflict(
             "optimizer.parametrization",

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from decentral.arrays import unwrap_keys
+from decentral.pytrees import PyTree
 
 
 def noisy_sgd(
@@ -21,23 +22,19 @@ def noisy_sgd(
     )
 
 
-def own_noise(state: Any, key: jax.Array) -> Any:
-    """Give a worker's optimizers their own random keys for gradient noise, and return the worker's new state.
+def own_noise(state: PyTree, key: jax.Array) -> PyTree:
+    """Mix a worker's ``key`` into its optimizers' keys, so that workers draw different noise."""
 
-    An optimizer such as ``optax.noisy_sgd`` stores a random key in its state. All workers would otherwise start with the same
-    key, and add the same noise. The new keys are derived from the old ones and from the worker's ``key``.
-    """
-
-    def is_noise(node: Any) -> bool:
+    def is_noise(node: PyTree) -> bool:
         return isinstance(node, optax.AddNoiseState)
 
-    def owned(node: Any) -> Any:
+    def reseeded(node: PyTree) -> PyTree:
         if not is_noise(node):
             return node
-        given = unwrap_keys(node.rng_key)
-        seeds = given.reshape(-1, given.shape[-1])[:, -1]  # A pipeline has one key per stage.
+        old_keys = unwrap_keys(node.rng_key)
+        seeds = old_keys.reshape(-1, old_keys.shape[-1])[:, -1]  # A pipeline has one key per stage.
         seeds += jnp.arange(seeds.size, dtype=seeds.dtype)
         keys = jax.vmap(lambda seed: jax.random.key_data(jax.random.fold_in(key, seed)))(seeds)
-        return node._replace(rng_key=keys.reshape(given.shape))
+        return node._replace(rng_key=keys.reshape(old_keys.shape))
 
-    return jax.tree.map(owned, state, is_leaf=is_noise)
+    return jax.tree.map(reseeded, state, is_leaf=is_noise)

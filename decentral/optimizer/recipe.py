@@ -30,10 +30,10 @@ class Recipe:
         The children are the values that JAX may trace: the floating-point arguments and an optimizer's learning-rate schedule.
         Everything else is static data.
         """
-        rest = {k: v for k, v in self.arguments.items() if _is_fixed(v)}
-        traced = {k: v for k, v in self.arguments.items() if k not in rest}
-        children = [(jax.tree_util.GetAttrKey(k), v) for k, v in traced.items()]
-        return children, (self.kind, tuple(traced), tuple(rest.items()), self.binding)
+        fixed = {name: value for name, value in self.arguments.items() if _is_fixed(value)}
+        traced = {name: value for name, value in self.arguments.items() if name not in fixed}
+        children = [(jax.tree_util.GetAttrKey(name), value) for name, value in traced.items()]
+        return children, (self.kind, tuple(traced), tuple(fixed.items()), self.binding)
 
     @classmethod
     def tree_unflatten(cls, fixed: tuple, children: Iterable) -> Any:
@@ -45,7 +45,7 @@ class Recipe:
 
     def as_dict(self) -> dict[str, Any]:
         """Return a dict with the name (under ``"kind"``) and the arguments of this optimizer or schedule."""
-        plain = {k: _plain(v) for k, v in self.arguments.items()}
+        plain = {name: _plain(value) for name, value in self.arguments.items()}
         return {"kind": self.kind if isinstance(self.kind, str) else repr(self.kind), **plain}
 
     def __repr__(self) -> str:
@@ -59,34 +59,25 @@ class Recipe:
 
 
 def _is_fixed(value: Any) -> bool:
-    """Return whether an argument of an optimizer or schedule is a compile-time constant instead of a value that JAX traces.
-
-    Strings, booleans, integers, tuples, None and plain functions are constants. Floats, arrays and nested schedules are traced.
-    """
+    """Return whether an argument is a compile-time constant, which JAX does not trace."""
     return not isinstance(value, Recipe) and (
         isinstance(value, str | bool | int | tuple | None) or callable(value)
     )
 
 
 def _plain(value: Any) -> Any:
-    """Convert an argument of an optimizer or schedule to plain data that can be written to an experiment file.
-
-    A nested schedule becomes a dict, a tuple becomes a list, and a learned optimizer's weights are replaced by their name.
-    """
+    """Convert an argument to data that can be written to a spec."""
     if isinstance(value, MetaParameters):
         return value.name or repr(value)
-    return (
-        value.as_dict() if isinstance(value, Recipe) else list(value) if isinstance(value, tuple) else value
-    )
+    if isinstance(value, Recipe):
+        return value.as_dict()
+    return list(value) if isinstance(value, tuple) else value
 
 
 def check_hyperparameter(key: str, value: Any) -> Any:
-    """Check that a hyperparameter is a finite, nonnegative number, and return it as a float.
+    """Check that a number is finite and nonnegative, and return it as a float. Arrays pass.
 
-    Floats are traced by JAX, whereas ints are compiled into the program as constants. Converting an int to a float thus lets runs
-    with the values 1 and 0.1 share one compiled program.
-
-    If ``value`` is an array, it is returned without a check. ``key`` is the hyperparameter's name for error messages.
+    An int would be compiled in as a constant, so that runs with 1 and 0.1 could not share a program.
     """
     if isinstance(value, bool | str | list | tuple | Mapping) or value is None:
         raise InvalidInput(key, value, "a finite number, at least 0")

@@ -16,10 +16,7 @@ from decentral.optimizer.recipe import Recipe, check_hyperparameter
 
 
 def _after_warmup(warmup_steps: int, schedule: optax.Schedule) -> optax.Schedule:
-    """Return a learning-rate schedule that rises linearly from 0 to 1 in ``warmup_steps`` updates and then follows ``schedule``.
-
-    The step count that ``schedule`` receives starts at 0 when the warm-up ends.
-    """
+    """Prepend a linear warm-up from 0 to 1. ``schedule`` counts its steps from the end of it."""
     if warmup_steps == 0:
         return schedule
     return optax.join_schedules([optax.linear_schedule(0.0, 1.0, warmup_steps), schedule], [warmup_steps])
@@ -69,7 +66,8 @@ def goyal(
         decay: The factor by which the learning rate is multiplied at each milestone.
     """
     warmup = [optax.linear_schedule(1.0, factor, warmup_steps), optax.constant_schedule(factor)]
-    warm, decayed = optax.join_schedules(warmup, [warmup_steps]), step(milestones, decay)
+    warm = optax.join_schedules(warmup, [warmup_steps])
+    decayed = step(milestones, decay)
     return lambda count: (warm(count) if warmup_steps else factor) * decayed(count)
 
 
@@ -151,19 +149,22 @@ class LearningRateSchedule(Recipe):
             if name == "milestones":
                 arguments[name] = _milestones(key, value, arguments.get("warmup_steps", 0))
             elif name in ("steps", "warmup_steps", "decay_steps"):
-                least = int(name != "warmup_steps")
+                least = 0 if name == "warmup_steps" else 1
                 if type(value) is not int or value < least:
                     raise InvalidInput(key, value, f"an integer, at least {least}")
             else:
                 arguments[name] = check_hyperparameter(key, value)
+        defaults = {}
         for name, parameter in parameters.items():
-            if name not in arguments and parameter.default is inspect.Parameter.empty:
+            if parameter.default is not inspect.Parameter.empty:
+                defaults[name] = parameter.default
+            elif name not in arguments:
                 raise Conflict(
                     f"optimizer.schedule.{name}",
                     f"The schedule {kind!r} needs the argument {name}. Add it to optimizer.schedule.",
                 )
-        defaults = {k: p.default for k, p in parameters.items() if p.default is not inspect.Parameter.empty}
-        self.kind, self.arguments = kind, defaults | arguments
+        self.kind = kind
+        self.arguments = defaults | arguments
         needed = arguments.get("warmup_steps", 0) + arguments.get("decay_steps", 1)
         if arguments.get("steps", needed) < needed:
             advice = "The setting steps is the total number of updates, so it must cover both the warm-up and the decay."
@@ -176,20 +177,20 @@ class LearningRateSchedule(Recipe):
 
 
 def _milestones(key: str, value: Any, warmup_steps: Any) -> tuple[int, ...]:
-    given: list[Any] = list(value) if isinstance(value, Sequence) and not isinstance(value, str) else [None]
-    are_positive = all(type(count) is int and count > 0 for count in given)
-    if not are_positive or any(a >= b for a, b in itertools.pairwise(given)):
+    is_list = isinstance(value, Sequence) and not isinstance(value, str)
+    are_positive = is_list and all(type(count) is int and count > 0 for count in value)
+    if not are_positive or any(earlier >= later for earlier, later in itertools.pairwise(value)):
         raise InvalidInput(key, value, "a strictly increasing list of positive integers")
-    if given and isinstance(warmup_steps, int) and given[0] < warmup_steps:
+    if value and isinstance(warmup_steps, int) and value[0] < warmup_steps:
         raise InvalidInput(
             key,
             value,
             f"update counts of at least warmup_steps = {warmup_steps}, so that none is in the warm-up",
         )
-    return tuple(given)
+    return tuple(value)
 
 
-def times(factor: Any, schedule: Any) -> Any:
+def times(factor: Any, schedule: optax.Schedule | None) -> Any:
     """Multiply a schedule by a factor, or return the factor if there is no schedule."""
     return factor if schedule is None else lambda count: factor * schedule(count)
 

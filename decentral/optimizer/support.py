@@ -65,15 +65,12 @@ def _look_up(table: Mapping[str, str], state: PyTree) -> str | None:
 
 
 def trial_state(transformation: optax.GradientTransformation, params: PyTree, name: str) -> PyTree:
-    """Trace one step of the optimizer in the setting ``name``, and return the shapes of its state.
-
-    Raises:
-        InvalidInput: The optimizer needs more than a gradient, or does not fit the parameters.
-    """
+    """Trace one step of the optimizer in the setting ``name``, and return the shapes of its state."""
 
     def step(params):
         state = transformation.init(params)
-        if reason := _look_up(_UNUSABLE, state):
+        reason = _look_up(_UNUSABLE, state)
+        if reason:
             raise Conflict(name, reason)
         transformation.update(params, state, params)
         evaluation_point(params, state)
@@ -95,17 +92,20 @@ def trial_state(transformation: optax.GradientTransformation, params: PyTree, na
 
 def check_accumulators(state: PyTree, accumulators: str) -> None:
     """Reject an optimizer whose state loses its meaning when it is averaged or reset."""
-    if accumulators == "average" and (optimizer := _look_up(_NOT_AVERAGEABLE, state)):
+    optimizer = _look_up(_NOT_AVERAGEABLE, state)
+    if optimizer and accumulators == "average":
         message = f"The states that {optimizer} has on different workers cannot be averaged. Use another optimizer or all-reduce."
         raise Conflict("algorithm.accumulators", message, accumulators)
-    if accumulators == "reset" and (optimizer := _look_up(_ESTIMATED_RATE, state)):
+    optimizer = _look_up(_ESTIMATED_RATE, state)
+    if optimizer and accumulators == "reset":
         message = f"A reset would return the step size that {optimizer} estimates to almost 0. Use 'local' or 'average'."
         raise Conflict("algorithm.accumulators", message, accumulators)
 
 
 def check_no_own_iterate(state: PyTree, change: str, remedy: str) -> None:
     """Reject an optimizer that would undo a ``change`` of the parameters that it did not make."""
-    if optimizer := _look_up(_OWN_ITERATE, state):
+    optimizer = _look_up(_OWN_ITERATE, state)
+    if optimizer:
         message = f"{optimizer} keeps its own copy of the parameters, so it would undo {change}. {remedy}"
         raise Conflict("optimizer", message)
 

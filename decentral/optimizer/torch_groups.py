@@ -71,12 +71,7 @@ class TorchGroups:
     def matched(self, names: Mapping[str, str], params: PyTree) -> TorchGroups:
         """Find the groups' parameters in a model, by identity or else by name.
 
-        Args:
-            names: The name of each of the model's parameters, including frozen ones, by its identifier.
-            params: The shapes of the trainable parameters.
-
-        Raises:
-            InvalidInput: A parameter is not the model's, or none is trainable.
+        ``names`` maps identifiers to names, and includes frozen parameters. ``params`` has the shapes of the trainable ones.
         """
         if not names:
             raise Conflict(

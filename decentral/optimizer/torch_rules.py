@@ -100,9 +100,10 @@ def stored_axes_muon(
 
     def direction(matrix, params=None):
         rows, columns = matrix.shape
-        squared_scale = (
-            0.2**2 * max(rows, columns) if adjust_lr_fn == "match_rms_adamw" else max(1, rows / columns)
-        )
+        if adjust_lr_fn == "match_rms_adamw":
+            squared_scale = 0.2**2 * max(rows, columns)
+        else:
+            squared_scale = max(1, rows / columns)
         return math.sqrt(squared_scale) * _orthogonalized(matrix, ns_coefficients, ns_steps, eps)
 
     return optax.chain(

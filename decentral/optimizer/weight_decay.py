@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -15,6 +15,10 @@ import optax
 from decentral.errors import Conflict, check_choice, check_flag
 from decentral.optimizer.catalog import optimizers, scheduled
 from decentral.optimizer.schedules import times
+from decentral.pytrees import PyTree
+
+Mask = Callable[[PyTree], PyTree]
+"""A function that marks the parameters that get weight decay."""
 
 DECAYS = ("all", "matrices")
 """The values of an optimizer's ``decay``, which applies weight decay to all arrays or only to weight matrices."""
@@ -44,49 +48,39 @@ NEVER_DECOUPLED = ("cocob", "dog", "dowg", "madgrad", "schedule_free_adamw", "sc
 
 
 def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTransformation:
-    """Build an optax optimizer, and add a learning-rate schedule and weight decay to it.
-
-    Args:
-        kind: The name of the optimizer, such as ``"adam"``.
-        arguments: The optimizer's keyword arguments. This dict is modified. It may also hold these entries:
-
-            - ``schedule``: A factor on the learning rate that depends on the step.
-            - ``weight_decay``: The strength of the weight decay.
-            - ``decoupled``: True for decoupled weight decay as in AdamW, and False for L2 regularization.
-            - ``decay``: The choice of the parameters that get weight decay, such as ``"matrices"``.
-    """
+    """Build a named optimizer with its schedule and weight decay. ``arguments`` is modified."""
     accepted = inspect.signature(optimizers()[kind]).parameters
-    schedule, decoupled = arguments.pop("schedule", None), arguments.pop("decoupled", None)
-    make, mask = partial(scheduled, kind, schedule), None
-    if _is_mask(arguments.get("decay")):
-        decay = arguments.pop("decay")
-        mask = decay if callable(decay) else matrices if decay == "matrices" else None
+    schedule = arguments.pop("schedule", None)
+    decoupled = arguments.pop("decoupled", None)
+    mask = _pop_mask(arguments)
+    make = partial(scheduled, kind, schedule)
 
-    def then_decayed(optimizer: Any, weight_decay: Any, rate: Any, mask: Any) -> optax.GradientTransformation:
+    def then_decayed(
+        optimizer: optax.GradientTransformation, weight_decay: float, rate: float, mask: Mask | None
+    ) -> optax.GradientTransformation:
         return optax.chain(optimizer, optax.add_decayed_weights(times(-weight_decay * rate, schedule), mask))
 
     if mask is not None and "adam_weight_decay" in arguments:
         # Muon's own mask does not reach the arrays that it leaves to Adam.
-        def of_adam(params: Any) -> Any:
+        def of_adam(params: PyTree) -> PyTree:
             return jax.tree.map(lambda leaf, chosen: chosen and jnp.ndim(leaf) != 2, params, mask(params))
 
-        weight_decay, rate = arguments.pop("adam_weight_decay"), arguments.get("adam_learning_rate")
+        weight_decay = arguments.pop("adam_weight_decay")
+        rate = arguments.get("adam_learning_rate")
+        if rate is None:
+            rate = arguments["learning_rate"]
         rest = with_weight_decay(
             kind, arguments | {"schedule": schedule, "decoupled": decoupled, "decay": mask}
         )
-        return then_decayed(rest, weight_decay, arguments["learning_rate"] if rate is None else rate, of_adam)
+        return then_decayed(rest, weight_decay, rate, of_adam)
 
     if "weight_decay" in accepted and (decoupled is None or (decoupled and kind in DECOUPLED_IN_OPTAX)):
-        if mask is None:
-            return make(**arguments)
-        if name := _mask_name(accepted):
-            return make(**arguments, **{name: mask})
-        parts: dict[Any, Any] = {True: make(**arguments), False: make(**arguments | {"weight_decay": 0.0})}
-        return optax.partition(parts, mask)
+        return _with_builtin_decay(make, arguments, mask, _mask_name(accepted))
 
     weight_decay = arguments.pop("weight_decay", None)
     if "weight_decay" in accepted:
-        weight_decay = accepted["weight_decay"].default if weight_decay is None else weight_decay
+        if weight_decay is None:
+            weight_decay = accepted["weight_decay"].default
         arguments["weight_decay"] = 0.0
     if weight_decay is None:
         return make(**arguments)
@@ -96,28 +90,51 @@ def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTra
     return optax.chain(optax.add_decayed_weights(weight_decay, mask), make(**arguments))
 
 
-def _mask_name(accepted: Mapping[str, Any]) -> str | None:
-    """Return the name of the argument with which an optax optimizer selects the parameters that get weight decay.
+def _pop_mask(arguments: dict[str, Any]) -> Mask | None:
+    """Remove ``decay`` if it selects parameters, and return its mask. None selects all of them."""
+    if not _is_mask(arguments.get("decay")):
+        return None
+    decay = arguments.pop("decay")
+    if callable(decay):
+        return decay
+    return matrices if decay == "matrices" else None
 
-    ``accepted`` holds the optimizer's argument names. The result is None if there is no such argument.
-    """
+
+def _with_builtin_decay(
+    make: Callable[..., optax.GradientTransformation],
+    arguments: dict[str, Any],
+    mask: Mask | None,
+    mask_name: str | None,
+) -> optax.GradientTransformation:
+    """Build an optimizer that applies the weight decay of its optax function to the masked parameters."""
+    if mask is None:
+        return make(**arguments)
+    if mask_name:
+        return make(**arguments, **{mask_name: mask})
+    decayed = make(**arguments)
+    undecayed = make(**arguments | {"weight_decay": 0.0})
+    return optax.partition({True: decayed, False: undecayed}, mask)
+
+
+def _mask_name(accepted: Mapping[str, inspect.Parameter]) -> str | None:
+    """Return the name of an optax function's argument for a weight decay mask, if it has one."""
     return next((name for name in ("mask", "weight_decay_mask") if name in accepted), None)
 
 
 _NORMALIZATION = re.compile(r"norm(?!al$)|(^|_)(ln|bn|gn)(_?[0-9f]+)?$")
 
 
-def matrices(params: Any) -> Any:
-    """Return a pytree of booleans that marks the weight matrices in ``params``, so that only they get weight decay.
+def matrices(params: PyTree) -> PyTree:
+    """Mark the arrays that have at least two axes and are not named like a bias or a norm.
 
-    A weight matrix has at least two axes, and its name is not that of a bias or a normalization scale. The name is needed because
-    biases and scales can also have several axes: in stacked layers or experts, in Flax's attention, and in Equinox's
-    convolutions.
+    Biases and scales have several axes in stacked layers or experts, Flax's attention and Equinox's convolutions.
     """
 
-    def is_matrix(path: tuple, leaf: Any) -> bool:
+    def is_matrix(path: tuple, leaf: jax.Array) -> bool:
         parts = re.findall(r"[a-z_]\w*", jax.tree_util.keystr(path).lower())
-        *_, layer, name = "", "", *(part for part in parts if part not in ("value", "raw_value"))
+        parts = [part for part in parts if part not in ("value", "raw_value")]
+        name = parts[-1] if parts else ""
+        layer = parts[-2] if len(parts) > 1 else ""
         is_bias = {"bias", "biases"} & set(name.split("_"))
         is_norm = name == "scale" or (name in ("weight", "gamma", "beta") and _NORMALIZATION.search(layer))
         return jnp.ndim(leaf) >= 2 and not is_bias and not is_norm
@@ -125,13 +142,14 @@ def matrices(params: Any) -> Any:
     return jax.tree_util.tree_map_with_path(is_matrix, params)
 
 
-def _is_mask(decay: Any) -> bool:
+def _is_mask(decay: object) -> bool:
     return isinstance(decay, str) or callable(decay)
 
 
-def check_decay(kind: str, arguments: Mapping[str, Any], accepted: Mapping[str, Any]) -> None:
+def check_decay(kind: str, arguments: Mapping[str, Any], accepted: Mapping[str, inspect.Parameter]) -> None:
     """Reject settings of weight decay that have no effect or contradict each other."""
-    decay, decoupled = arguments.get("decay"), arguments.get("decoupled")
+    decay = arguments.get("decay")
+    decoupled = arguments.get("decoupled")
     if "decay" in accepted and not _is_mask(decay):
         decay = None
     if decay is not None and not callable(decay):
@@ -151,12 +169,11 @@ def check_decay(kind: str, arguments: Mapping[str, Any], accepted: Mapping[str, 
                 f"Set weight_decay, or remove {name}.",
                 value,
             )
-        if (own := _mask_name(accepted)) and arguments.get(own, accepted[own].default) is not accepted[
-            own
-        ].default:
+        mask_name = _mask_name(accepted)
+        if mask_name and mask_name in arguments and arguments[mask_name] is not accepted[mask_name].default:
             raise Conflict(
                 f"optimizer.{name}",
-                f"{name} = {value!r} cannot be combined with optax's argument {own}. Remove {own}, and use optimizer.decay"
-                " to select the parameters that get weight decay.",
+                f"{name} = {value!r} cannot be combined with optax's argument {mask_name}. Remove {mask_name}, and use "
+                "optimizer.decay to select the parameters that get weight decay.",
                 value,
             )
