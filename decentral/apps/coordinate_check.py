@@ -65,7 +65,8 @@ def coordinate_check(
         >>> check.layers
         ('layer 1', 'layer 2', 'logits')
     """
-    widths, steps = _increasing("widths", widths, 2), _increasing("steps", steps, 1)
+    widths = _increasing("widths", widths, 2)
+    steps = _increasing("steps", steps, 1)
     check_integer("seeds", seeds)
     optimizer = as_optimizer(optimizer)
     if optimizer.needs_learning_rate:
@@ -88,18 +89,15 @@ def coordinate_check(
 def _changes(
     problem: Problem, optimizer: Optimizer, steps: Sequence[int], seeds: int
 ) -> tuple[tuple[str, ...], np.ndarray]:
-    """Train one model, and measure how much the outputs of each layer change.
-
-    Return the names of the layers, and the standard deviations of the changes with shape ``(steps, seeds, layers)``.
-    """
+    """Return the layers' names and the spreads of their changes, shape ``(steps, seeds, layers)``."""
     optimizer = optimizer.bound_to(problem)
     descend = jax.jit(optimizer.descend)
     gradient = _gradient_of(problem)
     changes = []
     before = {}
     for seed in range(seeds):
-        initialization, batches = jax.random.split(jax.random.key(seed))
-        params = problem.initial(initialization)
+        init_key, batch_key = jax.random.split(jax.random.key(seed))
+        params = problem.initial(init_key)
         state = optimizer.transformation().init(params)
         before = problem.layer_outputs(params)
         if not before:
@@ -109,7 +107,7 @@ def _changes(
                 "activations to Problem.from_sample_loss.",
             )
         for step in range(steps[-1]):
-            params, state = descend(params, gradient(params, batches, np.uint32(step)), state)
+            params, state = descend(params, gradient(params, batch_key, np.uint32(step)), state)
             if step + 1 in steps:
                 after = problem.layer_outputs(params)
                 changes.append([_spread(before[layer], after.get(layer)) for layer in before])

@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
-from decentral.algorithm import DiLoCo
+from decentral.algorithm import Algorithm, DiLoCo
 from decentral.algorithm.base import fill
 from decentral.config.grid import points
 from decentral.config.overrides import (
@@ -16,10 +16,12 @@ from decentral.config.overrides import (
 )
 from decentral.config.plugins import registered
 from decentral.errors import InvalidInput
-from decentral.protocol import PROTOCOLS, Environment, Requirements
+from decentral.protocol import PROTOCOLS, Environment, Protocol, Requirements
 from decentral.protocol.defaults import changed_settings
 from decentral.spec.spec import Spec, validate
 
+Grid = dict[str, list]
+"""The values to try for each hyperparameter, by its dotted key."""
 RATE_OF = {
     "poisson": "exchanges_per_time_unit",
     "rendezvous": "exchanges_per_gradient",
@@ -33,9 +35,11 @@ RATE_OF = {
 
 
 def with_registered(tables: dict[str, Any], where: str) -> dict[str, Any]:
-    """Add the algorithms that the user has registered to a leaderboard's spec, each with a grid of hyperparameters to tune."""
-    spec, listed = validate(tables, where), algorithm_tables(tables)
-    grids, environment = spec.grids(), Environment(spec.topology_of(spec.seed))
+    """Add the registered algorithms that a spec does not list, each with a grid to tune."""
+    spec = validate(tables, where)
+    listed = algorithm_tables(tables)
+    grids = spec.grids()
+    environment = Environment(spec.topology_of(spec.seed))
     for kind in registered("algorithm"):
         if any(table["kind"] == kind for table in listed):
             continue
@@ -47,17 +51,21 @@ def with_registered(tables: dict[str, Any], where: str) -> dict[str, Any]:
         )
         if hasattr(algorithm, "optimizer") and "optimizer" in listed[0]:
             table["optimizer"] = listed[0]["optimizer"]
-        if grid := _grid_of(spec, table, algorithm, requirements):
+        grid = _grid_of(spec, table, algorithm, requirements)
+        if grid:
             grids[kind] = grid
         elif grids:
             warnings.warn(
                 f"{kind} is not tuned, because it has no optimizer and no learning_rate.", stacklevel=3
             )
         listed.append(table)
-    return changed(tables, {"algorithm": listed} | ({"tune.algorithm": grids} if spec.tune else {}))
+    changes: dict[str, Any] = {"algorithm": listed}
+    if spec.tune:
+        changes["tune.algorithm"] = grids
+    return changed(tables, changes)
 
 
-def _protocol_table(protocol: Any) -> dict[str, Any]:
+def _protocol_table(protocol: Protocol) -> dict[str, Any]:
     """Return the table of a spec that describes a protocol object."""
     kinds = {cls: kind for kind, cls in PROTOCOLS.items()}
     if type(protocol) not in kinds:
@@ -66,70 +74,69 @@ def _protocol_table(protocol: Any) -> dict[str, Any]:
     return {"kind": kinds[type(protocol)], **changed_settings(protocol)}
 
 
-def _grid_of(
-    spec: Spec, table: dict[str, Any], algorithm: Any, requirements: Requirements
-) -> dict[str, list]:
-    """Choose the hyperparameter grid with which the leaderboard tunes a user-defined algorithm.
+def _grid_of(spec: Spec, table: dict[str, Any], algorithm: Any, requirements: Requirements) -> Grid:
+    """Adapt the spec's grids to a registered algorithm.
 
-    The experiment file has grids only for the algorithms that it lists. The new grid is adapted from those.
-
-    Args:
-        spec: The contents of the experiment file.
-        table: The settings of the user's algorithm. The defaults of tuned hyperparameters are added to this dictionary in
-            place, so that tuning starts from them.
-        algorithm: The user's algorithm with its default hyperparameters.
-        requirements: The communication that this algorithm needs, such as its number of local steps per round.
-
-    Returns:
-        A dictionary that maps each hyperparameter, such as ``"optimizer.learning_rate"``, to the values to try.
+    The defaults of the tuned hyperparameters are added to its ``table``, so that tuning starts from them.
     """
-    tune, grids = spec.tune_object(), spec.grids()
+    tune = spec.tune_object()
     if tune is None:
         return {}
-    first, grid = grids.get(spec.algorithm_names()[0], {}), dict[str, list]()
-    if "optimizer" in table:
-        grid = {
-            key: values
-            for key, values in first.items()
-            if key.startswith("optimizer.") or tune.trials is None
-        }
-    elif rate := getattr(algorithm, "learning_rate", None):
-        count = len(points(first)) if tune.trials is None else 11
-        grid = {"learning_rate": [rate * 2.0 ** (k - count // 2) for k in range(count)]}
-    if tune.trials is None:  # A full grid has the same number of points for every algorithm.
+    is_full_grid = tune.trials is None
+    grid = _optimizer_grid(spec, table, algorithm, is_full_grid)
+    if is_full_grid:  # A full grid has the same number of points for every algorithm.
         return grid
+
+    known_values = _longest_lists(spec)
+    fields = {field.name for field in dataclasses.fields(algorithm)}
     rate_key = RATE_OF.get(table["protocol"]["kind"])
-    # The longest list of a key comes last and is kept.
-    lists = dict(
-        sorted((item for own in grids.values() for item in own.items()), key=lambda item: len(item[1]))
-    )
-    key, fields = f"protocol.{rate_key}", {field.name for field in dataclasses.fields(algorithm)}
+    protocol_key = f"protocol.{rate_key}"
     if rate_key == "local_steps" and rate_key in fields:
         # The algorithm may compute with this number, as SCAFFOLD does, so the protocol must not override it.
-        lists[rate_key] = lists.get(key, lists.get(rate_key, []))
-    elif key in lists and not requirements.exact_rounds:
-        grid[key] = lists[key]
+        known_values[rate_key] = known_values.get(protocol_key, known_values.get(rate_key, []))
+    elif protocol_key in known_values and not requirements.exact_rounds:
+        grid[protocol_key] = known_values[protocol_key]
         if rate_key == "local_steps":
             table["protocol"][rate_key] = requirements.local_steps
-            grid[key] = sorted({*lists[key], requirements.local_steps})
+            grid[protocol_key] = sorted({*known_values[protocol_key], requirements.local_steps})
+
     defaults = _with_defaults(algorithm)
-    for key, values in lists.items():
+    for key, values in known_values.items():
         default: Any = getattr(defaults, key, None)
-        is_tuned = type(default) is float or (key == rate_key == "local_steps" and type(default) is int)
-        if is_tuned and key in fields and key not in grid:
+        is_local_steps = key == rate_key == "local_steps" and type(default) is int
+        is_tunable = type(default) is float or is_local_steps
+        if is_tunable and key in fields and key not in grid:
             accepted = [value for value in values if _accepts(algorithm, key, value)]
-            table[key], grid[key] = default, sorted({*accepted, default})
+            table[key] = default
+            grid[key] = sorted({*accepted, default})
     # As for the listed methods, the outer momentum is tuned instead of the inner one.
     if "outer_learning_rate" in grid:
         grid.pop("optimizer.b1", None)
     return grid
 
 
-def _with_defaults(algorithm: Any) -> Any:
-    """Fill in the default hyperparameters of a DiLoCo algorithm's outer optimizer, and return the completed algorithm.
+def _optimizer_grid(spec: Spec, table: dict[str, Any], algorithm: Algorithm, is_full_grid: bool) -> Grid:
+    """Return the first listed algorithm's optimizer grid, or powers of 2 around a plain learning rate."""
+    first_grid = spec.grids().get(spec.algorithm_names()[0], {})
+    if "optimizer" in table:
+        return {
+            key: values for key, values in first_grid.items() if is_full_grid or key.startswith("optimizer.")
+        }
+    rate = getattr(algorithm, "learning_rate", None)
+    if not rate:
+        return {}
+    count = len(points(first_grid)) if is_full_grid else 11
+    return {"learning_rate": [rate * 2.0 ** (index - count // 2) for index in range(count)]}
 
-    :class:`~decentral.DiLoCo` and its subclasses leave these unset until a run starts. Other algorithms are returned unchanged.
-    """
+
+def _longest_lists(spec: Spec) -> Grid:
+    """Return the longest list of values that any of the spec's grids has for each key."""
+    entries = [entry for grid in spec.grids().values() for entry in grid.items()]
+    return dict(sorted(entries, key=lambda entry: len(entry[1])))
+
+
+def _with_defaults(algorithm: Algorithm) -> Algorithm:
+    """Fill in the defaults of DiLoCo's outer optimizer, which are otherwise unset until a run starts."""
     if isinstance(algorithm, DiLoCo) and algorithm.outer_optimizer is None:
         return fill(algorithm, **algorithm.outer_defaults)
     return algorithm

@@ -22,7 +22,7 @@ import numpy as np
 
 from decentral import files, ranks
 from decentral.apps.leaderboard.registered import with_only, with_registered
-from decentral.apps.leaderboard.table import Leaderboard, Score
+from decentral.apps.leaderboard.table import Leaderboard, Score, Setting
 from decentral.config.overrides import (
     algorithm_names,
     algorithm_tables,
@@ -42,6 +42,8 @@ from decentral.runner.sweep import plan_sweep, run_plan
 from decentral.spec.hashing import source_hash
 from decentral.spec.spec import validate
 
+Axis = Mapping[str, Mapping[str, Any]]
+"""The keys of the spec that each choice on one axis overrides, by the label of the choice."""
 RESULTS_SUFFIX = ".results.json"
 """The suffix of stored results. Those in ``NAME.results.json`` are reused for the spec ``NAME.toml`` in the same folder."""
 
@@ -100,66 +102,93 @@ def leaderboard(
     ranks.require_one_process("The leaderboard")
     tables = read_tables(source, smoke=smoke)
     axes, default_only = _axes(tables.pop("leaderboard", None))
-    listed, tables = algorithm_names(tables), with_registered(tables, str(source))
-    names = algorithm_names(tables)
-    if set(default_only) & set(
-        listed
-    ):  # A spec cannot name the user's own algorithms, so they are always included.
-        default_only += names[len(listed) :]
+    listed_names = algorithm_names(tables)
+    tables = with_registered(tables, str(source))
+    all_names = algorithm_names(tables)
+    if set(default_only) & set(listed_names):
+        # A spec cannot name the user's own algorithms, so they are always included.
+        default_only += all_names[len(listed_names) :]
     for label in (*default_only, *only):
-        check_choice("--only", label, [*names, *itertools.chain(*axes)])
-    names, *chosen = (
-        [label for label in among if label in only]
-        or [label for label in among if label in default_only]
-        or list(among)
-        for among in (names, *axes)
-    )
-    settings, runs = list(itertools.product(*chosen)), list[dict[str, Any]]()
+        check_choice("--only", label, [*all_names, *itertools.chain(*axes)])
+    names = _selected(all_names, only, default_only)
+    settings = list(itertools.product(*(_selected(list(axis), only, default_only) for axis in axes)))
+    runs = []
     for setting in settings:
-        own = tables
-        for axis, label in zip(axes, setting, strict=True):
-            own = changed(own, dict(flat(axis[label])), f"leaderboard: {label}:")
-        runs += _one_by_one(own, names, setting)
-    folder = Path(out or Path("runs") / f"{tables['name']}{'-smoke' * smoke}")
-    # The tables are nested as the sweep nests them, so that these are the hashes in the manifests of its runs.
-    hashes = {run["name"]: source_hash(validate(changed({}, dict(flat(run))), run["name"])) for run in runs}
+        runs += _one_by_one(_in_setting(tables, axes, setting), names, setting)
+
+    sweep_name = f"{tables['name']}-smoke" if smoke else tables["name"]
+    folder = Path(out or Path("runs") / sweep_name)
+    hashes = {run["name"]: _hash_of(run) for run in runs}
     stored = {} if recompute or isinstance(source, Mapping) else _stored_scores(find_spec(source))
     scores: dict[str, Score | None] = {name: stored[key] for name, key in hashes.items() if key in stored}
-    missing = [run for run in runs if run["name"] not in scores]
     if progress and scores:
         write_line(
             f"{len(scores)} of {len(runs)} results are stored with the spec. To compute them again, pass --recompute."
         )
+    missing = [run for run in runs if run["name"] not in scores]
     if missing:
-        plan = plan_sweep(
-            {"name": f"{tables['name']}{'-smoke' * smoke}"}, points=missing, out=folder, retry=retry
-        )
+        plan = plan_sweep({"name": sweep_name}, points=missing, out=folder, retry=retry)
         with warnings.catch_warnings():
             for category in (DivergenceWarning, GridEdgeWarning):  # The table shows both.
                 warnings.simplefilter("ignore", category)
-            found = run_plan(plan, launcher=launcher, progress=progress)
-        scores |= {plan.specs[run.id].name: _score(run) for run in found.runs if run.id in plan.specs}
-    with files.blaming(folder, "--out", "a folder that can be written", "{error}."):
-        folder.mkdir(parents=True, exist_ok=True)
-    result = Leaderboard({name: {one: scores[".".join((name, *one))] for one in settings} for name in names})
-    figure = folder / ("part.png" if only else "leaderboard.png")
-    for ending, format in (("txt", "text"), ("csv", "csv")):
-        folders.write_bytes(figure.with_suffix(f".{ending}"), result.table(format).encode())
-    entries = [
-        f" {json.dumps(name)}: {json.dumps({'source_hash': key} | score._asdict() | {'losses': score.losses.tolist()})}"
-        for name, key in hashes.items()
-        if (score := scores[name])
-    ]
-    folders.write_bytes(figure.with_suffix(RESULTS_SUFFIX), ("{\n" + ",\n".join(entries) + "\n}\n").encode())
-    save_figure(result.figure(), figure)
-    return result, figure
+            sweep = run_plan(plan, launcher=launcher, progress=progress)
+        scores |= {plan.specs[run.id].name: _score(run) for run in sweep.runs if run.id in plan.specs}
+
+    board = Leaderboard(
+        {name: {setting: scores[_run_name(name, setting)] for setting in settings} for name in names}
+    )
+    figure_path = folder / ("part.png" if only else "leaderboard.png")
+    _write_files(board, _scores_json(scores, hashes), figure_path)
+    return board, figure_path
+
+
+def _selected(labels: list[str], only: Sequence[str], default_only: Sequence[str]) -> list[str]:
+    """Return the labels that the user has chosen, or else those that the spec has, or else all."""
+    for choice in (only, default_only):
+        selected = [label for label in labels if label in choice]
+        if selected:
+            return selected
+    return labels
+
+
+def _in_setting(tables: dict[str, Any], axes: Sequence[Axis], setting: Setting) -> dict[str, Any]:
+    for axis, label in zip(axes, setting, strict=True):
+        tables = changed(tables, dict(flat(axis[label])), f"leaderboard: {label}:")
+    return tables
+
+
+def _run_name(algorithm: str, setting: Setting) -> str:
+    return ".".join((algorithm, *setting))
+
+
+def _hash_of(run: dict[str, Any]) -> str:
+    # The tables are nested as the sweep nests them, so that this is the hash in the run's manifest.
+    nested = changed({}, dict(flat(run)))
+    return source_hash(validate(nested, run["name"]))
+
+
+def _scores_json(scores: Mapping[str, Score | None], hashes: Mapping[str, str]) -> str:
+    """Return the text of a results file, with one line per finished run."""
+    lines = []
+    for name, run_hash in hashes.items():
+        score = scores[name]
+        if score is not None:
+            entry = {"source_hash": run_hash, **score._asdict(), "losses": score.losses.tolist()}
+            lines.append(f" {json.dumps(name)}: {json.dumps(entry)}")
+    return "{\n" + ",\n".join(lines) + "\n}\n"
+
+
+def _write_files(board: Leaderboard, scores_json: str, figure_path: Path) -> None:
+    with files.blaming(figure_path.parent, "--out", "a folder that can be written", "{error}."):
+        figure_path.parent.mkdir(parents=True, exist_ok=True)
+    folders.write_bytes(figure_path.with_suffix(".txt"), board.table("text").encode())
+    folders.write_bytes(figure_path.with_suffix(".csv"), board.table("csv").encode())
+    folders.write_bytes(figure_path.with_suffix(RESULTS_SUFFIX), scores_json.encode())
+    save_figure(board.figure(), figure_path)
 
 
 def _stored_scores(spec: Path) -> dict[str, Score]:
-    """Read the precomputed leaderboard results from ``NAME.results.json`` beside the spec file, if that file exists.
-
-    Return a dictionary from the hash of each run's spec to that run's score.
-    """
+    """Return the scores in the results file beside a spec, by the hash of their run."""
     path = spec.with_suffix(RESULTS_SUFFIX)
     if not path.is_file():
         return {}
@@ -172,54 +201,38 @@ def _stored_scores(spec: Path) -> dict[str, Score]:
         }
 
 
-def _axes(given: Any) -> tuple[list[Mapping[str, Mapping[str, Any]]], list[str]]:
-    """Validate the ``[leaderboard]`` table of an experiment file, which defines the scenarios of the leaderboard.
+def _axes(section: Any) -> tuple[list[Axis], list[str]]:
+    """Validate the ``[leaderboard]`` table, and return its axes and its key ``only``."""
+    only = []
+    if isinstance(section, dict) and isinstance(section.get("only"), list):
+        only = section.pop("only")
 
-    The scenarios vary along several axes, such as the cluster or the data. Each choice on an axis is a table
-    ``[leaderboard.AXIS.CHOICE]`` that overrides some settings of the experiment.
-
-    Returns:
-        A pair ``(axes, only)``. ``axes`` has one dictionary per axis, which maps the name of each choice to its settings.
-        ``only`` lists the names of the algorithms and choices that are run by default.
-    """
-    only = given.pop("only") if isinstance(given, dict) and isinstance(given.get("only"), list) else []
-
-    def of_tables(table: Any) -> bool:
+    def holds_tables(table: Any) -> bool:
         return (
             isinstance(table, Mapping)
             and bool(table)
-            and all(isinstance(one, Mapping) for one in table.values())
+            and all(isinstance(entry, Mapping) for entry in table.values())
         )
 
-    if not of_tables(given) or not all(map(of_tables, given.values())):
+    if not holds_tables(section) or not all(map(holds_tables, section.values())):
         advice = (
             "Each such table defines a scenario by overriding keys of the spec. "
             'For example, write a table [leaderboard.data.non-iid] that contains problem.partition = "label".'
         )
         raise InvalidInput(
-            "leaderboard", given, "one or more tables named [leaderboard.AXIS.SETTING]", advice
+            "leaderboard", section, "one or more tables named [leaderboard.AXIS.SETTING]", advice
         )
-    return list(given.values()), only
+    return list(section.values()), only
 
 
-def _one_by_one(
-    tables: dict[str, Any], names: Sequence[str], setting: tuple[str, ...]
-) -> list[dict[str, Any]]:
-    """Split the description (spec) of an experiment with several algorithms into one spec per algorithm.
-
-    Args:
-        tables: The spec of one leaderboard scenario, as a dictionary.
-        names: The names of the algorithms to keep.
-        setting: The labels of the scenario, such as the names of its cluster and its data.
-
-    Returns:
-        A list of specs. Each is named after its algorithm and the scenario's labels, joined by dots.
-    """
-    grids, runs = validate(tables, ", ".join(setting)).grids(), []
+def _one_by_one(tables: dict[str, Any], names: Sequence[str], setting: Setting) -> list[dict[str, Any]]:
+    """Split the spec of a setting into one spec for each of the named algorithms."""
+    grids = validate(tables, ", ".join(setting)).grids()
+    runs = []
     for name, table in zip(algorithm_names(tables), algorithm_tables(tables), strict=True):
         if name in names:
             tune = {"tune": tables["tune"] | {"algorithm": grids[name]}} if name in grids else {}
-            runs.append(with_only(tables, table) | tune | {"name": ".".join((name, *setting))})
+            runs.append(with_only(tables, table) | tune | {"name": _run_name(name, setting)})
     return runs
 
 

@@ -17,6 +17,7 @@ from decentral.plotting.names import proper_name
 from decentral.plotting.style import BLUE, RED, STYLE
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 Setting = tuple[str, ...]
@@ -50,7 +51,9 @@ class Score(NamedTuple):
             for key, value in self.chosen.items()
             if key in self.edges
         ]
-        return "" if not at_limit else "o" if all(at_limit) else "!"
+        if not at_limit:
+            return ""
+        return "o" if all(at_limit) else "!"
 
 
 @dataclass(frozen=True)
@@ -81,7 +84,8 @@ class Leaderboard:
         The lowest final loss in a setting has rank 1, and a failed run ranks last.
         """
         means = [
-            [one.losses.mean() if one else np.inf for one in row.values()] for row in self.scores.values()
+            [score.losses.mean() if score else np.inf for score in row.values()]
+            for row in self.scores.values()
         ]
         ranks = scipy.stats.rankdata(means, axis=0).mean(1).tolist()
         return dict(sorted(zip(self.scores, ranks, strict=True), key=lambda pair: pair[1]))
@@ -96,7 +100,8 @@ class Leaderboard:
             score: The algorithm's result in this scenario, which is ``self.scores[algorithm][setting]``.
             setting: The scenario, which is one of :attr:`settings`.
         """
-        best = min((one.losses for row in self.scores.values() if (one := row[setting])), key=np.mean)
+        rivals = [row[setting] for row in self.scores.values()]
+        best = min((rival.losses for rival in rivals if rival), key=np.mean)
         interval = paired(score.losses, best).ratio_interval
         return score.losses is best or (interval is not None and interval[0] <= 1)
 
@@ -115,22 +120,24 @@ class Leaderboard:
             mean, half_width = map(float, mean_interval(score.losses))
             if format != "text":
                 return {"mean": mean, "half_width": None if np.isnan(half_width) else half_width}
-            return f"{mean:#.3g}{'*' * self.leads(score, setting) + score.edge_mark:<2}"
+            lead_mark = "*" if self.leads(score, setting) else ""
+            return f"{mean:#.3g}{lead_mark + score.edge_mark:<2}"
 
-        rows = {
-            name: {"rank": f"{rank:.1f}"}
-            | {" ".join(key): cell(one, key) for key, one in self.scores[name].items()}
-            for name, rank in self.ranks.items()
-        }
-        if format != "text":
-            return comparison_table(rows, format)
+        rows = {}
+        for name, rank in self.ranks.items():
+            cells = {" ".join(setting): cell(score, setting) for setting, score in self.scores[name].items()}
+            rows[name] = {"rank": f"{rank:.1f}", **cells}
+        return self._text_table(rows) if format == "text" else comparison_table(rows, format)
+
+    def _text_table(self, rows: Mapping[str, Mapping[str, str]]) -> str:
         # Each axis gets its own header line, because the full names of the settings would not fit on a screen.
         lines = [["", "", *(f"{label}  " for label in labels)] for labels in zip(*self.settings, strict=True)]
         lines[-1][:2] = "algorithm", "rank"
         lines += [[name, *row.values()] for name, row in rows.items()]
-        first, *widths = (max(map(len, column)) for column in zip(*lines, strict=True))
+        name_width, *widths = (max(map(len, column)) for column in zip(*lines, strict=True))
         text = (
-            " ".join([name.ljust(first), *map(str.rjust, rest, widths)]).rstrip() for name, *rest in lines
+            " ".join([name.ljust(name_width), *map(str.rjust, cells, widths)]).rstrip()
+            for name, *cells in lines
         )
         return "\n".join(text) + (
             "\nEntries are final training losses, averaged over the seeds. The rank is the mean over the settings.\n"
@@ -148,25 +155,17 @@ class Leaderboard:
         width = max(6.0, 1.5 + 1.7 * len(settings))
         with matplotlib.rc_context(STYLE):
             figure = Figure(figsize=(width, 2 + 0.2 * len(self.ranks)), layout="constrained")
-            row = figure.subplots(1, len(settings), sharey=True, squeeze=False)[0]
-            for axes, setting in zip(row, settings, strict=True):
-                for y, name in enumerate(self.ranks):
-                    if (score := self.scores[name][setting]) is None:
-                        axes.plot(0.97, y, "x", color=BLUE, transform=axes.get_yaxis_transform())
-                        continue
-                    color = RED if self.leads(score, setting) else BLUE
-                    face = "white" if score.edge_mark == "!" else color
-                    axes.plot([score.losses.min(), score.losses.max()], [y, y], color=color, linewidth=0.9)
-                    axes.plot(score.losses.mean(), y, "o", color=color, markerfacecolor=face, markersize=4)
-                axes.set(title=", ".join(setting), xlabel="final loss", xmargin=0.08)
-                if 0 < 10 * axes.dataLim.x0 < axes.dataLim.x1:
-                    axes.set_xscale("log")
+            panels = figure.subplots(1, len(settings), sharey=True, squeeze=False)[0]
+            first_of_task = {}
+            for axes, setting in zip(panels, settings, strict=True):
+                self._draw_setting(axes, setting)
                 # Settings of the same task have comparable losses.
-                if (first := row[[other[:1] for other in settings].index(setting[:1])]) is not axes:
+                first = first_of_task.setdefault(setting[:1], axes)
+                if first is not axes:
                     axes.sharex(first)
                     axes.autoscale(axis="x")
-            row[0].set_yticks(range(len(self.ranks)), [proper_name(name) for name in self.ranks])
-            row[0].set_ylim(len(self.ranks) - 0.4, -0.6)
+            panels[0].set_yticks(range(len(self.ranks)), [proper_name(name) for name in self.ranks])
+            panels[0].set_ylim(len(self.ranks) - 0.4, -0.6)
             figure.suptitle(
                 "Leaderboard (lower is better)", x=0.01, ha="left", fontsize=11, fontweight="bold"
             )
@@ -178,3 +177,17 @@ class Leaderboard:
                 textwrap.fill(note, int(17 * width)), x=0.01, ha="left", fontsize=7.5, color="#6b6b6b"
             )
         return figure
+
+    def _draw_setting(self, axes: Axes, setting: Setting) -> None:
+        for y, name in enumerate(self.ranks):
+            score = self.scores[name][setting]
+            if score is None:
+                axes.plot(0.97, y, "x", color=BLUE, transform=axes.get_yaxis_transform())
+                continue
+            color = RED if self.leads(score, setting) else BLUE
+            face = "white" if score.edge_mark == "!" else color
+            axes.plot([score.losses.min(), score.losses.max()], [y, y], color=color, linewidth=0.9)
+            axes.plot(score.losses.mean(), y, "o", color=color, markerfacecolor=face, markersize=4)
+        axes.set(title=", ".join(setting), xlabel="final loss", xmargin=0.08)
+        if 0 < 10 * axes.dataLim.x0 < axes.dataLim.x1:
+            axes.set_xscale("log")

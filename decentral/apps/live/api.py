@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -63,7 +64,7 @@ TRIAL_GRADIENTS = 30
 
 
 def require_live_extra() -> None:
-    """Raise :class:`MissingExtra` unless the optional packages that live runs need (pyzmq and flatbuffers) are installed."""
+    """Raise :class:`MissingExtra` unless pyzmq and flatbuffers are installed."""
     for module, package in (("zmq", "pyzmq"), ("flatbuffers", "flatbuffers")):
         try:
             importlib.import_module(module)
@@ -133,9 +134,17 @@ def live(
         # Poisson clocks need the time of a gradient in advance, which only a cluster states.
         protocol = Rendezvous()
     setup = user_setup(
-        problem, topology, algorithm, protocol, cluster=cluster, stop=stop, record=record, seeds=seeds, name=name,
+        problem,
+        topology,
+        algorithm,
+        protocol,
+        cluster=cluster,
+        stop=stop,
+        record=record,
+        seeds=seeds,
+        name=name,
         check_unused=cluster is not None,
-    )  # fmt: skip
+    )
     processes.check_protocols(setup.protocol)
     processes.check([setup])
     (setup,) = processes.run([setup], lambda name, trace, states: kept.update(states), progress=progress)
@@ -207,12 +216,13 @@ class Processes:
         """
         for setup in setups:
             check_setup(setup)
-        n, most = setups[0].problems[0].n_workers, available_bytes() // PROCESS_BYTES
-        if str(self.launcher).startswith("spawn") and n > most:
+        n = setups[0].problems[0].n_workers
+        max_processes = available_bytes() // PROCESS_BYTES
+        if str(self.launcher).startswith("spawn") and n > max_processes:
             raise Conflict(
                 "topology.n",
                 f"A live run needs one process for each of the {n} workers, but the memory of this machine holds only "
-                f"{most:.0f} processes. Use fewer workers, more machines (--launcher), or the simulator.",
+                f"{max_processes:.0f} processes. Use fewer workers, more machines (--launcher), or the simulator.",
                 n,
             )
         Wire(new_key(), self.listen).close()
@@ -241,12 +251,11 @@ class Processes:
 
         def keep(name: str, trace: Trace, kept: dict[int, Kept]) -> None:
             trace.save(folder / f"trace_{name}.npz")
-            arrays = ChainMap(*(own.arrays(seed) for seed, own in kept.items()))
+            arrays = ChainMap(*(states.arrays(seed) for seed, states in kept.items()))
             folders.write_arrays(folder / f"states_{name}.npz", arrays)
 
-        return dataclasses.replace(self, folder=self.folder or folder / "checkpoint").run(
-            setups, keep, progress=progress
-        )
+        processes = dataclasses.replace(self, folder=self.folder or folder / "checkpoint")
+        return processes.run(setups, keep, progress=progress)
 
     def run(
         self, setups: Sequence[Setup], keep: Callable[[str, Trace, dict[int, Kept]], Any], *, progress: bool
@@ -268,12 +277,13 @@ class Processes:
         measured = []
         with _logs(self.folder) as folder, launcher_from(self.launcher, folder) as (launcher, _):
             for setup in setups:
-                began = time.perf_counter()
-                one = partial(self._run_seed, launcher, folder)
-                events, kept, environments = _run_seeds(one, setup, setup.name if progress else "")
-                trace, wall_s = merge(events), time.perf_counter() - began
+                began_s = time.perf_counter()
+                run_seed = partial(self._run_seed, launcher, folder)
+                traces, kept, environments = _run_seeds(run_seed, setup, setup.name if progress else "")
+                trace = merge(traces)
+                wall_s = time.perf_counter() - began_s
                 keep(setup.name, trace, dict(zip(setup.seeds, kept, strict=True)))
-                require_gradients(trace, [None] * len(events))
+                require_gradients(trace, [None] * len(traces))
                 measured.append(
                     dataclasses.replace(
                         setup,
@@ -286,51 +296,56 @@ class Processes:
         return measured
 
     def _run_seed(
-        self, launcher: Launcher, folder: Path, run: Setup, title: str,
-        seed: int, problem: Problem, algorithm: Algorithm, environment: Environment,
-    ) -> tuple[Trace, Kept]:  # fmt: skip
-        roles, n, key = roles_of(run.protocol, environment), problem.n_workers, new_key()
+        self,
+        launcher: Launcher,
+        folder: Path,
+        run: Setup,
+        title: str,
+        seed: int,
+        problem: Problem,
+        algorithm: Algorithm,
+        environment: Environment,
+    ) -> tuple[Trace, Kept]:
+        roles = roles_of(run.protocol, environment)
+        n = problem.n_workers
+        key = new_key()
         code, initial, _ = at_start(roles.ops, problem, algorithm, environment, seed)
-        layout = f"{title}, seed {seed}: {n} workers " + "{percentage:3.0f}%|{bar}| [{elapsed}]"
+        bar_format = f"{title}, seed {seed}: {n} workers " + "{percentage:3.0f}%|{bar}| [{elapsed}]"
         with (
             contextlib.closing(Wire(key, self.listen)) as wire,
-            bar(shown=bool(title), total=1.0, bar_format=layout) as shown,
+            bar(shown=bool(title), total=1.0, bar_format=bar_format) as progress_bar,
         ):
-            paced, logs = run.cluster is not None, Path(tempfile.mkdtemp(dir=folder))
             job = Job(
                 code,
                 run.protocol,
                 environment,
                 run.stop,
                 seed,
-                paced,
-                self.clock_error,
-                logs,
-                key,
-                wire.address,
+                paced=run.cluster is not None,
+                clock_error=self.clock_error,
+                folder=Path(tempfile.mkdtemp(dir=folder)),
+                key=key,
+                address=wire.address,
             )
 
-            def launch(node: int, attempt: int) -> Any:
-                return submit(
-                    launcher,
-                    "decentral.apps.live.roles:take_part",
-                    job,
-                    node,
-                    attempt,
-                    initial[place_of(node, initial)],
-                )
+            def launch(node: int, attempt: int) -> Future:
+                state = initial[place_of(node, initial)]
+                return submit(launcher, "decentral.apps.live.roles:take_part", job, node, attempt, state)
 
-            weigh = partial(averaging_weights, worker_weights([problem], n), n)
             caller = Caller(
-                n + bool(roles.server), launch, self.wait_s, weigh, lambda done: shown.update(done - shown.n)
+                nodes=n + 1 if roles.server else n,
+                launch=launch,
+                wait_s=self.wait_s,
+                weigh=partial(averaging_weights, worker_weights([problem], n), n),
+                progress=lambda fraction: progress_bar.update(fraction - progress_bar.n),
             )
-            final = roles.coordinator(job, wire, caller).run()
-        return merged(job, roles.ops, final)
+            final_states = roles.coordinator(job, wire, caller).run()
+        return merged(job, roles.ops, final_states)
 
 
 @contextlib.contextmanager
 def _logs(parent: str | Path | None) -> Iterator[Path]:
-    """Create a temporary folder for the logs of the processes. It is deleted at the end unless the run fails."""
+    """Create a temporary folder for the logs, which is kept only if the run fails."""
     with files.blaming(parent or tempfile.gettempdir(), "folder", "a writable folder", "{error}."):
         folder = Path(tempfile.mkdtemp(prefix="live-", dir=parent)).absolute()
     try:
@@ -341,44 +356,35 @@ def _logs(parent: str | Path | None) -> Iterator[Path]:
 
 
 def _run_seeds(
-    one: Callable, run: Setup, title: str
-) -> tuple[list[Trace], Sequence[Kept], list[Environment]]:
-    """Run one algorithm on real processes, once for each seed.
-
-    Args:
-        one: The function that executes a single seed.
-        run: The inputs of the run.
-        title: The title of the progress bar, or an empty string to show no bar.
-
-    Returns:
-        Three sequences ``(traces, kept, environments)`` with one item per seed.
-
-        * A trace lists the events that occurred.
-        * An item of ``kept`` holds the checksums and final states that the processes logged.
-        * An environment holds the run's rates and its unit of time, which is the mean time per gradient.
-    """
-    problems, algorithms, environments = run.problems, run.algorithms, list(run.environments)
-
-    def timed_by(trace: Trace) -> list[Environment]:
-        return [
-            environment.with_time_unit(1 / (trace.realized_rates()["gradient"] or 1.0))
-            for environment in environments
-        ]
-
+    run_seed: Callable[..., tuple[Trace, Kept]], run: Setup, title: str
+) -> tuple[list[Trace], list[Kept], list[Environment]]:
+    """Run every seed, and return the traces, the logged states and the environments with their unit of time."""
+    environments = list(run.environments)
     # An emulated cluster specifies the mean time per gradient. Without one, this time is measured on the real processes.
-    unknown = run.cluster is None
-    if unknown and flows(problems[0], algorithms[0]):
-        trial = dataclasses.replace(run, stop=StopAtGradients(TRIAL_GRADIENTS * problems[0].n_workers))
-        environments, unknown = (
-            timed_by(one(trial, "", run.seeds[0], problems[0], algorithms[0], environments[0])[0]),
-            False,
+    knows_time_unit = run.cluster is not None
+    if not knows_time_unit and flows(run.problems[0], run.algorithms[0]):
+        trial = dataclasses.replace(run, stop=StopAtGradients(TRIAL_GRADIENTS * run.problems[0].n_workers))
+        trial_trace, _ = run_seed(
+            trial, "", run.seeds[0], run.problems[0], run.algorithms[0], environments[0]
         )
-    traces, kept = zip(
-        *map(partial(one, run, title), run.seeds, problems, algorithms, environments), strict=True
-    )
-    environments = timed_by(traces[0]) if unknown else environments
-    marked = [
+        environments = _with_measured_time_unit(environments, trial_trace)
+        knows_time_unit = True
+
+    traces = []
+    logged_states = []
+    for seed_inputs in zip(run.seeds, run.problems, run.algorithms, environments, strict=True):
+        trace, states = run_seed(run, title, *seed_inputs)
+        traces.append(trace)
+        logged_states.append(states)
+    if not knows_time_unit:
+        environments = _with_measured_time_unit(environments, traces[0])
+    marked_traces = [
         dataclasses.replace(trace, replicas=(environment.marked(trace.replicas[0]),))
         for trace, environment in zip(traces, environments, strict=True)
     ]
-    return marked, kept, environments
+    return marked_traces, logged_states, environments
+
+
+def _with_measured_time_unit(environments: list[Environment], trace: Trace) -> list[Environment]:
+    gradients_per_s = trace.realized_rates()["gradient"] or 1.0
+    return [environment.with_time_unit(1 / gradients_per_s) for environment in environments]

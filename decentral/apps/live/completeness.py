@@ -11,45 +11,24 @@ State = tuple[int, int]
 
 
 def required_states(trace: Trace, replicated: bool) -> dict[State, bool]:
-    """List the states that should appear in the logs of a live run, so that verification can detect missing ones.
+    """Map each state that one seed writes, in order, to whether its log entry is optional.
 
-    A process logs checksums of its state after each event that changes it. Normally this log entry is required. It is
-    optional after a collective operation, such as an all-reduce, because a worker may die or stop before it applies the
-    result. If a later event reads that result, the worker must have applied it, and the entry is required again.
-
-    Args:
-        trace: The events of one seed.
-        replicated: Whether every worker holds a copy of one global model, as in all-reduce.
-
-    Returns:
-        A dictionary with a key ``(event, node)`` for each state that is written, in the order of the events. ``event`` is an
-        index into ``trace``, and ``node`` is the rank of a worker or the server. The value is True if the log entry is
-        optional, and False if it is required.
+    An entry is optional after a collective, which a worker may not live to apply, unless a later event reads its result.
+    ``replicated`` means that every worker holds a copy of one global model, as in all-reduce.
     """
-    required: dict[State, bool] = {}
+    is_optional: dict[State, bool] = {}
     unread: dict[int, State] = {}
-    for event, node, reads, writes, collective in _accesses(trace, replicated):
+    for event, node, reads, writes, is_collective in _accesses(trace, replicated):
         if reads and node in unread:
-            required[unread.pop(node)] = False
+            is_optional[unread.pop(node)] = False
         if writes:
-            required[event, node] = collective
+            is_optional[event, node] = is_collective
             unread[node] = event, node
-    return dict(sorted(required.items()))
+    return dict(sorted(is_optional.items()))
 
 
 def _accesses(trace: Trace, replicated: bool) -> Iterator[tuple[int, int, bool, bool, bool]]:
-    """List which states of the workers and the server each event of a live run reads or writes.
-
-    ``trace`` holds the events. ``replicated`` is true if all workers hold copies of one global model, as in all-reduce.
-
-    Yields:
-        One tuple ``(event, node, reads, writes, collective)`` for each state that an event uses.
-
-        * ``event`` is the index of the event in ``trace``.
-        * ``node`` is the owner of the state: 0 to n - 1 for the n workers, or n for the server.
-        * ``reads`` and ``writes`` are booleans that tell how the state is used.
-        * ``collective`` is true if the event is a collective operation, such as an all-reduce.
-    """
+    """Yield ``(event, node, reads, writes, is_collective)`` for each state that an event uses."""
     server = trace.n_workers
     for event, (code, operands) in enumerate(zip(trace.op.tolist(), trace.operands.tolist(), strict=True)):
         op = trace.ops[code]

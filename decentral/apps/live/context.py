@@ -22,10 +22,7 @@ _CANNOT_OBSERVE = (
 
 
 def encode_plain(value: Any) -> Any:
-    """Convert plain Python data into nested lists for JSON, from which ``decode_plain`` restores the original types.
-
-    JSON has no tuples, sets or non-string keys. Each container therefore becomes a list that starts with the name of its type.
-    """
+    """Encode containers for JSON, as lists that start with the name of their type."""
     kind = type(value).__name__
     if kind not in _CONTAINERS:
         return value
@@ -38,15 +35,9 @@ def decode_plain(value: Any) -> Any:
 
 
 class LiveContext(Context):
-    """The implementation of :class:`~decentral.protocol.Context` for runs on real processes.
+    """A :class:`~decentral.protocol.Context` whose actions really happen.
 
-    A protocol defines each worker, server or coordinator as a node object, which calls its context to compute gradients, send
-    messages and set timers. This context really performs these actions instead of simulating them. The base class documents the
-    methods.
-
-    Attributes:
-        slots: A dictionary with the tensors of each gradient and message that this process holds. The keys are unique buffer
-            names (slots).
+    ``slots`` holds the tensors of each gradient and message in this process, by the unique name of its buffer.
     """
 
     is_live = True
@@ -61,7 +52,8 @@ class LiveContext(Context):
         self._unrecorded = {op.name for op in self.protocol.unrecorded_ops(self.environment)}
         self._deferred: deque[tuple[Callable, tuple]] = deque()
         self._starting: Callable[[], None] | None = None
-        self._at_own_model, self._started_ns = False, 0
+        self._at_own_model = False
+        self._started_ns = 0
         self._called_ns: int | None = None
 
     @property
@@ -75,14 +67,12 @@ class LiveContext(Context):
         raise ProtocolError(_CANNOT_OBSERVE)
 
     def settle(self) -> None:
-        """Run the calls that the protocol has postponed with ``defer``.
-
-        Then start a gradient computation if the protocol has requested one.
-        """
+        """Run the deferred calls, and then start the requested gradient, if any."""
         while self._deferred:
             function, arguments = self._deferred.popleft()
             function(*arguments)
-        start, self._starting = self._starting, None
+        start = self._starting
+        self._starting = None
         if start is not None:
             self._started_ns = self.now_ns
             start()
@@ -102,30 +92,36 @@ class LiveContext(Context):
             )
         self._execute(op, (a, b, c, d, e), took_ns=took_ns)
 
-    def _execute(self, op: Op, given: Sequence[Any], **fields: Any) -> None:
-        process, names, values, outputs = self._process, [], [], []
-        for operand, value in zip(op.operands, given, strict=False):
-            is_slot = operand.bank not in ("worker", "server")
-            names.append(str(value) if is_slot else int(value))
-            if is_slot and operand.closes:
+    def _execute(self, op: Op, operands: Sequence[Any], **fields: Any) -> None:
+        names = []
+        inputs = []
+        output_slots = []
+        for operand, value in zip(op.operands, operands, strict=False):
+            if operand.bank in ("worker", "server"):
+                names.append(int(value))
+                continue
+            names.append(str(value))
+            if operand.closes:
                 content = self.slots.pop(value, []) + self._offered.pop(value, [])
-                values += [content] if operand.reads else []
-            elif is_slot and operand.opens:
-                outputs.append(value)
-        recorded = op.name not in self._unrecorded
+                if operand.reads:
+                    inputs.append(content)
+            elif operand.opens:
+                output_slots.append(value)
+
+        process = self._process
+        is_recorded = op.name not in self._unrecorded
         # The gradient of an evaluate event has been computed by compute_at, in the worker's other thread.
         if op.name != EVALUATE.name and parts_of(op):
-            self.slots.update(
-                zip(outputs, process.do(op, names, *values, recorded=recorded, **fields), strict=True)
-            )
+            outputs = process.do(op, names, *inputs, recorded=is_recorded, **fields)
+            self.slots.update(zip(output_slots, outputs, strict=True))
             if op.name == PULL.name:
-                self._continue_model_state(int(given[0]), outputs[0])
-        elif recorded:
+                self._continue_model_state(int(operands[0]), output_slots[0])
+        elif is_recorded:
             process.log(process.stamp(), op.name, *names, **fields)
             process.counts[op.name, names[0]] += 1
 
     def _continue_model_state(self, worker: int, point: Slot) -> None:
-        """Let a worker's next forward pass start from the statistics of its last gradient that waits for the current step."""
+        """Give a pulled point the model state of the worker's last gradient of this step."""
         self._senders = {slot: sender for slot, sender in self._senders.items() if slot in self.slots}
         for slot, sender in reversed(self._senders.items()):
             if sender == worker:
@@ -139,8 +135,10 @@ class LiveContext(Context):
     ) -> None:
         process = self._process
         mean = process.kernels.mean_gradient(workers, weights, [self.slots.pop(slot) for slot in slots])
-        time_ns, table = process.stamp(), ([-1] * len(workers), workers, weights)
-        count, elapsed = process.counts[STEP.name, 0], process.elapsed(time_ns)
+        time_ns = process.stamp()
+        table = ([-1] * len(workers), workers, weights)
+        count = process.counts[STEP.name, 0]
+        elapsed = process.elapsed(time_ns)
         (state,) = process.kernels(APPLY_MEAN, 0, count, process.state, mean, elapsed=elapsed)
         process.write(state, time_ns, STEP.name, 0, 0, took_ns=took_ns, table=table)
         process.counts[STEP.name, 0] += 1
@@ -177,7 +175,10 @@ class LiveContext(Context):
         self._process.at(time_ns, function, argument)
 
     def defer(self, function: Callable[..., None], *arguments: Any, first: bool = False) -> None:
-        (self._deferred.appendleft if first else self._deferred.append)((function, arguments))
+        if first:
+            self._deferred.appendleft((function, arguments))
+        else:
+            self._deferred.append((function, arguments))
 
     def recovery_ns(self, worker: int) -> int:
         if worker != self.rank:
@@ -201,8 +202,9 @@ class LiveContext(Context):
     def offer(self, link: Link, outbound: int, inbound: int) -> None:
         ends = sorted([(self.rank, str(inbound)), (link.target, str(outbound))])
         match = [*(end for end, _ in ends), *(slot for _, slot in ends)]
-        (twice,) = self._process.do(OFFER, [self.rank, str(inbound)], match=match)
-        self.slots[outbound] = self._offered[inbound] = twice[: len(twice) // 2]
+        # The kernel returns two copies of the message.
+        (copies,) = self._process.do(OFFER, [self.rank, str(inbound)], match=match)
+        self.slots[outbound] = self._offered[inbound] = copies[: len(copies) // 2]
 
     def transmit(
         self,
@@ -214,7 +216,8 @@ class LiveContext(Context):
         on_departure: Callable[[Message], None] | None = None,
     ) -> Message:
         process = self._process
-        (transmission_ns, lost), receiver = link.draw(), process.peers.get(link.target)
+        transmission_ns, lost = link.draw()
+        receiver = process.peers.get(link.target)
         message = Message(self.rank, slot, tag, self._origin_ns, lost)
 
         def post(route: dict) -> None:
@@ -240,11 +243,7 @@ class LiveContext(Context):
     def unpack(
         self, sender: int, tensors: Tensors, slot: Slot | None, tag: Any, sent_ns: int, lost: bool
     ) -> Message:
-        """Wrap data from another process in a ``Message``, the object that the protocol's handlers receive.
-
-        A ``Message`` refers to its payload by name instead of containing it. This method therefore also stores the payload
-        ``tensors`` in the dictionary ``self.slots``, under the name ``slot``. If ``slot`` is None, there is no payload.
-        """
+        """Store a received payload under its slot, and return the ``Message`` that refers to it."""
         if slot is not None:
             self.slots[slot] = tensors
             if STEP.name in self._recorded and self.rank == self._process.job.n:
@@ -266,26 +265,25 @@ class LiveContext(Context):
 
     def compute_at(self, slot: Slot, on_done: Callable[[int], None], index: int | None = None) -> None:
         def finish(gradient: Tensors, took_ns: int) -> None:
-            self.is_computing, self.slots[slot] = False, gradient
+            self.is_computing = False
+            self.slots[slot] = gradient
             on_done(took_ns)
 
         if self.is_up and not self.is_computing:
             count = self._process.counts[EVALUATE.name, self.rank] if index is None else index
-            self.is_computing, self._at_own_model = True, False
+            self.is_computing = True
+            self._at_own_model = False
             self._starting = lambda: self._process.compute(slot, self.slots[slot], count, finish)
 
     def stop_gradient(self) -> int | None:
         had_begun = self.is_computing and self._starting is None
-        self.is_computing, self._starting = False, None
+        self.is_computing = False
+        self._starting = None
         self._process.cancel_gradient()
         return self.now_ns - self._started_ns if had_begun else None
 
     def crash(self) -> None:
-        """Begin an emulated outage of this worker: notify the protocol, and cancel the gradient computation in progress.
-
-        If that gradient was being computed on the worker's own model, it is logged as discarded, and a new one is started
-        automatically after the outage.
-        """
+        """Begin an outage. A gradient at the worker's own model is discarded, and restarts afterwards."""
         interrupted = self.is_computing and self._at_own_model
         if interrupted:
             self._process.lose_gradient()

@@ -10,6 +10,7 @@ import time
 import warnings
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any, NamedTuple
 
 from decentral.apps.live.job import Job, Tensors
@@ -45,7 +46,7 @@ class Caller(NamedTuple):
     """
 
     nodes: int
-    launch: Callable[[int, int], Any]
+    launch: Callable[[int, int], Future]
     wait_s: float
     weigh: Callable[[tuple], list[float]]
     progress: Callable[[float], Any]
@@ -63,9 +64,11 @@ class Coordinator(Process):
 
     def __init__(self, job: Job, wire: Wire, caller: Caller) -> None:
         super().__init__(job, COORDINATOR, wire)
-        self.caller, self.up, self.gradients = caller, set[int](), 0
+        self.caller = caller
+        self.up = set[int]()
+        self.gradients = 0
         self._absent: set[int] = set()
-        self._futures: dict[int, Any] = {}
+        self._futures: dict[int, Future] = {}
         self._attempts: dict[int, int] = {}
         self._exiting: set[int] = set()
         self._evicted: set[int] = set()
@@ -73,30 +76,17 @@ class Coordinator(Process):
         self._stopping = False
         self._final: dict[int, Tensors] = {}
         self._last_message_s: dict[int, float] = {}
-        self._deaths, self._running = Counter[int](), False
-        self._progress = 0, time.monotonic()
+        self._deaths = Counter[int]()
+        self._running = False
+        self._fraction_done = 0.0
+        self._last_progress_s = time.monotonic()
         self._watchdog = Watchdog(max_step_s=2 * BEAT_S)
 
     def run(self) -> dict[int, Tensors]:
-        """Execute the whole live run, and return the final state of each worker or server that was alive at its end.
-
-        Raises:
-            RunFailed: A process did not start or raised an error, or it was lost and the algorithm cannot continue without it.
-        """
+        """Execute the run, and return the final states of the processes that survived."""
         try:
-            for node in range(self.caller.nodes):
-                self._launch(node)
-                # Submitting all jobs can take longer than the lease of the first process.
-                while message := self.wire.receive(0):
-                    self.handle(*message)
-                self._broadcast("beat")
-            self.serve(lambda: len(self.peers) == self.caller.nodes)
-            self._broadcast("connect", peers=self._known())
-            time.sleep(BEAT_S)  # Let the handshakes finish, so that they do not delay the first messages.
-            self.clock.start()
-            self._running, self._progress = True, (0, time.monotonic())
-            self._watchdog.tick(time.monotonic())
-            self._broadcast("start", peers=self._known(), late=False)
+            self._launch_all()
+            self._start_all()
             with contextlib.suppress(Over):
                 self.lead()
             self._finish()
@@ -113,6 +103,26 @@ class Coordinator(Process):
     def lead(self) -> None:
         """Handle messages until the run stops. Subclasses override this method to direct the workers."""
         self.serve()
+
+    def _launch_all(self) -> None:
+        """Launch every process, and wait until each has reported."""
+        for node in range(self.caller.nodes):
+            self._launch(node)
+            # Submitting all jobs can take longer than the lease of the first process.
+            while message := self.wire.receive(0):
+                self.handle(*message)
+            self._broadcast("beat")
+        self.serve(lambda: len(self.peers) == self.caller.nodes)
+
+    def _start_all(self) -> None:
+        self._broadcast("connect", peers=self._known())
+        time.sleep(BEAT_S)  # Let the handshakes finish, so that they do not delay the first messages.
+        self.clock.start()
+        self._running = True
+        self._fraction_done = 0.0
+        self._last_progress_s = time.monotonic()
+        self._watchdog.tick(time.monotonic())
+        self._broadcast("start", peers=self._known(), late=False)
 
     def _launch(self, node: int) -> None:
         self._attempts[node] = self._attempts.get(node, -1) + 1
@@ -134,9 +144,12 @@ class Coordinator(Process):
         while self._futures and time.monotonic() < deadline_s:
             lost |= self._ended()
             message = self.wire.receive(BEAT_S / 10)
-            if message and message[0]["what"] == "hello":
-                self.post(message[0]["fields"]["address"], "stop")
-                lost[message[0]["sender"]] = "died"
+            if message is None:
+                continue
+            header, _ = message
+            if header["what"] == "hello":
+                self.post(header["fields"]["address"], "stop")
+                lost[header["sender"]] = "died"
         lost |= dict.fromkeys(self._futures, f"did not respond to the stop signal within {SILENT_S:g} s")
         for node in sorted(lost.keys() & self.peers.keys()):
             self._handle_loss(node, lost[node])
@@ -174,7 +187,8 @@ class Coordinator(Process):
                 continue
             self._last_message_s.pop(node, None)
             self._watchdog.ended(node)
-            self._final |= {} if outcome.value is None else {node: outcome.value}
+            if outcome.value is not None:
+                self._final[node] = outcome.value
         return lost
 
     def _unresponsive(self, now_s: float) -> dict[int, str]:
@@ -191,7 +205,7 @@ class Coordinator(Process):
 
     def beat(self) -> None:
         """Send heartbeats, replace lost processes, and end the run when its stop condition is met."""
-        now_s, stop = time.monotonic(), self.job.stop
+        now_s = time.monotonic()
         if self._running:
             self._watchdog.tick(now_s)
         ended = self._ended()
@@ -201,18 +215,23 @@ class Coordinator(Process):
             if self._is_replaceable(node):
                 self._launch(node)
         self._broadcast("beat")
-        done = (
-            self.clock.now_ns() / 1e9 / stop.time_s
-            if isinstance(stop, StopAtTime)
+        self._check_progress(now_s)
+
+    def _check_progress(self, now_s: float) -> None:
+        """Report the progress, and end a run that is complete or has stalled."""
+        stop = self.job.stop
+        if isinstance(stop, StopAtTime):
+            fraction = self.clock.now_ns() / 1e9 / stop.time_s
+        else:
             # The communication of the last round is over when the first gradient of the next one is reported.
-            else self.gradients / (stop.gradients + self.job.completes_rounds)
-        )
-        self.caller.progress(min(done, 1.0))
-        if done >= 1:
+            fraction = self.gradients / (stop.gradients + self.job.completes_rounds)
+        self.caller.progress(min(fraction, 1.0))
+        if fraction >= 1:
             raise Over
-        if done > self._progress[0]:
-            self._progress = done, now_s
-        elif now_s - self._progress[1] > self.caller.wait_s:
+        if fraction > self._fraction_done:
+            self._fraction_done = fraction
+            self._last_progress_s = now_s
+        elif now_s - self._last_progress_s > self.caller.wait_s:
             started = f"all {self.caller.nodes} processes must run at the same time, but only {len(self.peers)} started"
             what = "no gradient was applied" if self._running else started
             raise RunFailed(f"live: {what} in {self.caller.wait_s:g} s. To wait longer, use --wait SECONDS.")
@@ -222,24 +241,13 @@ class Coordinator(Process):
         return self._deaths[node] < LIVES and node not in self._evicted
 
     def _handle_loss(self, node: int, reason: str) -> None:
-        """Log the loss of the worker or server process with rank ``node``, and notify the other processes.
-
-        Raises:
-            RunFailed: The run has not started yet, or it cannot continue without that process.
-        """
+        """Warn of a lost process and remove it, or fail if the run cannot continue without it."""
         message = f"the process of {self._name(node)} {reason}"
         advice = "Check its machine, its free memory and the network, and run again."
         if not self._running:
             raise RunFailed(f"live: before the run started, {message}. {advice}")
         message = f"live: at {self.clock.now_ns() / 1e9:.3g} s, {message}"
-        requirements = self.requirements
-        if (
-            node == self.job.n
-            or self.peers.keys() == {node}
-            or requirements.conserved_sum
-            or requirements.fixed_weights
-            or requirements.exact_rounds
-        ):
+        if self._is_indispensable(node):
             raise RunFailed(
                 f"{message}, and the run cannot continue without the state that it held. {advice}"
             )
@@ -251,16 +259,26 @@ class Coordinator(Process):
         else:
             consequence = "the run continues without this worker"
         warnings.warn(f"{message}; {consequence}.", stacklevel=2)
-        if node not in self.peers:
-            return
+        if node in self.peers:
+            self._remove(node)
+
+    def _is_indispensable(self, node: int) -> bool:
+        if node == self.job.n or self.peers.keys() == {node}:
+            return True
+        requirements = self.requirements
+        return bool(requirements.conserved_sum or requirements.fixed_weights or requirements.exact_rounds)
+
+    def _remove(self, node: int) -> None:
+        """Forget a lost process, log its death after its last event, and notify the others."""
         peer = self.peers.pop(node)
         self.wire.forget(peer.address)
         self._last_message_s.pop(node, None)
         self._exiting.discard(node)
         self._watchdog.died(node)
         seal(path_of(self.job.folder, node, peer.life))
-        for line in read_lines(self.job.folder, node)[-1:]:
-            self.clock.advance_to(line["time_ns"])
+        lines = read_lines(self.job.folder, node)
+        if lines:
+            self.clock.advance_to(lines[-1]["time_ns"])
         self.cause_ns = min(self.clock.now_ns(), self.job.horizon_ns)
         self.log(self.cause_ns, GONE, node)
         if self._stopping:
@@ -270,7 +288,7 @@ class Coordinator(Process):
             self.gone(node)
 
     def gone(self, worker: int) -> None:
-        """Handle the death of a worker's process by removing the worker from the set of active workers."""
+        """Treat the death of a worker's process as an outage."""
         self.on_down(worker)
 
     def handle(self, header: dict[str, Any], tensors: Tensors) -> None:
@@ -283,10 +301,7 @@ class Coordinator(Process):
             self._watchdog.note_message(node)
 
     def on_hello(self, node: int, address: str, life: str, attempt: int) -> None:
-        """Register a process that reports that it has been launched.
-
-        If the run is already in progress, also announce the new process to the others and send it the start signal.
-        """
+        """Register a launched process. During the run, also announce it and start it."""
         # Dask restarts the task of a lost process by itself, before or after the coordinator notices the loss.
         if node not in self._futures or attempt != self._attempts[node]:
             self.post(address, "stop")
@@ -325,15 +340,11 @@ class Coordinator(Process):
         self.send_to(evicted, "evict", reason=f"lost its connection to {self._name(other)}")
 
     def on_copy(self, worker: int, source: int, **asked: Any) -> None:
-        """Forward the request of ``worker`` for a copy of the state of the worker ``source``.
-
-        A worker makes this request to recover from an outage. It is sent through the coordinator so that it cannot overtake the
-        coordinator's earlier messages to ``source``.
-        """
+        """Forward a request for a state, so that it cannot overtake earlier orders to ``source``."""
         self.send_to(source, "copy", worker=worker, **asked)
 
     def on_up(self, worker: int) -> None:
-        """Add a worker to the set of active workers, after it reports that it has started or recovered from an outage."""
+        """Note that a worker has started or recovered."""
         self.up.add(worker)
         self.admit({worker})
 
@@ -344,7 +355,7 @@ class Coordinator(Process):
         self._absent -= workers
 
     def on_down(self, worker: int) -> None:
-        """Remove a worker from the set of active workers, after it reports that its outage has begun."""
+        """Note that a worker's outage has begun."""
         self.up.discard(worker)
         self._log_departure(worker, self.stamp())
 

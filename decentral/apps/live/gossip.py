@@ -275,7 +275,10 @@ class GossipLeader(Host, Coordinator):
             pairs = random_pairs(self.job.seed, self.job.n, number)
         else:
             pairs = schedule.pairs(number % schedule.period)
-        return _Step([link for low, high in pairs.tolist() for link in ((low, high), (high, low))], None)
+        links = []
+        for low, high in pairs.tolist():
+            links += [(low, high), (high, low)]
+        return _Step(links, None)
 
     def _begin_step(self, worker: int, position: _Position) -> None:
         number = position.step

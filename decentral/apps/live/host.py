@@ -16,11 +16,7 @@ from decentral.trace.ops import RESET
 
 
 class Host(Process):
-    """A process of a live run that executes one node of a message-driven protocol.
-
-    The node is the object that holds the protocol's logic for one worker, server or coordinator. The process passes each incoming
-    message to the node's handlers.
-    """
+    """A process that executes one node."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -29,18 +25,15 @@ class Host(Process):
         self.ctx._attach(shared.protocol.nodes(shared.environment, shared.seed)[self.number])
 
     def settle(self) -> None:
-        """Run the calls that the protocol postponed until the end of the current message handler or timer."""
+        """Run the calls that the node has deferred."""
         self.ctx.settle()
 
     def on_call(self, sender: int, method: str, arguments: list, called_ns: int) -> None:
-        """Handle a remote procedure call, which the protocol's code in another process has made with ``ctx.notify``.
-
-        The method named ``method`` is called with the decoded ``arguments`` on the protocol's object in this process.
-        """
+        """Call the node's method that another process has requested with ``ctx.notify``."""
         self.ctx.run_call(method, decode_plain(arguments), called_ns)
 
     def on_arrival(self, sender: int, tensors: Tensors, **fields: Any) -> None:
-        """Pass a message to the protocol's ``on_arrival`` handler, now that its emulated network delay has elapsed."""
+        """Give the node a message whose emulated delay has elapsed."""
         self.ctx.node.on_arrival(self.ctx.unpack(sender, tensors, **fields))
 
     def on_returned(self, sender: int, tensors: Tensors, **fields: Any) -> None:
@@ -48,17 +41,13 @@ class Host(Process):
         self.ctx.node.on_returned(self.ctx.unpack(self.number, tensors, **fields))
 
     def gone(self, worker: int) -> None:
-        """Tell the protocol that the process of ``worker`` has died, by calling its handler ``on_process_lost``."""
+        """Tell the node that a worker's process has died."""
         super().gone(worker)
         self.ctx.node.on_process_lost(worker)
 
 
 class CoordinatorHost(Host, Coordinator):
-    """The supervising process of a live run, for a protocol that has central logic such as the pairing of workers.
-
-    Besides starting and stopping the workers, this process executes that central logic. It is the user's own Python process,
-    from which the run was started.
-    """
+    """The coordinator of a protocol that has central logic, such as the pairing of workers."""
 
     def lead(self) -> None:
         """Start the protocol's coordinator logic, and pass messages to it until the run stops."""
@@ -67,7 +56,7 @@ class CoordinatorHost(Host, Coordinator):
 
 
 class ServerHost(Host, Holder):
-    """The process of a live run that holds the state of the parameter server and executes the server's part of the protocol."""
+    """The process of the parameter server."""
 
     def begin(self, late: bool) -> None:
         """Start the server's part of the protocol at the beginning of the run."""
@@ -75,22 +64,17 @@ class ServerHost(Host, Holder):
 
 
 class WorkerHost(Host, Worker):
-    """The process of a live run that holds one worker's state and executes this worker's part of a message-driven protocol.
-
-    If the process replaces one that has died, it first obtains a model, and only then starts the protocol.
-    """
+    """The process of a worker. A replacement obtains a model before it starts its node."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         ops = self.protocol.ops(self.job.environment)
-        self._has_model, self._restores = any(op.is_of_workers for op in ops), RESET in ops
+        self._has_model = any(op.is_of_workers for op in ops)
+        self._restores = RESET in ops
         self.ctx.is_up = self._has_started = False
 
     def begin(self, late: bool) -> None:
-        """Start this worker's part of the protocol. ``late`` is true if this process replaces a dead one during the run.
-
-        If an outage begins at time 0, the worker first starts and then goes down immediately, as it does in the simulator.
-        """
+        """Start the node. As in the simulator, it starts even if an outage begins at time 0."""
         super().begin(late)
         if self.in_outage and not late:
             self.proceed()
@@ -103,11 +87,7 @@ class WorkerHost(Host, Worker):
             self.ctx.node.on_process_lost(worker)
 
     def come_back(self, how: str) -> None:
-        """Restore this worker's model after an outage, as the simulator does, and bring the worker up.
-
-        ``how`` is ``"keep"`` (keep the model), ``"reset"`` (return to the initial model) or ``"copy"`` (copy a neighbor's model).
-        A process that replaces a dead one uses ``"copy"``.
-        """
+        """Restore the model after an outage, as the simulator does, and bring the worker up."""
         if not self._has_model:
             self.go_up()
         elif self.stateless or (self._restores and not self.requirements.common_state):
@@ -129,9 +109,6 @@ class WorkerHost(Host, Worker):
             self.ctx.crash()
 
     def on_returned(self, sender: int, tensors: Tensors, **fields: Any) -> None:
-        """Tell the protocol that a message from this worker was not delivered and has been sent back.
-
-        Nothing happens if this process has just replaced a dead one and has no model yet.
-        """
+        """Give the node an undelivered message, unless this process has no model yet."""
         if not self.stateless:
             super().on_returned(sender, tensors, **fields)

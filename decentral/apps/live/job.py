@@ -125,10 +125,12 @@ class Job:
         If the run stops after a number of gradients, its duration is not known in advance. The outages are then drawn for 100
         times the expected duration.
         """
-        faults, stop, rate = self.cluster.faults, self.stop, self.n * self.environment.gradients_per_s
-        span_s = stop.time_s if isinstance(stop, StopAtTime) else 100 * stop.gradients / rate
-        if not isinstance(stop, StopAtTime):
+        faults = self.cluster.faults
+        if isinstance(self.stop, StopAtTime):
+            span_s = self.stop.time_s
+        else:
+            span_s = 100 * self.stop.gradients / (self.n * self.environment.gradients_per_s)
             span_s += sum(end - begin for begin, end in faults.all_down_s(self.n).tolist() if end < math.inf)
-        start, down_ns, up_ns = faults.outages(self.seed, self.n, span_s)
-        both = list(zip(down_ns.tolist(), up_ns.tolist(), strict=True))
-        return [both[start[worker] : start[worker + 1]] for worker in range(self.n)]
+        offsets, down_ns, up_ns = faults.outages(self.seed, self.n, span_s)
+        intervals = list(zip(down_ns.tolist(), up_ns.tolist(), strict=True))
+        return [intervals[offsets[worker] : offsets[worker + 1]] for worker in range(self.n)]

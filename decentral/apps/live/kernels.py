@@ -12,7 +12,6 @@ import itertools
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache, reduce
-from typing import Any
 
 import jax
 import numpy as np
@@ -24,6 +23,7 @@ from decentral.executor.instructions import INSTRUCTIONS, Actor, apply_live_grad
 from decentral.executor.program import ExecutionContext, Program
 from decentral.jaxpr.kernel import Kernel
 from decentral.model.state import as_summand, state_leaves
+from decentral.pytrees import PyTree
 from decentral.runner.packing import pack, unpack
 from decentral.trace.ops import EVALUATE, GRADIENT_COMMIT, PULL, PUSH, RESET, SEND, Op, Operand
 
@@ -62,67 +62,26 @@ _PARTS = {
 
 
 def parts_of(op: Op) -> tuple[Op, ...]:
-    """Split a type of event into the computations that the processes of a live run perform for it.
-
-    For example, a gossip step is split into three computations: creating a message, decoding a received message, and
-    combining the messages. Most other types of events are not split.
-
-    Returns:
-        A tuple with the type (``Op``) of each computation. It is empty if the event computes nothing.
-    """
+    """Return the ops that the processes compute for an event. A collective has several."""
     if op.is_group:
         return (PULL, APPLY_MEAN) if op.is_reduction else (SEND, DECODE, COMBINE)
     return () if op.is_mark or op.discards or op == RESET else (op,)
 
 
-def export(program: Program, context: ExecutionContext, elements: Mapping[str, Any]) -> Code:
-    """Serialize the JAX functions that compute a run's gradients and updates, so that other processes can call them.
-
-    There is one function for each type of event, such as applying a gradient or receiving a message.
-
-    Args:
-        program: The description of the run's computations, which includes the problem and the types of events.
-        context: The data, random keys and hyperparameters that the functions take as arguments.
-        elements: The array shapes of a worker's state, of a message and so on, under keys such as ``"worker"`` and
-            ``"message"``.
-    """
-    gradient = context.gradient
-    context = context._replace(gradient=None)
-    leaves, structure = jax.tree.flatten(unwrap_keys(context))
-    constants = [np.asarray(leaf) for leaf in leaves]
+def export(program: Program, context: ExecutionContext, elements: Mapping[str, PyTree]) -> Code:
+    """Serialize the kernels of a program. ``elements`` has the shapes of an entry of each bank."""
+    arrays = unwrap_keys(context._replace(gradient=None))
+    constants = [np.asarray(leaf) for leaf in jax.tree.leaves(arrays)]
     ops = {EVALUATE, *itertools.chain(*map(parts_of, program.ops))}
     if DECODE in ops:
-        decode, dtype = program.algorithm_of(context, 0).decode, program.problem.dtype
+        decode = program.algorithm_of(context._replace(gradient=None), 0).decode
+        dtype = program.problem.dtype
         decoded = jax.eval_shape(
             lambda message: as_inexact(as_summand(decode(message), dtype), dtype), elements["message"]
         )
         elements = {**elements, "decoded": decoded}
 
-    def traced(op: Op) -> Kernel:
-        def kernel(constants, worker, elapsed, count, values):
-            own, read, arguments = wrap_keys(structure.unflatten(constants), context), iter(values), []
-            own = own._replace(gradient=gradient)
-            for operand in op.operands:
-                like = elements[operand.bank]
-                value = (
-                    wrap_keys(jax.tree.structure(like).unflatten(next(read)), like) if operand.reads else None
-                )
-                acts = operand.bank in program.persistent
-                arguments.append(program.actor(own, value, worker, elapsed, count) if acts else value)
-            results = (INSTRUCTIONS | _PARTS)[op.name](*arguments)
-            return [
-                jax.tree.leaves(unwrap_keys(as_stored(result, elements[operand.bank], op.name, operand.bank)))
-                for operand, result in zip(op.operands, results, strict=True) if operand.writes
-            ]  # fmt: skip
-
-        values = [
-            jax.tree.leaves(jax.eval_shape(unwrap_keys, elements[operand.bank]))
-            for operand in op.operands if operand.reads
-        ]  # fmt: skip
-        scalars = np.int32(0), np.zeros((), program.problem.dtype), np.uint32(0)
-        return Kernel(kernel, constants, *scalars, values, cut=True)
-
-    kernels = {op.name: traced(op) for op in ops}
+    kernels = {op.name: _traced(op, program, context, constants, elements) for op in ops}
     try:
         calls = pack({name: [cut.callee for cut in kernel.cuts] for name, kernel in kernels.items()})
     except Conflict as error:
@@ -139,6 +98,41 @@ def export(program: Program, context: ExecutionContext, elements: Mapping[str, A
         np.dtype(program.problem.dtype),
         bool(jax.config.read("jax_enable_x64")),
     )
+
+
+def _traced(
+    op: Op, program: Program, context: ExecutionContext, constants: Tensors, elements: Mapping[str, PyTree]
+) -> Kernel:
+    """Trace an op as a function of flat lists of arrays. ``constants`` are the arrays of ``context``."""
+    template = context._replace(gradient=None)
+
+    def unflattened(leaves: Sequence, like: PyTree) -> PyTree:
+        return wrap_keys(jax.tree.structure(like).unflatten(leaves), like)
+
+    def kernel(constants, worker, elapsed, count, values):
+        traced_context = unflattened(constants, template)._replace(gradient=context.gradient)
+        unread = iter(values)
+        arguments = []
+        for operand in op.operands:
+            argument = unflattened(next(unread), elements[operand.bank]) if operand.reads else None
+            if operand.bank in program.persistent:
+                argument = program.actor(traced_context, argument, worker, elapsed, count)
+            arguments.append(argument)
+        instruction = (INSTRUCTIONS | _PARTS)[op.name]
+        written = []
+        for operand, result in zip(op.operands, instruction(*arguments), strict=True):
+            if operand.writes:
+                stored = as_stored(result, elements[operand.bank], op.name, operand.bank)
+                written.append(jax.tree.leaves(unwrap_keys(stored)))
+        return written
+
+    read_shapes = [
+        jax.tree.leaves(jax.eval_shape(unwrap_keys, elements[operand.bank]))
+        for operand in op.operands
+        if operand.reads
+    ]
+    scalars = np.int32(0), np.zeros((), program.problem.dtype), np.uint32(0)
+    return Kernel(kernel, constants, *scalars, read_shapes, cut=True)
 
 
 def _serialized(kernel: Kernel) -> Function:
@@ -160,10 +154,7 @@ def _loaded(function: bytes) -> Callable:
 
 
 class Kernels:
-    """The compiled JAX functions (kernels) with which a process of a live run executes each type of event.
-
-    The constructor runs each kernel once on zeros, so that no event has to wait for compilation.
-    """
+    """The compiled kernels of one process. They are warmed up, so that no event waits for compilation."""
 
     def __init__(self, code: Code) -> None:
         # Otherwise an exchange would queue behind the gradient that another thread computes.
@@ -182,14 +173,10 @@ class Kernels:
     def __call__(
         self, op: Op, worker: int, count: int, *values: Tensors, elapsed: float = 0.0
     ) -> list[Tensors]:
-        """Run the compiled function of the event type ``op``, and return the states and buffers that the event writes.
+        """Run a kernel on the states and buffers that its op reads, and return those that it writes.
 
-        Args:
-            op: The event type.
-            worker: The index of the worker that executes the event.
-            count: The number of earlier events of this type on this worker. It selects the event's random draws.
-            *values: The states and buffers that the event reads, each as a list of arrays.
-            elapsed: The time since the worker's state was last written, in the algorithm's unit of time.
+        ``count`` is the worker's number of earlier events of this op, and selects the random draws. ``elapsed`` is the time
+        since the state was last written, in the algorithm's unit of time.
         """
         return self._run(op.name, worker, elapsed, count, list(values))
 
@@ -222,7 +209,7 @@ class Kernels:
         last = dict(zip(senders, gradients, strict=True))
         pairs = zip(senders, gradients, strict=True)
         return weighted_sum(
-            senders, weights, [self.with_model_state(own, last[sender]) for sender, own in pairs]
+            senders, weights, [self.with_model_state(gradient, last[sender]) for sender, gradient in pairs]
         )
 
 
@@ -244,18 +231,12 @@ def total(values: Iterable[Tensors]) -> Tensors:
 
 
 def weighted_sum(senders: Sequence[int], weights: Sequence[float], values: Sequence[Tensors]) -> Tensors:
-    """Return the weighted sum of the tensors that workers contribute to a collective operation, such as an all-reduce.
+    """Return a weighted sum that rounds as real workers do: each sender's entries are added first."""
+    entries = zip(senders, weights, values, strict=True)
+    by_sender = itertools.groupby(entries, lambda entry: entry[0])
+    partial_sums = (total(_scaled(value, weight) for _, weight, value in group) for _, group in by_sender)
+    return total(partial_sums)
 
-    Entry k of ``values`` comes from the worker ``senders[k]`` and is multiplied by ``weights[k]``.
 
-    Consecutive entries from the same worker are summed first, and these partial sums are then added. Real workers add in the same
-    order, so the rounding is identical.
-    """
-    entries = itertools.groupby(zip(senders, weights, values, strict=True), lambda entry: entry[0])
-    return total(
-        total(
-            [x if _is_counter(x) else x * np.asarray(weight).astype(x.dtype) for x in value]
-            for _, weight, value in own
-        )
-        for _, own in entries
-    )
+def _scaled(tensors: Tensors, weight: float) -> Tensors:
+    return [x if _is_counter(x) else x * np.asarray(weight).astype(x.dtype) for x in tensors]

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from decentral.apps.live.coordinator import Coordinator
+from decentral.apps.live.process import Peer
 from decentral.apps.live.rounds import PairwiseExchanges
 from decentral.errors import RunFailed
 from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
@@ -33,7 +34,7 @@ class Leader(Coordinator):
         current: The workers that are up to date, because they have applied the latest synchronization.
         returned: The recovery method of each worker that went down. It is ``"keep"`` (keep the state), ``"reset"`` (return to
             the initial state) or ``"copy"`` (copy a neighbor's state).
-        patterns: The number of completed collective operations.
+        collectives: The number of completed collective operations.
     """
 
     node_protocol: Any = PairwiseExchanges()
@@ -41,10 +42,13 @@ class Leader(Coordinator):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.members, self.current, self.seen = set[int](), set(range(self.job.n)), set[int]()
+        self.members = set[int]()
+        self.current = set(range(self.job.n))
+        self.seen = set[int]()
         self.returned: dict[int, str] = {}
         self.reports: dict[int, Any] = {}
-        self.order, self.patterns = 0, 0
+        self.order = 0
+        self.collectives = 0
 
     def lead(self) -> None:
         """Run rounds until the run stops. Each round includes all workers that are up and have a valid state."""
@@ -65,8 +69,9 @@ class Leader(Coordinator):
 
     def _restore(self) -> None:
         if not self.common_state:
-            back = self.members & self.returned.keys()
-            for worker in self.ask("restore", {w: {"how": self.returned[w], "sources": None} for w in back}):
+            returning = self.members & self.returned.keys()
+            orders = {worker: {"how": self.returned[worker], "sources": None} for worker in returning}
+            for worker in self.ask("restore", orders):
                 del self.returned[worker]
             return
         if not self.current:
@@ -103,34 +108,29 @@ class Leader(Coordinator):
             self.reports[worker] = value
 
     def ask(
-        self, what: str, orders: dict[int, dict], enough: Callable[[], Any] = lambda: False
+        self, what: str, orders: dict[int, dict], enough: Callable[[], object] = lambda: False
     ) -> dict[int, Any]:
-        """Send the command ``what`` to several workers, wait for their replies, and return the replies keyed by worker.
+        """Send each worker its order, and return the reports by worker.
 
-        ``orders`` maps each of these workers to the arguments of its command. The wait ends when each of them has replied or has
-        left the round, or as soon as ``enough()`` is true.
+        The wait ends when each has reported or left the round, or as soon as ``enough()`` is true.
         """
-        self.order, self.reports = self.order + 1, {}
+        self.order = self.order + 1
+        self.reports = {}
         for worker, fields in orders.items():
             self.send_to(worker, "order", order=self.order, what=what, **fields)
         self.serve(lambda: self.members & orders.keys() <= self.reports.keys() or enough())
         return dict(self.reports)
 
     def prepare(self, what: str, order: Callable[[int, list[int]], dict]) -> list[int]:
-        """Have the workers exchange the data of a synchronization, and return the workers that completed the exchange.
+        """Have the members exchange their data, again whenever one drops out, and return them.
 
-        This is the first phase of a two-phase commit, so no worker changes its state yet. If a worker drops out, the phase is
-        repeated without that worker.
-
-        Args:
-            what: The name of the command that is sent to each worker in the round.
-            order: A function ``order(worker, members)`` that returns the arguments of the command for ``worker``, given the list
-                of all workers in the round.
+        ``order(worker, members)`` returns the arguments of a worker's order. No state changes before :meth:`commit`.
         """
         while True:
             members = sorted(self.members)
             orders = {worker: order(worker, members) for worker in members}
-            if len(self.ask(what, orders, lambda all=members: len(self.members) < len(all))) == len(members):
+            reports = self.ask(what, orders, lambda asked=members: len(self.members) < len(asked))
+            if len(reports) == len(members):
                 return members
 
     def sleep(self, until_ns: int) -> None:
@@ -142,48 +142,37 @@ class Leader(Coordinator):
     def wait_for_collective(
         self, collective: Collective, members: list[int], began_ns: int, hidden_ns: float, after_s: float
     ) -> None:
-        """Wait until an all-reduce would have ended on the emulated cluster, including the optimizer step that follows it.
+        """Wait until an all-reduce and the optimizer step would have ended on the emulated cluster.
 
-        Args:
-            collective: The model of the all-reduce's duration.
-            members: The workers that take part.
-            began_ns: The time at which the all-reduce began.
-            hidden_ns: The part of its duration that overlaps with computation, and so needs no waiting.
-            after_s: An additional time to wait after the all-reduce, in seconds.
+        ``hidden_ns`` of the all-reduce overlap with computation. ``after_s`` is an additional wait.
         """
         length_ns = max(collective.ns(np.isin(np.arange(self.job.n), members)) - hidden_ns, 0)
-        after_s += self.job.environment.costs.optimizer_s * self.job.paced
+        if self.job.paced:
+            after_s += self.job.environment.costs.optimizer_s
         self.sleep(self.shared.partitions.healed_ns(began_ns, *members) + round(length_ns + after_s * 1e9))
 
-    def commit(self, op: Op, table: tuple, began_ns: int, fields: dict[int, dict], peers: dict) -> None:
-        """Log a collective operation, such as an average, and tell the workers to apply its result.
+    def commit(
+        self, op: Op, table: tuple, began_ns: int, fields: dict[int, dict], peers: dict[int, Peer]
+    ) -> None:
+        """Log a prepared collective, and send each worker its ``fields`` for ``on_commit``.
 
-        The workers have already exchanged their data, but have not yet changed their states (a two-phase commit).
-
-        Args:
-            op: The type of the operation.
-            table: The receivers, senders and weights of the operation, which are written to the log.
-            began_ns: The time at which the operation began.
-            fields: The workers to notify, each mapped to the keyword arguments for its method ``on_commit``.
-            peers: The process that ran each worker during the data exchange. A worker is not notified if that process has died.
+        ``table`` has the receivers, senders and weights. Only the ``peers`` that exchanged the data are notified.
         """
         self.cause_ns = time_ns = self.stamp()
         self.log(time_ns, op.name, *[0] * (len(op.operands) - 1), took_ns=time_ns - began_ns, table=table)
         self.current = {worker for worker in fields if self.peers.get(worker) == peers[worker]}
         for worker in self.current:
             self.send_to(worker, "commit", time_ns=time_ns, **fields[worker])
-        self.patterns += 1
+        self.collectives += 1
 
 
 class RoundsLeader(Leader):
-    """The process that directs the workers in a live run of the ``Rounds`` protocol.
-
-    Each round consists of local steps, followed by an average.
-    """
+    """The coordinator of ``Rounds`` for algorithms that average."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        job, requirements = self.job, self.requirements
+        job = self.job
+        requirements = self.requirements
         self.common_state = job.environment.shares_state
         kind = "gather" if requirements.gathered else self.protocol.collective
         self.collective = Collective(job.environment, kind, job.environment.costs.message_bytes, job.seed)
@@ -193,13 +182,15 @@ class RoundsLeader(Leader):
 
     def round(self, number: int) -> None:
         """Run the local steps of one round, and then average."""
-        began_ns, steps = self.cause_ns, self.protocol.local_steps or self.requirements.local_steps
+        began_ns = self.cause_ns
+        steps = self.protocol.local_steps or self.requirements.local_steps
         self.ask("compute", {worker: {"steps": steps} for worker in self.members})
         # Workers report only the end of a round, so the time of an earlier step is interpolated.
         self._average(began_ns + (self.cause_ns - began_ns) * self.queue.steps_before_sending // steps)
 
     def _average(self, sent_ns: int) -> None:
-        began_ns, gathered = self.cause_ns, self.requirements.gathered
+        began_ns = self.cause_ns
+        gathered = self.requirements.gathered
 
         def table(members: list[int]) -> tuple:
             return members, members, [1 / len(members)] * len(members)
@@ -207,35 +198,33 @@ class RoundsLeader(Leader):
         def order(worker: int, members: list[int]) -> dict:
             if gathered:
                 others = [other for other in members if other != worker]
-                return {"count": self.patterns, "others": others}
+                return {"count": self.collectives, "others": others}
             weight = self.caller.weigh(table(members))[members.index(worker)]
-            return {"count": self.patterns, "members": members, "weight": weight}
+            return {"count": self.collectives, "members": members, "weight": weight}
 
-        if members := self.prepare("gather" if gathered else "average", order):
-            peers, fields = (
-                dict(self.peers),
-                {"row": (members, self.caller.weigh(table(members))) if gathered else None},
-            )
-            if (start_ns := self.queue.advance(sent_ns)) is not None:
-                start_ns = self.shared.partitions.healed_ns(start_ns, *members)
-                self.queue.idle_from_ns = start_ns + self.collective.ns_among(np.array(members))
-                self.wait_for_collective(self.collective, members, start_ns, 0, 0.0)
-            self.commit(
-                GATHER if gathered else AVERAGE,
-                table(members),
-                began_ns,
-                dict.fromkeys(members, fields),
-                peers,
-            )
+        members = self.prepare("gather" if gathered else "average", order)
+        if not members:
+            return
+        peers = dict(self.peers)
+        row = (members, self.caller.weigh(table(members))) if gathered else None
+        start_ns = self.queue.advance(sent_ns)
+        if start_ns is not None:
+            start_ns = self.shared.partitions.healed_ns(start_ns, *members)
+            self.queue.idle_from_ns = start_ns + self.collective.ns_among(np.array(members))
+            self.wait_for_collective(self.collective, members, start_ns, hidden_ns=0, after_s=0.0)
+        fields = {worker: {"row": row} for worker in members}
+        self.commit(GATHER if gathered else AVERAGE, table(members), began_ns, fields, peers)
 
 
 class AllReduceLeader(Leader):
-    """The coordinator of the ``AllReduce`` protocol, in which each step averages gradients computed at the same parameters."""
+    """The coordinator of ``AllReduce``."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        job, protocol = self.job, self.protocol
-        self.steps, self.used = protocol.steps(job.environment, job.seed).tolist(), Counter[int]()
+        job = self.job
+        protocol = self.protocol
+        self.steps = protocol.steps(job.environment, job.seed).tolist()
+        self.used = Counter[int]()
         self.collective = Collective(
             job.environment,
             protocol.collective,
@@ -245,32 +234,35 @@ class AllReduceLeader(Leader):
         )
 
     def round(self, number: int) -> None:
-        """Run one all-reduce step: the workers compute gradients, average them and apply the average.
-
-        If the protocol sets ``first = m``, the step waits only for the m fastest workers and discards the gradients of the
-        others.
-        """
-        round_ns, first = self.cause_ns, self.protocol.first or self.job.n
+        """Compute, average and apply gradients. With ``protocol.first``, late ones are discarded."""
+        round_began_ns = self.cause_ns
+        quorum = self.protocol.first or self.job.n
         orders = {worker: {"steps": self.steps[worker], "used": self.used[worker]} for worker in self.members}
-        took_ns = self.ask("compute", orders, lambda: len(self.reports) >= first)
+        took_ns = self.ask("compute", orders, lambda: len(self.reports) >= quorum)
         began_ns = self.cause_ns
         for worker in self.members - took_ns.keys():
-            self.log(self.stamp(), WORK.name, worker, took_ns=began_ns - round_ns)
+            self.log(self.stamp(), WORK.name, worker, took_ns=began_ns - round_began_ns)
 
-        def entries(members: list[int]) -> list[int]:
+        def gradient_senders(members: list[int]) -> list[int]:
             return [worker for worker in members for _ in took_ns.get(worker, ())]
 
         def order(worker: int, members: list[int]) -> dict:
-            senders = entries(members)
+            senders = gradient_senders(members)
             return {"senders": sorted(set(senders)), "members": members, "weight": 1 / max(len(senders), 1)}
 
         members = self.prepare("reduce", order)
-        if senders := entries(members):
-            peers, size, last_ns = dict(self.peers), len(senders), max(took_ns.values(), key=sum)[-1]
-            hidden_ns = self.protocol.overlap_in(self.job.environment) * last_ns
-            self.wait_for_collective(self.collective, senders, began_ns, hidden_ns, self.protocol.optimizer_s)
-            seconds = [each / 1e9 for worker in members for each in took_ns.get(worker, ())]
-            fields = {worker: {"count": self.patterns} for worker in members}
-            self.commit(STEP, ([-1] * size, senders, [1 / size] * size, seconds), began_ns, fields, peers)
-            self.used.update(senders)
-            self.gradients += size
+        senders = gradient_senders(members)
+        if not senders:
+            return
+        peers = dict(self.peers)
+        slowest_worker_ns = max(took_ns.values(), key=sum)
+        hidden_ns = self.protocol.overlap_in(self.job.environment) * slowest_worker_ns[-1]
+        self.wait_for_collective(self.collective, senders, began_ns, hidden_ns, self.protocol.optimizer_s)
+
+        count = len(senders)
+        durations_s = [duration_ns / 1e9 for worker in members for duration_ns in took_ns.get(worker, ())]
+        table = [-1] * count, senders, [1 / count] * count, durations_s
+        fields = {worker: {"count": self.collectives} for worker in members}
+        self.commit(STEP, table, began_ns, fields, peers)
+        self.used.update(senders)
+        self.gradients += count

@@ -18,16 +18,9 @@ from decentral.cluster.transport import Link, Transport
 
 @dataclass
 class _Incoming:
-    """A received message that is held back to emulate the link's delay.
+    """A received message that is held back.
 
-    The sender and the receiver each emulate the transmission. The message is delivered one latency after both have finished.
-
-    Attributes:
-        sender: The rank of the sender.
-        deliver: A function that passes the message to its handler.
-        latency_ns: The latency of the message's link.
-        sent_ns: The time at which the transmission ended in the sender's emulation, or None if it is not known yet.
-        received_ns: The time at which the transmission ended in the receiver's emulation, or None if it has not ended.
+    ``sent_ns`` and ``received_ns`` are the ends of its transmission in the sender's and in the receiver's emulation, once known.
     """
 
     sender: int
@@ -38,17 +31,16 @@ class _Incoming:
 
 
 class EmulatedLinks:
-    """The emulation of network latency and bandwidth in one process of a live run.
-
-    It tracks the messages that the process sends or receives, and delays each by the time that it would take on the emulated
-    cluster.
-    """
+    """The delays of the messages that one process sends or receives."""
 
     def __init__(self, process: Process, transport: Transport) -> None:
-        self._process, self._table, self._sharing = process, transport.table, transport.sharing
+        self._process = process
+        self._table = transport.table
+        self._sharing = transport.sharing
         self._sharing.warm_up()
         self._incoming: dict[str, _Incoming] = {}
-        self._now_ns, self._wakeup_ns = 0, NEVER
+        self._now_ns = 0
+        self._wakeup_ns = NEVER
 
     def send(
         self,
@@ -59,18 +51,13 @@ class EmulatedLinks:
         at_departure: bool = False,
         on_transmitted: Callable[[], None] | None = None,
     ) -> None:
-        """Send a message to another process, which will handle it only after the delay of an emulated network link.
+        """Send a message over an emulated link. ``transmission_ns`` is None if it has no payload.
 
-        Args:
-            link: The emulated link to the receiver.
-            transmission_ns: The time for which the message occupies the link, in nanoseconds, or None if it has no payload.
-            post: The function that really sends the message. It is called with a dictionary of timing information, which it
-                must attach to the message. The receiver passes this dictionary to :meth:`receive`.
-            at_departure: Whether to postpone the call of ``post`` until the emulated transmission begins. By default, it is
-                called immediately.
-            on_transmitted: A function that is called when the payload has left the sender.
+        ``post(route)`` really sends it, with the timing that the receiver passes to :meth:`receive`. It is called at once, or
+        with ``at_departure`` when the transmission begins. ``on_transmitted`` is called when the transmission ends.
         """
-        process, now_ns = self._process, self._process.cause_ns
+        process = self._process
+        now_ns = self._process.cause_ns
         if transmission_ns is None:
             post({"arrival_ns": now_ns + link.empty_latency_ns})
         elif not link.can_contend:
@@ -83,49 +70,53 @@ class EmulatedLinks:
             if on_transmitted is not None:
                 process.at(begin_ns + transmission_ns, on_transmitted)
         else:
-            name, size_bytes = process.new_slot(), link.size_bytes(transmission_ns)
-            route = {"name": name, "row": link.row, "size_bytes": size_bytes}
+            self._send_contended(link, transmission_ns, post, at_departure, on_transmitted)
 
-            def begin(time_ns: int) -> None:
-                post(route | {"start_ns": time_ns})
+    def _send_contended(
+        self,
+        link: Link,
+        transmission_ns: int,
+        post: Callable[[dict], None],
+        at_departure: bool,
+        on_transmitted: Callable[[], None] | None,
+    ) -> None:
+        """Send a message that shares bandwidth, and tell the receiver when its transmission ends."""
+        process = self._process
+        now_ns = process.cause_ns
+        name = process.new_slot()
+        size_bytes = link.size_bytes(transmission_ns)
 
-            def finish(time_ns: int) -> None:
-                process.send_to(link.target, "transmitted", name=name, time_ns=time_ns)
-                if on_transmitted is not None:
-                    process.at(time_ns, on_transmitted)
+        def begin(time_ns: int) -> None:
+            post({"name": name, "row": link.row, "size_bytes": size_bytes, "start_ns": time_ns})
 
-            if not at_departure:
-                begin(now_ns)
-            self._start(link.row, size_bytes, now_ns, begin if at_departure else None, finish)
+        def finish(time_ns: int) -> None:
+            process.send_to(link.target, "transmitted", name=name, time_ns=time_ns)
+            if on_transmitted is not None:
+                process.at(time_ns, on_transmitted)
+
+        if not at_departure:
+            begin(now_ns)
+        self._start(link.row, size_bytes, now_ns, begin if at_departure else None, finish)
 
     def receive(self, sender: int, route: dict, deliver: Callable[[], None]) -> None:
-        """Hold back a message from ``sender`` until its emulated arrival time, and then call ``deliver()``.
-
-        ``route`` is the timing information that the sender attached to the message.
-        """
+        """Call ``deliver()`` at the emulated arrival time of a message."""
         if "arrival_ns" in route:
             self._process.at(route["arrival_ns"], deliver)
             return
-        name, row = route["name"], route["row"]
+        name = route["name"]
+        row = route["row"]
         self._incoming[name] = _Incoming(sender, deliver, int(self._table.latency_ns[row]))
         self._start(row, route["size_bytes"], route["start_ns"], None, partial(self._received, name))
 
     def transmitted(self, name: str, time_ns: int) -> None:
-        """Record the sender's report that the emulated transmission of an incoming message ended at ``time_ns``.
-
-        The message, whose ID is ``name``, is held back until this report arrives. Reports about unknown messages are ignored.
-        """
+        """Note the sender's report that the transmission of a message has ended."""
         # The message is unknown if it went to a process that has since died and that this process replaces.
         if name in self._incoming:
             self._incoming[name].sent_ns = time_ns
             self._deliver_if_finished(name)
 
     def forget(self, sender: int) -> None:
-        """Handle the death of the process ``sender``, so that the messages that it has already sent are still delivered.
-
-        A received message is normally held back until its sender reports that the emulated transmission has ended. A dead sender
-        cannot report this, so its transmissions are treated as finished.
-        """
+        """Treat the transmissions of a dead sender as finished, because it cannot report them."""
         for name, message in list(self._incoming.items()):
             if message.sender == sender and message.sent_ns is None:
                 self.transmitted(name, 0)
@@ -155,8 +146,9 @@ class EmulatedLinks:
             self._now_ns = finish_ns
             for (_, finish), successor in self._sharing.finish(self._now_ns):
                 finish(self._now_ns)
-                if successor is not None and successor[0] is not None:
-                    successor[0](self._now_ns)
+                begin_next = None if successor is None else successor[0]
+                if begin_next is not None:
+                    begin_next(self._now_ns)
 
     def _schedule(self) -> None:
         finish_ns = self._sharing.next_finish_ns()

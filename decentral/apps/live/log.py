@@ -24,12 +24,10 @@ keys are ``checksums`` (of the node's state after the event), ``table`` (the sen
 receiver of a message), ``match`` (the operands of the ``match`` event that completes an ``offer``) and ``step`` (the
 number of a mixing step).
 """
-APPLIED, GONE = "applied", "gone"
-"""Log markers that are used in place of an op name.
-
-``APPLIED`` means that a worker has applied the collective with the same ``step`` or time stamp.
-``GONE`` means that its process has died.
-"""
+APPLIED = "applied"
+"""The ``op`` of an entry in which a worker applies the collective with the same ``step`` or time stamp."""
+GONE = "gone"
+"""The ``op`` of an entry that records the death of a process."""
 
 
 def checksums(state: Tensors) -> list[int]:
@@ -38,11 +36,7 @@ def checksums(state: Tensors) -> list[int]:
 
 
 def path_of(folder: Path, node: int, life: str) -> Path:
-    """Return the path of the log file of one process of a live run.
-
-    ``node`` is the rank of the worker, server or coordinator. ``life`` is a random ID of the process, so that a replacement for a
-    dead process writes to a file of its own.
-    """
+    """Return the path of a process's log. ``life`` tells a replacement from its predecessor."""
     return folder / f"{node}_{life}.jsonl"
 
 
@@ -54,11 +48,7 @@ def seal(path: Path) -> None:
 
 
 def read_lines(folder: Path, node: int | str = "*") -> list[Line]:
-    """Read the log files of a live run, and return their entries sorted by time.
-
-    ``node`` selects the logs of one worker or server, including those of its dead processes. By default all logs are read. The
-    last line of a file is ignored if it is incomplete.
-    """
+    """Return the complete log entries of one node, or of all, sorted by time."""
     texts = (path.read_text().split("\n")[:-1] for path in sorted(folder.glob(f"{node}_*.jsonl")))
     return in_order([json.loads(line) for text in texts for line in text])
 
@@ -94,16 +84,20 @@ class Kept(NamedTuple):
     unfinished: np.ndarray
 
     def arrays(self, seed: int) -> dict[str, np.ndarray]:
-        """Return the logged checksums and final states as a dictionary of arrays for an npz file, with keys ``SEED/NAME``."""
-        final = {f"final/{node}/{k}": x for node, state in self.final.items() for k, x in enumerate(state)}
+        """Return the arrays for an npz file, with the keys ``SEED/NAME``."""
+        final = {
+            f"final/{node}/{index}": tensor
+            for node, state in self.final.items()
+            for index, tensor in enumerate(state)
+        }
         columns = {name: getattr(self, name) for name in self._fields if name != "final"}
         return {f"{seed}/{name}": array for name, array in (columns | final).items()}
 
     @classmethod
     def of(cls, arrays: Mapping[str, np.ndarray], seed: int) -> Kept:
-        """Rebuild one seed's logged checksums and final states from a dictionary of arrays that :meth:`arrays` returned."""
+        """Invert :meth:`arrays`."""
         final: dict[int, Tensors] = {}
         places = (tuple(map(int, key.split("/")[2:])) for key in arrays if key.startswith(f"{seed}/final/"))
-        for node, k in sorted(places):
-            final.setdefault(node, []).append(arrays[f"{seed}/final/{node}/{k}"])
+        for node, index in sorted(places):
+            final.setdefault(node, []).append(arrays[f"{seed}/final/{node}/{index}"])
         return cls(final=final, **{name: arrays[f"{seed}/{name}"] for name in cls._fields if name != "final"})

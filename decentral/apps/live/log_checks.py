@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import NamedTuple
 
 from decentral.apps.live.completeness import required_states
 from decentral.apps.live.coordinator import LIVES
@@ -10,17 +11,21 @@ from decentral.apps.live.log import Kept
 from decentral.trace.trace import Trace
 
 
+class LogFault(NamedTuple):
+    """A missing or superfluous state, and the event at which it occurs."""
+
+    event: int
+    description: str
+
+
 def describe_state(trace: Trace, event: int, node: int) -> str:
-    """Return the part of a message that locates a state, such as ``"after event 7 (reset at 0.500000 s): worker 2"``."""
+    """Locate a state, as in ``"after event 7 (reset at 0.500000 s): worker 2"``."""
     owner = "the server" if node == trace.n_workers else f"worker {trace.names[node]}"
     return f"after event {event} ({trace.ops[trace.op[event]].name} at {trace.time_s[event]:.6f} s): {owner}"
 
 
 def first_malformed(kept: Kept, trace: Trace) -> str | None:
-    """Check the shapes, types, ranges and order of the arrays in which a live run stored its logged states.
-
-    Return a description of the first fault, or None if there is none.
-    """
+    """Describe the first fault in the shapes, types, ranges or order of the logged arrays."""
     rows = kept.event.size
     shapes = {
         "event": (rows,),
@@ -30,7 +35,8 @@ def first_malformed(kept: Kept, trace: Trace) -> str | None:
         "unfinished": (kept.unfinished.size,),
     }
     for name, shape in shapes.items():
-        if (array := getattr(kept, name)).shape != shape or array.dtype.kind not in "iu":
+        array = getattr(kept, name)
+        if array.shape != shape or array.dtype.kind not in "iu":
             return f"in its array {name!r}, which has shape {array.shape} and type {array.dtype} for {rows} states"
     states = list(zip(kept.event.tolist(), kept.node.tolist(), strict=True))
     for row, (event, node) in enumerate(states):
@@ -41,37 +47,39 @@ def first_malformed(kept: Kept, trace: Trace) -> str | None:
     return None
 
 
-def first_missing(kept: Kept, trace: Trace, replicated: bool) -> tuple[int, str] | None:
-    """Check that a live run logged a state for every event that updates one, and for no other event.
-
-    Return None if it did. Otherwise return the index of the first event with a missing or superfluous state, and a description of
-    the fault.
-    """
-    required = required_states(trace, replicated)
-    present = set(zip(kept.event.tolist(), kept.node.tolist(), strict=True))
-    unapplied, interruptions = set(map(tuple, kept.unapplied.tolist())), Counter[int]()
-    written, checked = {event for event, _ in required}, {event for event, _ in present}
-    for state in sorted(required.keys() ^ present):
+def first_missing(kept: Kept, trace: Trace, replicated: bool) -> LogFault | None:
+    """Return the first state that is missing, or that its event does not write."""
+    is_optional = required_states(trace, replicated)
+    logged = set(zip(kept.event.tolist(), kept.node.tolist(), strict=True))
+    unapplied = set(map(tuple, kept.unapplied.tolist()))
+    writing_events = {event for event, _ in is_optional}
+    logged_events = {event for event, _ in logged}
+    interruptions = Counter[int]()
+    for state in sorted(is_optional.keys() ^ logged):
         event, node = state
-        if state in present:
+        if state in logged:
             # In all-reduce, a worker whose gradient came too late still applies the step.
-            if not (replicated and event in written and node < trace.n_workers):
-                return event, f"{describe_state(trace, *state)} has a state, but this event does not write it"
-            continue
+            if replicated and event in writing_events and node < trace.n_workers:
+                continue
+            return LogFault(
+                event, f"{describe_state(trace, *state)} has a state, but this event does not write it"
+            )
         # Each process of a worker can be interrupted once. Some copy of an all-reduce's model survives until the last step.
         interruptions[node] += 1
-        possible = required[state] and interruptions[node] <= LIVES
-        if not (
-            possible and state in unapplied and (not replicated or event in checked or event == max(written))
-        ):
-            lacking = len(required.keys() - present)
-            return (
-                event,
-                f"{describe_state(trace, *state)} has no state ({lacking:,} of {len(required):,} states are missing)",
-            )
-    last = {node: event for event, node in sorted(present)}
-    for node in sorted(last.keys() - kept.final.keys() - set(kept.unfinished.tolist())):
-        return len(trace), f"{describe_state(trace, last[node], node)} has no final state"
-    for node in sorted(kept.final.keys() - last.keys()):
-        return len(trace), f"in the final state of node {node}, which no event wrote"
+        was_interrupted = is_optional[state] and state in unapplied and interruptions[node] <= LIVES
+        lacks_all_copies = replicated and event not in logged_events and event != max(writing_events)
+        if not was_interrupted or lacks_all_copies:
+            counts = f"{len(is_optional.keys() - logged):,} of {len(is_optional):,} states are missing"
+            return LogFault(event, f"{describe_state(trace, *state)} has no state ({counts})")
+    return _final_state_fault(kept, trace, last_event={node: event for event, node in sorted(logged)})
+
+
+def _final_state_fault(kept: Kept, trace: Trace, last_event: dict[int, int]) -> LogFault | None:
+    missing = last_event.keys() - kept.final.keys() - set(kept.unfinished.tolist())
+    if missing:
+        node = min(missing)
+        return LogFault(len(trace), f"{describe_state(trace, last_event[node], node)} has no final state")
+    superfluous = kept.final.keys() - last_event.keys()
+    if superfluous:
+        return LogFault(len(trace), f"in the final state of node {min(superfluous)}, which no event wrote")
     return None

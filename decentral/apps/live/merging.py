@@ -6,6 +6,7 @@ import dataclasses
 import math
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -24,85 +25,139 @@ A warning is issued if the time after the last gradient is longer than this, and
 """
 
 
-def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[Trace, Kept]:
-    """Merge the log files of all processes of a live run, and return the run's events (trace) and the logged states.
+class _LoggedState(NamedTuple):
+    """The checksums of a node's state after an event."""
 
-    The log entries are sorted by their time stamps. These stamps come from logical clocks, so every event is placed after the
-    events that caused it, even if they happened in other processes.
+    event: int
+    node: int
+    checksums: list[int]
+
+
+@dataclasses.dataclass
+class _NumberedLog:
+    """Log entries whose slots and collectives have numbers, as in a trace.
+
+    ``cut_at_ns`` is the time of the first entry that uses a slot which no entry has opened. The log ends there.
     """
+
+    events: list[Line] = dataclasses.field(default_factory=list)
+    tables: list[tuple] = dataclasses.field(default_factory=list)
+    states: list[_LoggedState] = dataclasses.field(default_factory=list)
+    cut_at_ns: int | None = None
+
+
+def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[Trace, Kept]:
+    """Return a run's trace and logged states. The logical clocks put every event after its causes."""
     lines = list(_matched(read_lines(job.folder)))
-    events, states, tables, slots, group_at = [], [], [], {}, {}
-    horizon_s = job.stop.time_s if isinstance(job.stop, StopAtTime) else None
     lines = in_order([*lines, *_orphans(lines, ops)])
     if MIX in ops:
         lines, ahead = _ordered_by_step(lines, job.n)
         final = {node: state for node, state in final.items() if node not in ahead}
-    for line in lines:
-        if line["op"] in OPS:
-            named = zip(OPS[line["op"]].operands, line["operands"], strict=False)
-            if any(isinstance(x, str) and x not in slots and not operand.opens for operand, x in named):
-                message = (
-                    "live: the log of a process is incomplete, which happens when a machine fails. "
-                    f"The trace ends at {line['time_ns'] / 1e9:.3g} s."
-                )
-                warnings.warn(message, stacklevel=2)
-                final, horizon_s = {}, None
-                break
-            operands = [
-                slots.setdefault(x, len(slots)) if isinstance(x, str) else x for x in line["operands"]
-            ]
-            if "table" in line:
-                group_at[line["time_ns"]] = len(events)
-                operands.append(len(tables))
-                tables.append(line["table"])
-            events.append(line | {"operands": [*operands, -1, -1, -1][:4]})
-        if "checksums" in line:
-            event = group_at[line["time_ns"]] if line["op"] == APPLIED else len(events) - 1
-            states.append((event, line["node"], line["checksums"]))
-    time_ns, op, operands, took_ns = (
-        np.array([event[key] for event in events]) for key in ("time_ns", "op", "operands", "took_ns")
-    )
-    trace = Trace.from_arrays(
-        time_ns / 1e9, op, operands.reshape(-1, 4), n_workers=job.n, ops=ops, seed=job.seed, groups=Groups.of(tables),
-        horizon_s=horizon_s, duration_s=took_ns / 1e9,
-    )  # fmt: skip
-    lag_ns = np.array([event.get("lag_ns", 0) for event in events])
-    if lag_ns.any():
-        trace = dataclasses.replace(trace, lag_s=lag_ns / 1e9)
+    log = _numbered(lines)
+    horizon_s = job.stop.time_s if isinstance(job.stop, StopAtTime) else None
+    if log.cut_at_ns is not None:
+        message = (
+            "live: the log of a process is incomplete, which happens when a machine fails. "
+            f"The trace ends at {log.cut_at_ns / 1e9:.3g} s."
+        )
+        warnings.warn(message, stacklevel=2)
+        final = {}
+        horizon_s = None
+    trace = _trace_of(log, job, ops, horizon_s)
     if not isinstance(job.stop, StopAtTime):
         trace = trace.up_to(job.stop.gradients, completes_round=job.completes_rounds)[1]
-    last_s = trace.time_s[trace.applied[0]].max(initial=0.0)
-    if trace.horizon_s - last_s > max(last_s, STUCK_S):
+    last_gradient_s = trace.time_s[trace.applied[0]].max(initial=0.0)
+    if trace.horizon_s - last_gradient_s > max(last_gradient_s, STUCK_S):
         warnings.warn(
-            f"live: no gradient was applied after {last_s:.3g} s, but the run lasted {trace.horizon_s:g} s.",
+            f"live: no gradient was applied after {last_gradient_s:.3g} s, but the run lasted {trace.horizon_s:g} s.",
             stacklevel=2,
         )
-    return trace, _kept(sorted(states), final, trace, isinstance(job.protocol, AllReduce))
+    return trace, _kept(sorted(log.states), final, trace, isinstance(job.protocol, AllReduce))
+
+
+def _numbered(lines: list[Line]) -> _NumberedLog:
+    log = _NumberedLog()
+    slot_numbers: dict[str, int] = {}
+    collective_at_ns: dict[int, int] = {}
+
+    def number_of(operand: int | str) -> int:
+        return slot_numbers.setdefault(operand, len(slot_numbers)) if isinstance(operand, str) else operand
+
+    for line in lines:
+        if line["op"] in OPS:
+            if _uses_unknown_slot(line, slot_numbers):
+                log.cut_at_ns = line["time_ns"]
+                break
+            operands = [number_of(operand) for operand in line["operands"]]
+            if "table" in line:
+                collective_at_ns[line["time_ns"]] = len(log.events)
+                operands.append(len(log.tables))
+                log.tables.append(line["table"])
+            padded = [*operands, -1, -1, -1][:4]
+            log.events.append(line | {"operands": padded})
+        if "checksums" in line:
+            event = collective_at_ns[line["time_ns"]] if line["op"] == APPLIED else len(log.events) - 1
+            log.states.append(_LoggedState(event, line["node"], line["checksums"]))
+    return log
+
+
+def _uses_unknown_slot(line: Line, slot_numbers: Mapping[str, int]) -> bool:
+    return any(
+        isinstance(value, str) and value not in slot_numbers and not operand.opens
+        for operand, value in zip(OPS[line["op"]].operands, line["operands"], strict=False)
+    )
+
+
+def _trace_of(log: _NumberedLog, job: Job, ops: Sequence[Op], horizon_s: float | None) -> Trace:
+    def column(key: str) -> np.ndarray:
+        return np.array([event[key] for event in log.events])
+
+    trace = Trace.from_arrays(
+        column("time_ns") / 1e9,
+        column("op"),
+        column("operands").reshape(-1, 4),
+        n_workers=job.n,
+        ops=ops,
+        seed=job.seed,
+        groups=Groups.of(log.tables),
+        horizon_s=horizon_s,
+        duration_s=column("took_ns") / 1e9,
+    )
+    lag_ns = np.array([event.get("lag_ns", 0) for event in log.events])
+    return dataclasses.replace(trace, lag_s=lag_ns / 1e9) if lag_ns.any() else trace
+
+
+def _step_ends_ns(lines: list[Line]) -> dict[int, float]:
+    """Return the time at which the last worker finished each complete mixing step."""
+    latest_ns = {line["step"]: line["time_ns"] for line in lines if "step" in line}
+    end_ns: dict[int, float] = {}
+    for line in lines:
+        if line["op"] == MIX.name:
+            step = line["step"]
+            # Leave a nanosecond between two steps for the events that are recorded late.
+            end_ns[step] = max(latest_ns[step], end_ns.get(step - 1, 0) + 2)
+    return end_ns
 
 
 def _ordered_by_step(lines: list[Line], n: int) -> tuple[list[Line], set[int]]:
-    """Reorder the log of synchronous gossip so that all workers apply each mixing step at the same time.
+    """Reorder the log of synchronous gossip so that all workers apply each step at the same time.
 
-    A step is recorded when its last worker finishes it. The events of workers that have gone on are recorded just
-    after it, with a ``lag_ns``. They are left out if the run stopped before the step was complete.
-
-    Returns:
-        The entries, and the workers whose latest events were left out.
+    A step is recorded when its last worker finishes it. The events of workers that have gone on follow it, with a
+    ``lag_ns``. If the step was never completed, these events are left out, and their workers are returned too.
     """
-    last_ns = {line["step"]: line["time_ns"] for line in lines if "step" in line}
-    end_ns: dict[int, float] = {}
-    for step in (line["step"] for line in lines if line["op"] == MIX.name):
-        # Leave a nanosecond between two steps for the events that are recorded late.
-        end_ns[step] = max(last_ns[step], end_ns.get(step - 1, 0) + 2)
-
+    end_ns = _step_ends_ns(lines)
     earliest_ns: list[float] = [0] * n
     stateless: set[int] = set()
     ordered = []
     for line in lines:
         if "step" in line:
             time_ns = end_ns.get(line["step"], math.inf)
-            # A lost worker counts as having applied a step in which the others used its message.
-            for worker in {line["node"]} if line["op"] == APPLIED else stateless & set(line["table"][0]):
+            if line["op"] == APPLIED:
+                appliers = {line["node"]}
+            else:
+                # A lost worker counts as having applied a step in which the others used its message.
+                appliers = stateless & set(line["table"][0])
+            for worker in appliers:
                 earliest_ns[worker] = max(earliest_ns[worker], time_ns + 1)
             lag_ns = 0
         else:
@@ -121,27 +176,32 @@ def _ordered_by_step(lines: list[Line], n: int) -> tuple[list[Line], set[int]]:
     return in_order(ordered), {worker for worker in range(n) if earliest_ns[worker] == math.inf}
 
 
-def _kept(
-    states: list[tuple[int, int, list[int]]], final: Mapping[int, Tensors], trace: Trace, replicated: bool
-) -> Kept:
-    last, events = {node: event for event, node, _ in states}, len(trace)
-    states = [state for state in states if state[0] < events]
-    sums = np.zeros((len(states), max((len(state[2]) for state in states), default=0)), np.uint64)
-    for row, (_, _, own) in zip(sums, states, strict=True):
-        row[: len(own)] = own
-    event, node = (np.array([state[k] for state in states], np.int64) for k in (0, 1))
-    final = {k: state for k, state in final.items() if last.get(k, events) < events}
-    unapplied = sorted(required_states(trace, replicated).keys() - {state[:2] for state in states})
-    unfinished = np.setdiff1d(node, np.array(list(final), np.int64))
-    return Kept(event, node, sums, final, np.array(unapplied, np.int64).reshape(-1, 2), unfinished)
+def _kept(states: list[_LoggedState], final: Mapping[int, Tensors], trace: Trace, replicated: bool) -> Kept:
+    """Collect the logged states, without those that were written after the end of the trace."""
+    n_events = len(trace)
+    last_event = {state.node: state.event for state in states}
+    final = {node: state for node, state in final.items() if last_event.get(node, n_events) < n_events}
+    states = [state for state in states if state.event < n_events]
+
+    max_tensors = max((len(state.checksums) for state in states), default=0)
+    checksums = np.zeros((len(states), max_tensors), np.uint64)
+    for row, state in enumerate(states):
+        checksums[row, : len(state.checksums)] = state.checksums
+    nodes = np.array([state.node for state in states], np.int64)
+    logged = {(state.event, state.node) for state in states}
+    unapplied = sorted(required_states(trace, replicated).keys() - logged)
+    return Kept(
+        event=np.array([state.event for state in states], np.int64),
+        node=nodes,
+        checksums=checksums,
+        final=final,
+        unapplied=np.array(unapplied, np.int64).reshape(-1, 2),
+        unfinished=np.setdiff1d(nodes, np.array(list(final), np.int64)),
+    )
 
 
 def _matched(lines: list[Line]) -> Iterator[Line]:
-    """Yield the log entries of a live run, with an added entry that links the two halves of each pairwise exchange.
-
-    When two workers exchange their models, each logs an ``offer`` entry as it sends its own. This function inserts a ``match``
-    entry after the second offer. The workers cannot log it themselves, because neither knows which offer came second.
-    """
+    """Insert a ``match`` after the second ``offer`` of each exchange. No worker knows which is second."""
     offered = set()
     for line in lines:
         yield line
@@ -154,21 +214,25 @@ def _matched(lines: list[Line]) -> Iterator[Line]:
 
 
 def _orphans(lines: list[Line], ops: Sequence[Op]) -> Iterator[Line]:
-    """Yield extra log entries that cancel the unfinished work of dead processes.
-
-    A process that dies cannot write these entries itself. They discard the gradients that it was computing and the messages that
-    were in flight to it.
-    """
+    """Yield entries that discard the unfinished gradients and incoming messages of dead processes."""
     deaths = [(line["operands"][0], line["time_ns"]) for line in lines if line["op"] == GONE]
-    discard = {op.operands[1].bank: op.name for op in ops if op.discards}
-    in_flight, used_ns = {}, {}
-    for line in (line for line in lines if deaths and line["op"] in OPS):
+    if not deaths:
+        return
+    discard_op_of = {op.operands[1].bank: op.name for op in ops if op.discards}
+    open_slots = {}
+    last_used_ns = {}
+    for line in lines:
+        if line["op"] not in OPS:
+            continue
         for operand, slot in zip(OPS[line["op"]].operands, line["operands"], strict=False):
-            used_ns[slot] = line["time_ns"]
-            if operand.opens and operand.bank in discard:
-                in_flight[slot] = discard[operand.bank], line.get("to", line["operands"][0]), line["time_ns"]
+            last_used_ns[slot] = line["time_ns"]
+            if operand.opens and operand.bank in discard_op_of:
+                owner = line.get("to", line["operands"][0])
+                open_slots[slot] = discard_op_of[operand.bank], owner, line["time_ns"]
             elif operand.closes:
-                in_flight.pop(slot, None)
-    for slot, (op, owner, since_ns) in in_flight.items():
-        for died_ns in [at_ns for worker, at_ns in deaths if worker == owner and at_ns >= since_ns][:1]:
-            yield {"time_ns": max(died_ns, used_ns[slot]), "op": op, "operands": [owner, slot], "took_ns": 0}
+                open_slots.pop(slot, None)
+    for slot, (discard_op, owner, opened_ns) in open_slots.items():
+        later_deaths_ns = [died_ns for worker, died_ns in deaths if worker == owner and died_ns >= opened_ns]
+        if later_deaths_ns:
+            time_ns = max(later_deaths_ns[0], last_used_ns[slot])
+            yield {"time_ns": time_ns, "op": discard_op, "operands": [owner, slot], "took_ns": 0}

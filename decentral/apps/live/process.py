@@ -52,11 +52,15 @@ class Clock:
     """
 
     def __init__(self) -> None:
-        self._zero_ns, self._rate, self._ahead_ns, self._last_ns = 0, 0.0, 0, 0
+        self._zero_ns = 0
+        self._rate = 0.0
+        self._ahead_ns = 0
+        self._last_ns = 0
 
     def start(self, rate: float = 1.0) -> None:
         """Start the clock. It then runs ``rate`` times as fast as the machine's clock."""
-        self._zero_ns, self._rate = time.monotonic_ns(), rate
+        self._zero_ns = time.monotonic_ns()
+        self._rate = rate
 
     def _physical_ns(self) -> int:
         return int((time.monotonic_ns() - self._zero_ns) * self._rate) + self._ahead_ns
@@ -98,26 +102,29 @@ class Process:
     """
 
     def __init__(self, job: Job, number: int, wire: Wire) -> None:
-        self.job, self.number, self.wire = job, number, wire
-        self.protocol, self.requirements = job.protocol, job.environment.requirements
-        self.life, self.clock, self.cause_ns = secrets.token_hex(4), Clock(), 0
+        self.job = job
+        self.number = number
+        self.wire = wire
+        self.protocol = job.protocol
+        self.requirements = job.environment.requirements
+        self.life = secrets.token_hex(4)
+        self.clock = Clock()
+        self.cause_ns = 0
         self.peers: dict[int, Peer] = {}
-        self.finished = queue.SimpleQueue[Callable[[], Any]]()
+        self.finished = queue.SimpleQueue[Callable[[], object]]()
         self.file = path_of(job.folder, number, self.life).open("x", buffering=1)
-        self._timers: list[tuple[int, int, Callable[[], Any]]] = []
-        self._counter, self._beat_s = itertools.count(), 0.0
+        self._timers: list[tuple[int, int, Callable[[], object]]] = []
+        self._counter = itertools.count()
+        self._beat_s = 0.0
 
     @property
     def node_protocol(self) -> NodeProtocol:
-        """The protocol that defines the message handlers and the emulated links of the processes.
-
-        It is the protocol that the user chose, unless a subclass substitutes an internal one.
-        """
+        """The protocol that defines the nodes and the links. Subclasses may use an internal one."""
         return self.protocol
 
     @cached_property
     def shared(self) -> SharedContext:
-        """The data of the run that the protocol's code needs in this process, such as the cluster and the emulated links."""
+        """The data that all nodes share, such as the cluster and the links."""
         environment = self.job.environment
         if not self.job.paced:
             # No cluster is emulated, so the protocol must add no artificial delay to an optimizer step.
@@ -127,27 +134,19 @@ class Process:
         return SharedContext(self.node_protocol, environment, self.job.seed)
 
     def stamp(self) -> int:
-        """Return the time stamp for an event. Call it before the event changes any state.
-
-        Raises:
-            Over: The run has passed its time limit.
-        """
+        """Return an event's time stamp, or raise ``Over``. Call it before changing any state."""
         now_ns = self.clock.now_ns()
         if now_ns > self.job.horizon_ns:
             raise Over
         return now_ns
 
     def log(self, time_ns: int, op: str, *operands: int | str, took_ns: int = 0, **more: Any) -> None:
-        """Append one event to this process's log file, as a line of JSON.
-
-        The line has the time, the name ``op`` of the event type, the workers and buffers involved (``operands``), the duration
-        ``took_ns``, and any further fields in ``more``.
-        """
+        """Append one event to the log. :data:`decentral.apps.live.log.Line` lists the fields."""
         line = {"node": self.number, "time_ns": time_ns, "op": op, "operands": operands, "took_ns": took_ns}
         self.file.write(json.dumps(line | more) + "\n")
 
     def new_slot(self) -> str:
-        """Return a new name for a buffer that holds one gradient or message. The name is unique across all processes."""
+        """Return a name for a gradient or message that is unique across all processes."""
         return f"{self.life}-{next(self._counter)}"
 
     def at(self, time_ns: int, function: Callable, /, *arguments: Any, **keywords: Any) -> None:
@@ -157,11 +156,7 @@ class Process:
         )
 
     def send_to(self, to: int, what: str, /, tensors: Tensors | None = None, **fields: Any) -> None:
-        """Send a message of the type ``what`` to the process of rank ``to``, without any emulated delay.
-
-        The receiver handles it by calling its method ``on_<what>(sender, tensors=..., **fields)``. Nothing is sent if the
-        receiver is not known to be alive.
-        """
+        """Have the process ``to``, if it is alive, call its method ``on_<what>`` without emulated delay."""
         if to in self.peers:
             self.post(self.peers[to].address, what, tensors, **fields)
 
@@ -176,12 +171,8 @@ class Process:
         now_ns = self.clock.now_ns()
         return self.shared.partitions.healed_ns(now_ns, *workers) > now_ns
 
-    def serve(self, until: Callable[[], Any] = lambda: False) -> None:
-        """Run timers and handle messages until ``until()`` is true.
-
-        Raises:
-            Over: The run reached its stop condition first.
-        """
+    def serve(self, until: Callable[[], object] = lambda: False) -> None:
+        """Run timers and handle messages until ``until()`` is true or ``Over`` is raised."""
         while not until():
             if time.monotonic() >= self._beat_s:
                 self._beat_s = time.monotonic() + BEAT_S
@@ -189,15 +180,24 @@ class Process:
             due_ns = self._timers[0][0] if self._timers else self.job.horizon_ns
             # Read the inbox first. Otherwise a process that keeps computing would never handle its messages.
             wait_s = min((due_ns - self.stamp()) / 1e9, BEAT_S) if self.finished.empty() else 0.0
-            if message := self.wire.receive(wait_s):
+            message = self.wire.receive(wait_s)
+            if message:
                 self.handle(*message)
             elif not self.finished.empty():
-                self.finished.get()()
+                callback = self.finished.get()
+                callback()
             self.settle()
-            if self._timers and self._timers[0][0] <= (now_ns := self.stamp()):
-                self.cause_ns = now_ns
-                heapq.heappop(self._timers)[2]()
-                self.settle()
+            if self._timers:
+                self._run_timer_if_due()
+
+    def _run_timer_if_due(self) -> None:
+        due_ns, _, callback = self._timers[0]
+        now_ns = self.stamp()
+        if due_ns <= now_ns:
+            self.cause_ns = now_ns
+            heapq.heappop(self._timers)
+            callback()
+            self.settle()
 
     def settle(self) -> None:
         """Run the actions that were deferred until the end of the current message handler or timer."""
@@ -209,7 +209,9 @@ class Process:
         """Advance the clock to a message's time stamp, and call the method that handles the message."""
         self.clock.advance_to(header["time_ns"])
         self.cause_ns = max(self.cause_ns, header["cause_ns"])
-        fields = header["fields"] | ({"tensors": tensors} if header["tensors"] else {})
+        fields = header["fields"]
+        if header["tensors"]:
+            fields = fields | {"tensors": tensors}
         getattr(self, f"on_{header['what']}")(header["sender"], **fields)
 
     def knows(self, header: dict[str, Any]) -> bool:
@@ -217,5 +219,5 @@ class Process:
         return header["sender"] in self.peers and self.peers[header["sender"]].life == header["life"]
 
     def beat(self) -> None:
-        """Send a heartbeat, and check that the other processes are still sending theirs. Subclasses implement this method."""
+        """Send a heartbeat, and check that the other processes still send theirs."""
         raise NotImplementedError

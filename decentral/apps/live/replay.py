@@ -35,42 +35,26 @@ class Difference(NamedTuple):
 
 
 def place_of(node: int, elements: Elements) -> tuple[str, int]:
-    """Return the dictionary key under which a replay of a live run stores the state of the process with rank ``node``.
-
-    ``elements`` is the replay's dictionary of states. The key is ``("worker", node)`` if that entry exists, and otherwise
-    ``("server", 0)``. The second key holds the global model. It is used for the server, and for all-reduce workers, whose
-    states are copies of that model.
-    """
+    """Return the key of a node's state. All-reduce workers hold copies of the server's state."""
     return ("worker", node) if ("worker", node) in elements else ("server", 0)
 
 
 def first_difference(
     code: Code, initial: Elements, trace: Trace, kept: Kept
 ) -> tuple[Difference | None, Elements]:
-    """Replay the events of a live run one by one, and find the first state that differs from what the processes logged.
-
-    Args:
-        code: The serialized JAX functions that execute the events.
-        initial: The initial states of the workers and the server.
-        trace: The events of one seed.
-        kept: The checksums and final states that the processes logged.
-
-    Returns:
-        A pair ``(difference, states)``. ``difference`` identifies the event, the process and the tensor of the first mismatch, or
-        is None if nothing differs. ``states`` holds the replayed states where the replay stopped, which is at the mismatch or at
-        the end of the run.
-    """
-    replay, done = _Replay(code, initial, trace), 0
-    last = {node: row for row, node in enumerate(kept.node.tolist())}
+    """Replay one seed up to its first mismatch, if any, and return that and the states there."""
+    replay = _Replay(code, initial, trace)
+    next_event = 0
+    last_row = {node: row for row, node in enumerate(kept.node.tolist())}
     for row, (event, node) in enumerate(zip(kept.event.tolist(), kept.node.tolist(), strict=True)):
-        done = replay.advance(done, event + 1)
+        next_event = replay.advance(next_event, event + 1)
         state = replay.elements[place_of(node, initial)]
         tensor = _first_unequal(checksums(state), kept.checksums[row, : len(state)].tolist())
-        if tensor is None and row == last[node] and node in kept.final:
+        if tensor is None and row == last_row[node] and node in kept.final:
             tensor = _first_unequal(_contents(state), _contents(kept.final[node]))
         if tensor is not None:
             return Difference(event, node, min(tensor, len(state) - 1)), replay.elements
-    replay.advance(done, len(trace))
+    replay.advance(next_event, len(trace))
     return None, replay.elements
 
 
@@ -85,53 +69,68 @@ def _contents(state: Tensors) -> list[tuple[tuple[int, ...], bytes]]:
 
 class _Replay:
     def __init__(self, code: Code, initial: Elements, trace: Trace) -> None:
-        self.kernels, self.initial, self.elements, self.trace = Kernels(code), initial, dict(initial), trace
+        self.kernels = Kernels(code)
+        self.initial = initial
+        self.elements = dict(initial)
+        self.trace = trace
         self.clock = EventClock(trace, trace.replicas[0].unit_s or 1.0)
 
     def advance(self, first: int, last: int) -> int:
         for event in range(first, last):
             op = self.trace.ops[self.trace.op[event]]
-            if op.is_group:
-                self._group(event, op)
+            if op.is_group and op.is_reduction:
+                self._reduce(event)
+            elif op.is_group:
+                self._mix(event, op)
             elif not op.is_mark:
                 self._single(event, op)
         return last
 
     def _single(self, event: int, op: Op) -> None:
         elapsed, count = self.clock.tick(event)
-        places = [(o.bank, k) for o, k in zip(op.operands, self.clock.operands[event].tolist(), strict=False)]
+        indices = self.clock.operands[event].tolist()
+        places = [(operand.bank, index) for operand, index in zip(op.operands, indices, strict=False)]
         if op == RESET:
             self.elements[places[0]] = self.initial[places[0]]
         elif parts_of(op):
-            read = [k for k, operand in enumerate(op.operands) if operand.reads]
-            worker, values = places[0][1], [self.elements[places[k]] for k in read]
+            read = [position for position, operand in enumerate(op.operands) if operand.reads]
+            worker = places[0][1]
+            values = [self.elements[places[position]] for position in read]
             if op == GRADIENT_COMMIT:
                 (values[1],) = self.kernels(EVALUATE, worker, count[0], values[1])
             written = [place for place, operand in zip(places, op.operands, strict=True) if operand.writes]
             results = self.kernels(op, worker, count[0], *values, elapsed=elapsed[read[0]])
             self.elements.update(zip(written, results, strict=True))
 
-    def _group(self, event: int, op: Op) -> None:
-        kernels, elements, group = self.kernels, self.elements, self.clock.tick_group(event)
+    def _reduce(self, event: int) -> None:
+        """Apply the mean of the senders' gradients to the global model."""
+        group = self.clock.tick_group(event)
+        state = self.elements["server", 0]
+        (point,) = self.kernels(PULL, 0, 0, state)
+        gradients = []
+        last_gradient: dict[int, Tensors] = {}
+        for sender, step in zip(group.sender, group.steps, strict=True):
+            start = self.kernels.with_model_state(point, last_gradient.get(sender, point))
+            (gradient,) = self.kernels(EVALUATE, sender, step, start)
+            last_gradient[sender] = gradient
+            gradients.append(gradient)
+        mean = self.kernels.mean_gradient(group.sender, group.weight, gradients)
+        (self.elements["server", 0],) = self.kernels(APPLY_MEAN, 0, group.count, state, mean)
+
+    def _mix(self, event: int, op: Op) -> None:
+        """Let each member of a mixing step or an average combine the members' messages."""
+        group = self.clock.tick_group(event)
         table = self.trace.groups.taken(self.trace.operands[event, [len(op.operands) - 1]])
-        count, senders, weights = group.count, group.sender, group.weight
-        if op.is_reduction:
-            (point,) = kernels(PULL, 0, 0, elements["server", 0])
-            gradients = []
-            last: dict[int, Tensors] = {}
-            for sender, step in zip(senders, group.steps, strict=True):
-                start = kernels.with_model_state(point, last.get(sender, point))
-                (last[sender],) = kernels(EVALUATE, sender, step, start)
-                gradients.append(last[sender])
-            mean = kernels.mean_gradient(senders, weights, gradients)
-            (elements["server", 0],) = kernels(APPLY_MEAN, 0, count, elements["server", 0], mean)
-            return
-        sent = {worker: kernels(SEND, worker, count, elements["worker", worker]) for worker in set(senders)}
-        messages = {worker: kernels(DECODE, worker, 0, message)[0] for worker, (_, message) in sent.items()}
-        for worker, (state, _) in sent.items():
-            mine = table.receiver == worker if op == MIX else slice(None)
-            sources = table.sender[mine].tolist()
-            combined = weighted_sum(
-                sources, table.weight[mine].tolist(), [messages[sender] for sender in sources]
+        states = {}
+        messages = {}
+        for worker in set(group.sender):
+            states[worker], encoded = self.kernels(SEND, worker, group.count, self.elements["worker", worker])
+            (messages[worker],) = self.kernels(DECODE, worker, 0, encoded)
+        for worker, state in states.items():
+            entries = table.receiver == worker if op == MIX else slice(None)
+            senders = table.sender[entries].tolist()
+            weights = table.weight[entries].tolist()
+            combined = weighted_sum(senders, weights, [messages[sender] for sender in senders])
+            (self.elements["worker", worker],) = self.kernels(
+                COMBINE, worker, 0, state, combined, messages[worker]
             )
-            (elements["worker", worker],) = kernels(COMBINE, worker, 0, state, combined, messages[worker])

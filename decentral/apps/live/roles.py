@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from decentral.apps.live import gossip, host, leaders, rounds
 from decentral.apps.live.coordinator import Coordinator
@@ -12,7 +12,7 @@ from decentral.apps.live.process import Disconnected
 from decentral.apps.live.wire import Wire, facing
 from decentral.apps.live.worker import Holder
 from decentral.errors import Conflict, InvalidInput
-from decentral.protocol import AllReduce, Environment, Federated, NodeProtocol, Rendezvous, Rounds
+from decentral.protocol import AllReduce, Environment, Federated, NodeProtocol, Protocol, Rendezvous, Rounds
 from decentral.protocol.base import kind_of
 from decentral.protocol.context import COORDINATOR
 from decentral.protocol.node import GRADIENT_OPS, raise_in_node
@@ -43,18 +43,22 @@ class Roles(NamedTuple):
     server: type[Holder] | None = None
 
 
-def check_protocol(protocol: Any) -> None:
+def check_protocol(protocol: Protocol) -> None:
     """Raise an :class:`InvalidInput` if a protocol, or one of its settings, exists only in the simulator."""
-    if not (
-        protocol.runs_live if isinstance(protocol, NodeProtocol) else isinstance(protocol, Rounds | AllReduce)
-    ):
+    if isinstance(protocol, NodeProtocol):
+        runs_live = protocol.runs_live
+    else:
+        runs_live = isinstance(protocol, Rounds | AllReduce)
+    if not runs_live:
         allowed = "poisson, rendezvous, mailbox, server, federated, rounds, all_reduce or your own NodeProtocol in a live run"
         advice = "This protocol cannot run on real processes. Choose another one, or use simulate."
         raise InvalidInput("protocol", kind_of(type(protocol).__name__), allowed, advice)
     for kind, names in SIMULATED_ONLY.items():
-        for name in names if isinstance(protocol, kind) else ():
-            if getattr(protocol, name) != getattr(kind, name):
-                value = getattr(protocol, name)
+        if not isinstance(protocol, kind):
+            continue
+        for name in names:
+            value = getattr(protocol, name)
+            if value != getattr(kind, name):
                 raise Conflict(
                     f"protocol.{name}",
                     f"{kind.__name__} supports {name} = {value!r} only in the simulator. Remove this setting for a live run.",
@@ -71,33 +75,21 @@ _MEMBERSHIP_OPS = (ops.LEAVE, ops.JOIN, ops.FETCH)
 
 
 def _live_ops(simulated: tuple[ops.Op, ...]) -> tuple[ops.Op, ...]:
-    """Return the types of events that a protocol logs on real processes, given those that it uses in the simulator.
-
-    The two lists differ for two reasons:
-
-    * A simulated event can access the states of several workers at once, but a real process has only its own state. Such
-      events are split up or removed.
-    * A real process can die, and its replacement needs a model. Events that copy or reset a model are added for this purpose.
-    """
+    """Return the ops that real processes log. Ops on several workers' states are split or removed."""
     replaced = {ops.EXCHANGE_START: (ops.OFFER, ops.MATCH), ops.SYNC: (), ops.RELAY: (), ops.ADOPT: ()}
     replaced |= {ops.DOWNLOAD: (), ops.DISCARD: ()}
-    own = [each for op in simulated for each in replaced.get(op, (op,))]
-    if any(op.is_of_workers for op in own):  # A process that replaces a dead one needs a model.
-        own += [ops.COPY, ops.RESET]
-    own += _MEMBERSHIP_OPS
-    return tuple(sorted(dict.fromkeys(own), key=lambda op: op.is_mark))
+    live_ops = [part for op in simulated for part in replaced.get(op, (op,))]
+    if any(op.is_of_workers for op in live_ops):  # A process that replaces a dead one needs a model.
+        live_ops += [ops.COPY, ops.RESET]
+    live_ops += _MEMBERSHIP_OPS
+    return tuple(sorted(dict.fromkeys(live_ops), key=lambda op: op.is_mark))
 
 
-def roles_of(protocol: Any, environment: Environment) -> Roles:
-    """Return the process classes (worker, server and coordinator) and the event types with which a live run executes a protocol.
-
-    Call :func:`check_protocol` first, because this function assumes that live runs support the protocol.
-
-    Raises:
-        InvalidInput: The protocol has more than one server.
-    """
+def roles_of(protocol: Protocol, environment: Environment) -> Roles:
+    """Return the roles of a protocol that :func:`check_protocol` has accepted."""
     if isinstance(protocol, NodeProtocol):
-        ranks, n = protocol.nodes(environment, 0).keys(), environment.topology.n
+        ranks = protocol.nodes(environment, 0).keys()
+        n = environment.topology.n
         if max(ranks) > n:
             raise Conflict(
                 "protocol",
@@ -109,30 +101,20 @@ def roles_of(protocol: Any, environment: Environment) -> Roles:
     if isinstance(protocol, AllReduce):
         return Roles((ops.STEP, ops.WORK, *_MEMBERSHIP_OPS), rounds.AllReduceWorker, leaders.AllReduceLeader)
     pattern = environment.requirements.patterns[0]
-    if pattern in ("exchange", "pairs"):
-        own = _live_ops(rounds.PairwiseExchanges().ops(environment))
-    else:
-        mean = ops.GATHER if environment.requirements.gathered else ops.AVERAGE
-        own = (mean if pattern == "average" else ops.MIX, *GRADIENT_OPS, *_MEMBERSHIP_OPS)
     if pattern == "average":
-        return Roles(own, rounds.RoundsWorker, leaders.RoundsLeader)
-    return Roles(own, gossip.GossipWorker, gossip.GossipLeader)
+        average = ops.GATHER if environment.requirements.gathered else ops.AVERAGE
+        return Roles((average, *GRADIENT_OPS, *_MEMBERSHIP_OPS), rounds.RoundsWorker, leaders.RoundsLeader)
+    if pattern in ("exchange", "pairs"):
+        gossip_ops = _live_ops(rounds.PairwiseExchanges().ops(environment))
+    else:
+        gossip_ops = (ops.MIX, *GRADIENT_OPS, *_MEMBERSHIP_OPS)
+    return Roles(gossip_ops, gossip.GossipWorker, gossip.GossipLeader)
 
 
 def take_part(job: Job, node: int, attempt: int, state: Tensors) -> Tensors | Disconnected | None:
-    """Run one worker or the server of a live run until the run ends. This is the entry point of every launched process.
+    """Run one worker or the server. This is the entry point of every launched process.
 
-    Args:
-        job: The description of the run.
-        node: The rank of the worker or server.
-        attempt: The number of earlier launches of this node.
-        state: The initial state.
-
-    Returns:
-        The final state, None if no event updated the state, or the reason why the process was cut off.
-
-    Raises:
-        ProtocolError: A handler of the protocol raised an exception.
+    The result is the final state, None if no event wrote it, or the reason why the process was cut off.
     """
     roles = roles_of(job.protocol, job.environment)
     role = roles.server if node == job.n and roles.server else roles.worker

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from typing import Any
 
 import numpy as np
 
@@ -17,19 +16,20 @@ MACHINE_ENTRIES = ("rows", "devices", "problem_hash")
 """Entries of an algorithm's summary that describe how the replay was executed. They are not compared."""
 
 
-def summary_differences(stored: Any, replayed: Any, tolerance: float, path: tuple[str, ...]) -> Iterator[str]:
-    """Yield a sentence for each entry in which a run's ``summary.json`` differs from the summary of its replay.
-
-    Floats are compared with the relative ``tolerance``. ``path`` has the keys that lead to the entries being compared.
-    """
+def summary_differences(
+    stored: object, replayed: object, tolerance: float, path: tuple[str, ...]
+) -> Iterator[str]:
+    """Describe the entries below ``path`` that differ by more than the relative ``tolerance``."""
     if isinstance(stored, dict) and isinstance(replayed, dict):
         for key in replayed | stored:
             if len(path) == 2 and key in MACHINE_ENTRIES:
                 continue
             if key in stored and key in replayed:
                 yield from summary_differences(stored[key], replayed[key], tolerance, (*path, key))
+            elif key in stored:
+                yield f"summary.json has the extra entry {'.'.join((*path, key))}."
             else:
-                yield f"summary.json {'has the extra entry' if key in stored else 'lacks'} {'.'.join((*path, key))}."
+                yield f"summary.json lacks {'.'.join((*path, key))}."
     elif isinstance(stored, list) and isinstance(replayed, list) and len(stored) == len(replayed):
         for index, pair in enumerate(zip(stored, replayed, strict=True)):
             yield from summary_differences(*pair, tolerance, (*path, str(index)))
@@ -37,54 +37,50 @@ def summary_differences(stored: Any, replayed: Any, tolerance: float, path: tupl
         yield f"summary.json has {'.'.join(path)} = {stored!r}, but the replay gives {replayed!r}."
 
 
-def _agree(stored: Any, replayed: Any, tolerance: float) -> bool:
+def _agree(stored: object, replayed: object, tolerance: float) -> bool:
     if isinstance(stored, float) and isinstance(replayed, float):
         return math.isclose(stored, replayed, rel_tol=tolerance)
     return stored == replayed
 
 
 def metric_difference(
-    stored: Mapping[str, np.ndarray], replayed: Mapping[str, np.ndarray], k: int, dtype: np.dtype
+    stored: Mapping[str, np.ndarray], replayed: Mapping[str, np.ndarray], replica: int, dtype: np.dtype
 ) -> str | None:
-    """Compare the stored metrics of a live run's ``k``-th seed with those of its replay.
-
-    Return a description of the first metric that differs by more than rounding errors, or None if all agree.
-    """
+    """Describe the first metric of a replica that differs by more than rounding, if any."""
     eps = float(np.finfo(dtype).eps)
     for name in {**replayed, **stored}:
-        if name not in stored or name not in replayed:
-            return f"in the metric {name}, which {'the replay does not record' if name in stored else 'is missing'}"
+        if name not in stored:
+            return f"in the metric {name}, which is missing"
+        if name not in replayed:
+            return f"in the metric {name}, which the replay does not record"
         if stored[name].shape != replayed[name].shape:
             return f"in the metric {name}: it has shape {stored[name].shape}, but the replay gives {replayed[name].shape}"
-        theirs, ours = stored[name][k], replayed[name][k]
+        claimed = stored[name][replica]
+        expected = replayed[name][replica]
         # The number of threads changes the order of sums. A metric that decays to zero keeps the rounding error of its start.
-        start = np.abs(np.nan_to_num(ours[:1], posinf=0.0, neginf=0.0)).sum()
+        start = np.abs(np.nan_to_num(expected[:1], posinf=0.0, neginf=0.0)).sum()
         rtol, atol = (0.0, 0.0) if name in COUNTS else (math.sqrt(eps), 4 * eps * start)
-        for record in np.flatnonzero(~np.isclose(theirs, ours, rtol, atol, equal_nan=True)):
-            values = f"it is {theirs[record]:.12g}, but the replay gives {ours[record]:.12g}"
+        agrees = np.isclose(claimed, expected, rtol, atol, equal_nan=True)
+        if not agrees.all():
+            record = np.flatnonzero(~agrees)[0]
+            values = f"it is {claimed[record]:.12g}, but the replay gives {expected[record]:.12g}"
             return f"in the metric {name} at evaluation point {record}: {values}"
     return None
 
 
-def relative_error(fast: Elements, exact: Elements, k: int, n: int) -> float:
-    """Return the relative difference between the final states of two replays of a live run, which measures rounding errors.
-
-    The value is ``max|fast - exact| / max|exact|`` over the floating-point entries of one seed's states.
-
-    Args:
-        fast: The final states of all seeds, from an ordinary simulation.
-        exact: The final states of one seed, from the bitwise exact replay.
-        k: The position of that seed among all seeds.
-        n: The number of workers per seed.
-    """
-    pairs = [
-        (a.astype(float).ravel(), b.astype(float).ravel())
-        for (bank, number), state in exact.items()
-        if (place := (bank, number + k * (n if bank == "worker" else 1))) in fast
-        and bank in ("worker", "server")
-        for a, b in zip(fast[place], state, strict=True)
-        if a.dtype.kind not in "iub"
-    ]
-    a, b = map(np.concatenate, zip(*pairs, strict=True))
+def relative_error(fast: Elements, exact: Elements, replica: int, n_workers: int) -> float:
+    """Return ``max|fast - exact| / max|exact|`` for one replica. ``fast`` holds all replicas."""
+    offsets = {"worker": replica * n_workers, "server": replica}
+    fast_parts = []
+    exact_parts = []
+    for (bank, index), exact_state in exact.items():
+        if bank not in offsets or (bank, index + offsets[bank]) not in fast:
+            continue
+        for fast_tensor, exact_tensor in zip(fast[bank, index + offsets[bank]], exact_state, strict=True):
+            if fast_tensor.dtype.kind not in "iub":
+                fast_parts.append(fast_tensor.astype(float).ravel())
+                exact_parts.append(exact_tensor.astype(float).ravel())
+    fast_values = np.concatenate(fast_parts)
+    exact_values = np.concatenate(exact_parts)
     with np.errstate(all="ignore"):
-        return float(np.abs(a - b).max() / (np.abs(b).max() or 1.0))
+        return float(np.abs(fast_values - exact_values).max() / (np.abs(exact_values).max() or 1.0))

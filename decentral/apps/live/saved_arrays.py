@@ -29,7 +29,8 @@ def saved_difference(loaded: Result, replayed: Result) -> str | None:
     }
     for name, differences in comparisons.items():
         try:
-            if difference := next(differences, None):
+            difference = next(differences, None)
+            if difference:
                 return f"in {name}: {difference}"
         except (InvalidInput, SafetensorError) as error:
             return f"in {name}, which cannot be read: {error}"

@@ -7,7 +7,6 @@ import warnings
 import numpy as np
 
 from decentral.apps.live.roles import roles_of
-from decentral.cluster import Cluster
 from decentral.cluster.faults import Partitions
 from decentral.cluster.links import NodeLinks
 from decentral.errors import Conflict, InvalidInput
@@ -22,21 +21,34 @@ from decentral.trace.trace import Trace
 
 def check_setup(run: Setup) -> None:
     """Reject a run that cannot be live, and warn if it would differ from its simulation."""
-    name, problem, algorithm, environment = run.name, run.problems[0], run.algorithms[0], run.environments[0]
+    _check_outages(run)
+    _check_settings(run)
+    _check_environment(run)
+    _check_faults_and_schedule(run)
+    _warn_of_shared_nics(run)
+
+
+def _check_outages(run: Setup) -> None:
+    environment = run.environments[0]
     has_outages = environment.cluster_or_default.faults.outage
     if has_outages and isinstance(run.protocol, Federated) and run.protocol.downloads_on_return(environment):
         warnings.warn(
-            f"live: a worker of {name} keeps its model after an outage, whereas a simulated one downloads the server's. "
+            f"live: a worker of {run.name} keeps its model after an outage, whereas a simulated one downloads the server's. "
             "To make the two agree, set cluster.faults.on_return = 'keep'.",
-            stacklevel=2,
+            stacklevel=3,
         )
-    rule = model_state_rule(problem)
+    rule = model_state_rule(run.problems[0])
     if has_outages and rule is not None and rule.local_parameters is not None:
         raise Conflict(
             "problem.local",
             "A live worker that copies a state after an outage would lose its local parameters. Remove the outages, or use "
             "simulate.",
         )
+
+
+def _check_settings(run: Setup) -> None:
+    name = run.name
+    algorithm = run.algorithms[0]
     reason = (
         "needs the realized rates of gradients and exchanges, which are measured from the events. In a live run, these are "
         "known only at the end."
@@ -47,7 +59,7 @@ def check_setup(run: Setup) -> None:
     if algorithm.rescale == "realized_rate":
         message = f"rescale = {algorithm.rescale!r} {reason} Remove this setting."
         raise Conflict(f"algorithm.{name}.rescale", message, algorithm.rescale)
-    if environment.requirements.may_stay_silent:
+    if run.environments[0].requirements.may_stay_silent:
         message = (
             f"The algorithm {name!r} may skip messages, but live processes send a full message in every round, so skipping "
             "would save no time. Use simulate."
@@ -60,38 +72,51 @@ def check_setup(run: Setup) -> None:
             "true",
             "A live run must store its trace (the log of its events), because real events cannot be regenerated from a seed.",
         )
+
+
+def _check_environment(run: Setup) -> None:
+    environment = run.environments[0]
     if environment.cluster is None:
         raise Conflict(
             "cluster",
             "A live run on Poisson clocks needs a cluster. Its exchange rates are relative to the mean time per gradient, "
             "so this time must be known in advance. Set it in cluster.compute. Alternatively, use "
             "protocol.kind = 'rendezvous', which does not need this time in advance.",
-        )  # fmt: skip
+        )
     if environment.costs.service is not None:
         raise Conflict(
             "cluster.optical_units",
             "Live runs do not support optical processing units. Remove them from the cluster, or use simulate.",
         )
-    if any(op.is_group for op in roles_of(run.protocol, environment).ops) and flows(problem, algorithm):
+    has_collectives = any(op.is_group for op in roles_of(run.protocol, environment).ops)
+    if has_collectives and flows(run.problems[0], run.algorithms[0]):
         message = (
-            f"The algorithm {name!r} has a continuous flow (its state keeps changing between events), so it cannot use "
+            f"The algorithm {run.name!r} has a continuous flow (its state keeps changing between events), so it cannot use "
             "collective communication in a live run. A real worker would have to send its state before it knows when the "
             "collective will end. Use pairwise exchanges, or use simulate."
         )
-        raise Conflict("algorithm", message, name)
-    cluster, n = environment.cluster or Cluster(), problem.n_workers
-    Partitions(cluster.faults, n)
+        raise Conflict("algorithm", message, run.name)
+
+
+def _check_faults_and_schedule(run: Setup) -> None:
+    """Build the partitions, outages and evaluation points once, because doing so validates them."""
+    faults = run.environments[0].cluster_or_default.faults
+    n = run.problems[0].n_workers
+    Partitions(faults, n)
     if isinstance(run.stop, StopAtTime):
-        cluster.faults.outages(0, n, run.stop.time_s)
+        faults.outages(0, n, run.stop.time_s)
         if run.record.events is None:
-            run.record.schedule(
-                Trace.from_arrays([], [], np.zeros((0, 2)), n_workers=n, horizon_s=run.stop.time_s)
-            )
-    links = cluster.links
+            empty = Trace.from_arrays([], [], np.zeros((0, 2)), n_workers=n, horizon_s=run.stop.time_s)
+            run.record.schedule(empty)
+
+
+def _warn_of_shared_nics(run: Setup) -> None:
+    links = run.environments[0].cluster_or_default.links
+    n = run.problems[0].n_workers
     has_nics = isinstance(links, NodeLinks) and links.nic_bytes_per_s < np.inf
     if has_nics and 1 < len(set(links.site_of(np.arange(n)))) < n:
         warnings.warn(
             "live: the workers of a node do not share its NIC, so each gets the full cluster.links.nic_bytes_per_s. "
             "Use simulate to include their contention.",
-            stacklevel=4,
+            stacklevel=5,
         )

@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -44,7 +44,7 @@ from decentral.simulation.simulation import Simulation
 from decentral.simulation.weights import with_objective_weights, worker_weights
 from decentral.spec.build import build_setups
 from decentral.spec.hashing import hash_of
-from decentral.spec.spec import load_spec
+from decentral.spec.spec import Spec, load_spec
 from decentral.trace.trace import Trace
 
 FAR = 1e-2
@@ -91,11 +91,9 @@ class Checked(NamedTuple):
             return f"{self.name}, seed {self.seed}: DIFFERS {self.difference}"
         text = f"{self.name}, seed {self.seed}: bitwise equal, {self.states:,} states over {self.events:,} events"
         text += f" ({self.finals} stored in full"
-        text += (
-            f"; a process failure or the end of the run interrupted {self.unapplied} more updates)"
-            if self.unapplied
-            else ")"
-        )
+        if self.unapplied:
+            text += f"; a process failure or the end of the run interrupted {self.unapplied} more updates"
+        text += ")"
         if self.rounding is None:
             return f"{text}; the metrics were not compared"
         return f"{text}; the metrics agree; the relative error of the fast replay is {self.rounding:.1g}"
@@ -179,40 +177,41 @@ def verify(run: Result | str | os.PathLike, *, launcher: str | Launcher = "spawn
     ranks.require_one_process("The verification")
     require_live_extra()
     if isinstance(run, Result) and run.place is None:
-        session = run.session
-        if session is None or session.kept is None or session.trace is None:
-            raise InvalidInput(
-                "run",
-                run,
-                "a result of decentral.apps.live.live",
-                "This result was simulated, and only live runs can be verified.",
-            )
-        if absent := [seed for seed in run.seeds if seed not in session.kept]:
-            return Verification(
-                tuple(
-                    Checked(run.name, seed, 0, 0, "because no states were logged for this seed")
-                    for seed in absent
-                )
-            )
-        setup = dataclasses.replace(session.setup, name=run.name, events=session.trace)
-        claim = _Claim(setup, [session.kept[seed] for seed in run.seeds], run.metrics)
-        with _replay_launcher(launcher, Path()) as where:
-            return Verification(tuple(_check(where, claim)[0]))
-    folder = RunFolder(run.place.run.path if isinstance(run, Result) and run.place else str(run))
-    if "live" not in folder.manifest or not (folder.finished or folder.diverged):
-        reason = (
-            "was interrupted. Only a live run that reached its end can be verified."
-            if "live" in folder.manifest
-            else "was simulated. Only a live run can be verified; create one with decentral live SPEC."
-        )
+        return _verify_result(run, launcher)
+    path = run.place.run.path if isinstance(run, Result) and run.place else str(run)
+    return _verify_folder(RunFolder(path), launcher)
+
+
+def _verify_result(run: Result, launcher: str | Launcher) -> Verification:
+    session = run.session
+    if session is None or session.kept is None or session.trace is None:
+        advice = "This result was simulated, and only live runs can be verified."
+        raise InvalidInput("run", run, "a result of decentral.apps.live.live", advice)
+    unlogged_seeds = [seed for seed in run.seeds if seed not in session.kept]
+    if unlogged_seeds:
+        difference = "because no states were logged for this seed"
+        return Verification(tuple(Checked(run.name, seed, 0, 0, difference) for seed in unlogged_seeds))
+    setup = dataclasses.replace(session.setup, name=run.name, events=session.trace)
+    claim = _Claim(setup, [session.kept[seed] for seed in run.seeds], run.metrics)
+    with _replay_launcher(launcher, Path()) as opened_launcher:
+        verdicts, _ = _check(opened_launcher, claim)
+    return Verification(tuple(verdicts))
+
+
+def _verify_folder(folder: RunFolder, launcher: str | Launcher) -> Verification:
+    if "live" not in folder.manifest:
+        reason = "was simulated. Only a live run can be verified; create one with decentral live SPEC."
+        raise Conflict("DIR", f"The run in {folder.path} {reason}", str(folder.path))
+    if not (folder.finished or folder.diverged):
+        reason = "was interrupted. Only a live run that reached its end can be verified."
         raise Conflict("DIR", f"The run in {folder.path} {reason}", str(folder.path))
     runs: list[Checked] = []
     with (
         jax.enable_x64(folder.manifest.get("flags", {}).get("x64") is True),
-        _replay_launcher(launcher, folder.path) as where,
+        _replay_launcher(launcher, folder.path) as opened_launcher,
     ):
         try:
-            _check_folder(where, folder, runs)
+            _check_folder(opened_launcher, folder, runs)
         except _Mismatch as mismatch:
             return Verification(tuple(runs), str(mismatch))
     return Verification(tuple(runs), scope=SCOPE_OF_FOLDER if folder.finished else SCOPE_OF_STATES)
@@ -220,14 +219,11 @@ def verify(run: Result | str | os.PathLike, *, launcher: str | Launcher = "spawn
 
 @contextlib.contextmanager
 def _replay_launcher(launcher: str | Launcher, parent: Path) -> Iterator[Launcher]:
-    """Open the launcher that starts the replay process, as a context manager.
-
-    The launcher's job files, such as the pickles of submitit, go into a new directory in ``parent``, which is removed at the end.
-    """
+    """Open a launcher whose job files go into a temporary directory in ``parent``."""
     jobs = parent / f"jobs-{uuid.uuid4().hex}"
     try:
-        with launcher_from(launcher, jobs) as (where, _):
-            yield where
+        with launcher_from(launcher, jobs) as (opened_launcher, _):
+            yield opened_launcher
     finally:
         shutil.rmtree(jobs, ignore_errors=True)
 
@@ -236,37 +232,31 @@ def _replay_launcher(launcher: str | Launcher, parent: Path) -> Iterator[Launche
 
 
 def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) -> None:
-    """Verify all algorithms in the folder of a live run, and append the outcome for each seed to the list ``runs``.
-
-    Raises:
-        _Mismatch: A file of the folder is missing or damaged, or contradicts another file or the replay.
-    """
-    if is_sweep(folder.path):
-        raise _Mismatch("it has a sweep.json, so loading it returns other runs than this one.")
-    if "titles" in folder.manifest:
-        raise _Mismatch("manifest.json has titles, so loading it returns the results under other names.")
-    with _reading(folder.path / "spec.toml"):
-        if hash_of(folder.spec_text.encode()) != folder.manifest.get("spec_hash"):
-            raise _Mismatch("spec.toml does not have the hash that manifest.json records.")
-    spec = load_spec(folder.path / "spec.toml")
+    """Append each seed's verdict to ``runs``. Raise ``_Mismatch`` for a fault of the whole folder."""
+    spec = _checked_spec(folder)
     setups = build_setups(spec, check_unused=False)
-    names, hashes = spec.algorithm_names(), folder.manifest.get("trace_hash", {})
-    if set(hashes) != set(names) or not all(isinstance(own, list) for own in hashes.values()):
+    names = spec.algorithm_names()
+    hashes = folder.manifest.get("trace_hash", {})
+    if set(hashes) != set(names) or not all(isinstance(seed_hashes, list) for seed_hashes in hashes.values()):
         raise _Mismatch(f"manifest.json does not list the trace hashes of exactly the algorithms {names}.")
     metrics = {}
     if folder.finished or (folder.path / "metrics.npz").exists():
         with _reading(folder.path / "metrics.npz"):
             metrics = folder.metrics
     claims = [_read_claim(folder, setup, metrics.get(setup.name, {})) for setup in setups]
-    results, diverged = {}, False
+    results = {}
+    diverged = False
     for claim in claims:
-        checked, results[claim.setup.name] = _check(launcher, claim, hashes[claim.setup.name])
-        runs += checked
-        if diverged := folder.diverged and results[claim.setup.name] is None:
+        verdicts, result = _check(launcher, claim, hashes[claim.setup.name])
+        runs += verdicts
+        results[claim.setup.name] = result
+        diverged = folder.diverged and result is None
+        if diverged:
             break  # The algorithms after the one that diverged have no metrics.
     if any(run.difference is not None for run in runs):
         return
-    if extra := [name for name in metrics if name not in results]:
+    extra = [name for name in metrics if name not in results]
+    if extra:
         raise _Mismatch(f"metrics.npz has metrics of {extra[0]}, which this run did not record.")
     if folder.diverged:
         if not diverged or (folder.path / "summary.json").exists():
@@ -274,25 +264,43 @@ def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) ->
                 "manifest.json reports a divergence, but the replay or summary.json contradicts it."
             )
         return
+    _check_summary(folder, spec, [claim.setup for claim in claims], list(results.values()))
+    differences = {name: saved_difference(folder.results[name], result) for name, result in results.items()}
+    runs[:] = [run._replace(difference=differences[run.name]) for run in runs]
+
+
+def _checked_spec(folder: RunFolder) -> Spec:
+    """Load the spec, after checking that it describes what loading the folder returns."""
+    if is_sweep(folder.path):
+        raise _Mismatch("it has a sweep.json, so loading it returns other runs than this one.")
+    if "titles" in folder.manifest:
+        raise _Mismatch("manifest.json has titles, so loading it returns the results under other names.")
+    with _reading(folder.path / "spec.toml"):
+        if hash_of(folder.spec_text.encode()) != folder.manifest.get("spec_hash"):
+            raise _Mismatch("spec.toml does not have the hash that manifest.json records.")
+    return load_spec(folder.path / "spec.toml")
+
+
+def _check_summary(folder: RunFolder, spec: Spec, setups: list[Setup], results: list[Result]) -> None:
+    """Compare ``manifest.json`` and ``summary.json`` with the results of the replay."""
     with _reading(folder.path / "summary.json"):
         stored = folder.summary
-    manifest = {"name": spec.name, **manifest_events([claim.setup for claim in claims])}
+    manifest = {"name": spec.name, **manifest_events(setups)}
     for key, value in manifest.items():
         if folder.manifest.get(key) != value:
             raise _Mismatch(
                 f"manifest.json has {key} = {folder.manifest.get(key)!r}, but the replay gives {value!r}."
             )
-    summary = folders.in_json(summary_of(manifest, with_target(list(results.values()), spec.record_object())))
+    summary = folders.in_json(summary_of(manifest, with_target(results, spec.record_object())))
     tolerance = math.sqrt(np.finfo(setups[0].problems[0].dtype).eps)
-    if difference := next(summary_differences(stored, summary, tolerance, ()), None):
+    difference = next(summary_differences(stored, summary, tolerance, ()), None)
+    if difference:
         raise _Mismatch(difference)
-    differences = {name: saved_difference(folder.results[name], result) for name, result in results.items()}
-    runs[:] = [run._replace(difference=differences[run.name]) for run in runs]
 
 
 @contextlib.contextmanager
 def _reading(file: Path) -> Iterator[None]:
-    """Return a context manager for reading ``file``. It raises ``_Mismatch`` if the file is missing or damaged."""
+    """Raise ``_Mismatch`` if the file is missing, or if the block finds it damaged."""
     if not file.is_file():
         raise _Mismatch(f"{file.name} is missing.")
     try:
@@ -302,16 +310,21 @@ def _reading(file: Path) -> Iterator[None]:
 
 
 def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarray]) -> _Claim:
-    name, seeds, n = setup.name, list(setup.seeds), setup.problems[0].n_workers
-    with _reading(file := folder.path / f"trace_{name}.npz"):
+    name = setup.name
+    seeds = list(setup.seeds)
+    n = setup.problems[0].n_workers
+    file = folder.path / f"trace_{name}.npz"
+    with _reading(file):
         trace = Trace.load(file)
-    if (found := [replica.seed for replica in trace.replicas]) != seeds or trace.n_workers != n:
+    stored_seeds = [replica.seed for replica in trace.replicas]
+    if stored_seeds != seeds or trace.n_workers != n:
         raise _Mismatch(
-            f"{file.name} has the seeds {found} and {trace.n_workers} workers, but the spec has {seeds} and {n}."
+            f"{file.name} has the seeds {stored_seeds} and {trace.n_workers} workers, but the spec has {seeds} and {n}."
         )
     if folder.manifest.get("trace", {}).get(name) != name:
         raise _Mismatch(f"manifest.json does not assign {file.name} to {name}.")
-    with _reading(file := folder.path / f"states_{name}.npz"):
+    file = folder.path / f"states_{name}.npz"
+    with _reading(file):
         arrays = folders.read_arrays(file, "states")
         with files.blaming(file, "states", "the states of every seed of the spec"):
             kept = [Kept.of(arrays, seed) for seed in seeds]
@@ -331,32 +344,55 @@ def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarra
 # -- one algorithm ------------------------------------------------------------------------------------------------------
 
 
-def _check(launcher: Launcher, claim: _Claim, hashes: list | None = None) -> tuple[list[Checked], Any]:
-    """Verify one algorithm of a live run by replaying its logged events.
+def _check(
+    launcher: Launcher, claim: _Claim, hashes: list | None = None
+) -> tuple[list[Checked], Result | None]:
+    """Verify one algorithm's states with the exact replay, and its metrics with the fast one.
 
-    First, an exact event-by-event replay must reproduce the logged states. Then an ordinary simulation of the same events must
-    reproduce the stored metrics, up to rounding.
-
-    Args:
-        launcher: The launcher that starts the process for the exact replay.
-        claim: The inputs, events, states and metrics that the live run reported.
-        hashes: The expected hash of each seed's events, or None to skip this comparison.
-
-    Returns:
-        A pair ``(checked, result)``. ``checked`` lists the verdict for each seed. ``result`` is the ``Result`` of the ordinary
-        simulation, with the stored metrics in place of its own. It is None if the first check failed or the run diverged.
+    Return each seed's verdict and the fast replay's result, which is None if a state differs or the run diverged.
     """
-    checked, states = [], []
-    for k, kept in enumerate(claim.kept):
-        trace = claim.setup.trace.replica(k)
-        difference, own = _compare_states(launcher, claim, trace, k)
-        if difference is None and hashes is not None and [trace.hash] != hashes[k : k + 1]:
+    verdicts = []
+    exact_states = []
+    for replica, kept in enumerate(claim.kept):
+        trace = claim.setup.trace.replica(replica)
+        difference, final_states = _compare_states(launcher, claim, trace, replica)
+        if difference is None and hashes is not None and [trace.hash] != hashes[replica : replica + 1]:
             difference = "in its trace, which does not have the hash in the manifest, although all logged states are equal"
-        counts = len(trace), kept.event.size, difference, None, len(kept.final), kept.unapplied.size // 2
-        checked.append(Checked(claim.setup.name, trace.replicas[0].seed or 0, *counts))
-        states.append(own)
-    if any(one.difference is not None for one in checked):
-        return checked, None
+        verdict = Checked(
+            name=claim.setup.name,
+            seed=trace.replicas[0].seed or 0,
+            events=len(trace),
+            states=kept.event.size,
+            difference=difference,
+            finals=len(kept.final),
+            unapplied=kept.unapplied.size // 2,
+        )
+        verdicts.append(verdict)
+        exact_states.append(final_states)
+    if any(verdict.difference is not None for verdict in verdicts):
+        return verdicts, None
+
+    fast, records = _fast_replay(claim)
+    metrics = {key: values[:, :records] for key, values in RunOutcome(fast).metrics().items() if records != 0}
+    fast_states = states_of(fast)
+    for replica, verdict in enumerate(verdicts):
+        rounding = relative_error(fast_states, exact_states[replica], replica, claim.setup.trace.n_workers)
+        difference = metric_difference(claim.metrics, metrics, replica, fast.dtype)
+        verdicts[replica] = verdict._replace(difference=difference, rounding=rounding)
+        if not rounding < FAR:
+            warnings.warn(
+                f"{claim.setup.name}, seed {verdict.seed}: the fast replay ends with a relative error of {rounding:.1g}. "
+                "Rounding errors grow in this run, so its metrics only approximate those of the processes.",
+                stacklevel=2,
+            )
+    if records is not None:
+        return verdicts, None
+    # The summary is derived from the stored metrics, since a time to target can jump with the last bit of a loss.
+    return verdicts, dataclasses.replace(RunOutcome(fast).result(), metrics=dict(claim.metrics))
+
+
+def _fast_replay(claim: _Claim) -> tuple[Simulation, int | None]:
+    """Simulate the events. Also return the number of evaluation points before a divergence, if any."""
     fast = Simulation(claim.setup, tolerant=True)
     fast.warm_up()
     records = None
@@ -364,51 +400,39 @@ def _check(launcher: Launcher, claim: _Claim, hashes: list | None = None) -> tup
         fast.step()
         if claim.may_diverge and records is None and fast.bad.any():
             # The run ended here. If this step was an evaluation point, its non-finite metrics were not stored.
-            records = len(fast.recorded) - (fast.pieces[fast.position - 1][-1] >= 0)
-    metrics = {key: values[:, :records] for key, values in RunOutcome(fast).metrics().items() if records != 0}
-    ends = states_of(fast)
-    for k, one in enumerate(checked):
-        rounding = relative_error(ends, states[k], k, claim.setup.trace.n_workers)
-        difference = metric_difference(claim.metrics, metrics, k, fast.dtype)
-        checked[k] = one._replace(difference=difference, rounding=rounding)
-        if not rounding < FAR:
-            warnings.warn(
-                f"{claim.setup.name}, seed {one.seed}: the fast replay ends with a relative error of {rounding:.1g}. "
-                "Rounding errors grow in this run, so its metrics only approximate those of the processes.",
-                stacklevel=2,
-            )
-    if records is not None:
-        return checked, None
-    # The summary is derived from the stored metrics, since a time to target can jump with the last bit of a loss.
-    return checked, dataclasses.replace(RunOutcome(fast).result(), metrics=dict(claim.metrics))
+            was_evaluated = fast.pieces[fast.position - 1][-1] >= 0
+            records = len(fast.recorded) - was_evaluated
+    return fast, records
 
 
-def _compare_states(launcher: Launcher, claim: _Claim, trace: Trace, k: int) -> tuple[str | None, Elements]:
-    """Replay the ``k``-th seed of a live run event by event, and compare its states with those that the processes logged.
-
-    Return a description of the first difference (or None), and the states at the point where the replay ended.
-    """
-    seed, kept, problem = trace.replicas[0].seed or 0, claim.kept[k], claim.setup.problems[k]
-    if malformed := first_malformed(kept, trace):
+def _compare_states(
+    launcher: Launcher, claim: _Claim, trace: Trace, replica: int
+) -> tuple[str | None, Elements]:
+    """Replay one seed exactly. Return its first difference, if any, and the states there."""
+    seed = trace.replicas[0].seed or 0
+    kept = claim.kept[replica]
+    problem = claim.setup.problems[replica]
+    malformed = first_malformed(kept, trace)
+    if malformed:
         return malformed, {}
     missing = first_missing(kept, trace, isinstance(claim.setup.protocol, AllReduce))
     if not len(kept.event):
         if missing is not None:
-            return missing[1], {}
+            return missing.description, {}
         raise Conflict(
             "run",
             f"No state changed in the run of {claim.setup.name}, seed {seed}, so there is nothing to verify. Use a longer run.",
         )
     code, initial, shapes = at_start(
-        trace.ops, problem, claim.setup.algorithms[k], claim.setup.environments[k], seed
+        trace.ops, problem, claim.setup.algorithms[replica], claim.setup.environments[replica], seed
     )
-    if missing is not None and any(
-        place_of(node, initial) not in initial for node in np.unique(kept.node).tolist()
-    ):
-        return missing[1], {}
-    if missing is not None:  # A final state would be compared at the wrong event.
-        kept = kept._replace(final={})
-    task = code, initial, with_objective_weights(trace, worker_weights([problem], trace.n_workers)), kept
+    if missing is not None:
+        logged_nodes = np.unique(kept.node).tolist()
+        if any(place_of(node, initial) not in initial for node in logged_nodes):
+            return missing.description, {}
+        kept = kept._replace(final={})  # A final state would be compared at the wrong event.
+    weighted_trace = with_objective_weights(trace, worker_weights([problem], trace.n_workers))
+    task = code, initial, weighted_trace, kept
     ((_, outcome),) = run_tasks(
         launcher, 1, "decentral.apps.live.replay:first_difference", {claim.setup.name: task}
     )
@@ -417,13 +441,11 @@ def _compare_states(launcher: Launcher, claim: _Claim, trace: Trace, k: int) -> 
             f"{claim.setup.name}, seed {seed}: the logged events cannot be replayed: {outcome.error}"
         )
     difference, states = outcome.value
-    if missing is not None and (difference is None or missing[0] < difference.event):
-        return missing[1], states
+    if missing is not None and (difference is None or missing.event < difference.event):
+        return missing.description, states
     if difference is None:
         return None, states
     event, node, tensor = difference
-    leaves = jax.tree.leaves_with_path(shapes[place_of(node, initial)[0]])
-    return (
-        f"{describe_state(trace, event, node)}, tensor state{jax.tree_util.keystr(leaves[tensor][0])}",
-        states,
-    )
+    bank, _ = place_of(node, initial)
+    path, _ = jax.tree.leaves_with_path(shapes[bank])[tensor]
+    return f"{describe_state(trace, event, node)}, tensor state{jax.tree_util.keystr(path)}", states

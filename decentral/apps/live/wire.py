@@ -47,26 +47,17 @@ def facing(address: str) -> str:
 
 
 class Wire:
-    """The ZeroMQ endpoint through which one process of a live run sends and receives messages.
+    """One process's inbox and outgoing connections. Messages from one sender arrive in order.
 
-    It has one inbox, and one outgoing connection per receiver. Messages from the same sender arrive in order.
-
-    Args:
-        key: The secret key of the run, from :func:`new_key`.
-        listen: The address of the inbox, as ``HOST`` or ``HOST:PORT``. Without a port, a free one is chosen.
-
-    Attributes:
-        address: The address of the inbox, as ``HOST:PORT``.
-
-    Raises:
-        InvalidInput: ``listen`` is not an address of this machine, or the port is in use.
+    ``listen`` is ``HOST:PORT``, or ``HOST`` for any free port. ``address`` is the resulting ``HOST:PORT``.
     """
 
     def __init__(self, key: bytes, listen: str) -> None:
         import zmq
         from zmq.auth.thread import ThreadAuthenticator
 
-        self._secret, self._public = key, zmq.curve_public(key)
+        self._secret = key
+        self._public = zmq.curve_public(key)
         self._context = zmq.Context()
         self._guard = ThreadAuthenticator(self._context)
         self._guard.start()
@@ -95,12 +86,14 @@ class Wire:
         return key == self._public
 
     def _socket(self, kind: int) -> zmq.Socket:
-        made = self._context.socket(kind)
-        made.curve_secretkey, made.curve_publickey = self._secret, self._public
-        made.hwm = 0  # With a bounded queue, two processes that send to each other could deadlock.
+        endpoint = self._context.socket(kind)
+        endpoint.curve_secretkey = self._secret
+        endpoint.curve_publickey = self._public
+        endpoint.hwm = 0  # With a bounded queue, two processes that send to each other could deadlock.
         # ZeroMQ buffers a whole frame before it checks the key, so these limits bound the memory that an intruder can use.
-        made.maxmsgsize, made.handshake_ivl = FRAME_BYTES + FRAME_OVERHEAD_BYTES, HANDSHAKE_MS
-        return made
+        endpoint.maxmsgsize = FRAME_BYTES + FRAME_OVERHEAD_BYTES
+        endpoint.handshake_ivl = HANDSHAKE_MS
+        return endpoint
 
     def connect(self, address: str) -> zmq.Socket:
         """Return the socket that is connected to the inbox at ``address``. Opening a new connection takes about a millisecond."""
@@ -139,15 +132,13 @@ class Wire:
         self.connect(address).send_multipart(frames)
 
     def receive(self, timeout_s: float) -> tuple[dict[str, Any], list[np.ndarray]] | None:
-        """Return the header and the arrays of the next message, waiting for at most ``timeout_s`` seconds without using the CPU.
-
-        Return None if no message has arrived. This can happen before the timeout, for example after :meth:`wake`.
-        """
+        """Return the next message's header and arrays, or None at the timeout or after :meth:`wake`."""
         import zmq
 
         if not self._inbox.get(zmq.EVENTS):
             # ZeroMQ's own poll counts in whole milliseconds.
-            if self._woken in select.select([self._inbox, self._woken], [], [], max(timeout_s, 0))[0]:
+            readable, _, _ = select.select([self._inbox, self._woken], [], [], max(timeout_s, 0))
+            if self._woken in readable:
                 self._woken.recv(4096)
             if not self._inbox.get(zmq.EVENTS):
                 return None

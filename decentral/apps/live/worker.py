@@ -43,8 +43,12 @@ class Holder(Process):
 
     def __init__(self, job: Job, number: int, wire: Wire, state: Tensors) -> None:
         super().__init__(job, number, wire)
-        self.kernels, self.state, self.initial = Kernels(job.code), state, state
-        self.written_ns, self.counts, self.gradients = 0, Counter[tuple[str, int]](), 0
+        self.kernels = Kernels(job.code)
+        self.state = state
+        self.initial = state
+        self.written_ns = 0
+        self.counts = Counter[tuple[str, int]]()
+        self.gradients = 0
         self.peers[COORDINATOR] = Peer(job.address, "")
         self.transport = self.shared.transport
         self.links = EmulatedLinks(self, self.transport)
@@ -112,10 +116,7 @@ class Holder(Process):
         raise Disconnected(reason)
 
     def handle(self, header: dict[str, Any], tensors: Tensors) -> None:
-        """Handle a message from another process.
-
-        A newly started process may send messages before the coordinator has announced it. Such messages are queued until then.
-        """
+        """Handle a message, or queue it until the coordinator has announced its sender."""
         self._check_lease()  # A process that wakes up must not act on the messages that have piled up.
         # Any message counts as a heartbeat, because heartbeats wait in long queues on an overloaded machine.
         if header["sender"] == COORDINATOR:
@@ -138,14 +139,13 @@ class Holder(Process):
                 self.wire.connect(address)
 
     def on_start(self, _: int, peers: list, late: bool) -> None:
-        """Handle the coordinator's start signal: start the clock, register the other processes and begin to work.
-
-        ``late`` is true if this process replaces a dead one during the run.
-        """
-        self.clock.start(1 + self.job.clock_error * (self.number % 3 - 1))
-        for line in read_lines(self.job.folder, self.number) if late else ():
-            self.counts[line["op"], self.number] += 1
-            self.clock.advance_to(line["time_ns"])
+        """Start the clock and begin to work. A ``late`` process replaces a dead one."""
+        drift_sign = self.number % 3 - 1
+        self.clock.start(1 + self.job.clock_error * drift_sign)
+        if late:
+            for line in read_lines(self.job.folder, self.number):
+                self.counts[line["op"], self.number] += 1
+                self.clock.advance_to(line["time_ns"])
         self.peers |= {number: Peer(*peer) for number, *peer in peers}
         self.cause_ns = self.clock.now_ns()
         self.begin(late)
@@ -157,7 +157,8 @@ class Holder(Process):
         self._handle_early()
 
     def _handle_early(self) -> None:
-        early, self._early = self._early, []
+        early = self._early
+        self._early = []
         for message in early:
             self.handle(*message)
 
@@ -178,32 +179,21 @@ class Holder(Process):
     # -- events ------------------------------------------------------------------------------------------------------
 
     def elapsed(self, time_ns: int) -> float:
-        """Return the time between the last update of this process's state and ``time_ns``, in the algorithm's unit of time.
-
-        Some algorithms change their state continuously between updates, and need this time to bring the state up to date.
-        """
+        """Return the time since the state was last written, in the algorithm's unit of time."""
         # These are the same floating-point operations as in a replay, so that both give the same bits.
         return (time_ns / 1e9 - self.written_ns / 1e9) / self.job.environment.time_unit_s
 
     def do(
         self, op: Op, operands: Sequence[Any], *values: Tensors, recorded: bool = True, **more: Any
     ) -> list[Tensors]:
-        """Execute one event, such as applying a gradient or creating a message, on this process's state, and log it.
+        """Execute and log an event on this process's state, and return the buffers that it writes.
 
-        Args:
-            op: The type of the event.
-            operands: The index of the worker that the event belongs to, followed by the IDs of the gradients or messages
-                involved.
-            *values: The tensors of the gradients or messages that the event reads.
-            recorded: If False, the event is logged only if it changes the state.
-            **more: Further fields of the log entry.
-
-        Returns:
-            A list with the tensors of each gradient or message that the event produces. The new state is not returned, but stored
-            in ``self.state``.
+        ``operands`` are the worker and the slots, and ``values`` the buffers that the event reads. Without ``recorded``, the
+        event is logged only if it changes the state.
         """
         worker = operands[0]
-        time_ns, count = self.stamp(), self.counts[op.name, worker]
+        time_ns = self.stamp()
+        count = self.counts[op.name, worker]
         written = self.kernels(op, worker, count, self.state, *values, elapsed=self.elapsed(time_ns))
         self.counts[op.name, worker] += 1
         self.gradients += op.gradients
@@ -215,7 +205,8 @@ class Holder(Process):
 
     def write(self, state: Tensors, time_ns: int, op: str, *operands: int | str, **more: Any) -> None:
         """Replace the state by the result of an event, and log the event with the checksums of the new state."""
-        self.state, self.written_ns = state, time_ns
+        self.state = state
+        self.written_ns = time_ns
         self.log(time_ns, op, *operands, checksums=checksums(state), **more)
 
     # -- links -------------------------------------------------------------------------------------------------------
@@ -223,10 +214,7 @@ class Holder(Process):
     def on_link(
         self, sender: int, what: str, route: dict, fields: dict, tensors: Tensors | None = None
     ) -> None:
-        """Receive a message over an emulated link, and handle it once the link's delay has passed.
-
-        ``what`` is the type of the message, and the method ``on_<what>`` handles it.
-        """
+        """Call ``on_<what>`` once the emulated link's delay has passed."""
         self.links.receive(sender, route, partial(getattr(self, f"on_{what}"), sender, tensors, **fields))
 
     def on_transmitted(self, sender: int, name: str, time_ns: int) -> None:
@@ -246,19 +234,23 @@ class Worker(Holder):
 
     def __init__(self, job: Job, number: int, wire: Wire, state: Tensors) -> None:
         super().__init__(job, number, wire, state)
-        self.up, self.in_outage, self.stateless = False, False, False
+        self.up = False
+        self.in_outage = False
+        self.stateless = False
         self.gradient: str | None = None
-        self._thread, self._future = ThreadPoolExecutor(1), Future()
+        self._thread = ThreadPoolExecutor(1)
+        self._future = Future()
         durations_ns = ComputeTimes(job.cluster, job.n, job.seed).durations_ns(number)
-        # The first draw compiles the generator, so it is made before the clock starts.
-        self._durations_ns = (
-            itertools.chain([next(durations_ns)], durations_ns) if job.paced else itertools.repeat(0)
-        )
+        if job.paced:
+            # The first draw compiles the generator, so it is made before the clock starts.
+            self._durations_ns = itertools.chain([next(durations_ns)], durations_ns)
+        else:
+            self._durations_ns = itertools.repeat(0)
         self._outages_ns = job.outages_ns()[number]
         self._downloads = StateDownloads(job.environment, job.seed)
         self.neighbors = self._downloads.neighbors_of(number).tolist()  # the sources of a copied state
         self._sources: list[int] = []
-        self._then: Callable[[bool], None] = lambda copied: None
+        self._after_restore: Callable[[bool], None] = lambda copied: None
 
     def run(self, attempt: int) -> Tensors | None:
         """Run the worker until the live run ends, and return its final state. An unfinished gradient is not waited for."""
@@ -278,7 +270,8 @@ class Worker(Holder):
         ``then(gradient, took_ns)`` is called once the gradient is ready and its emulated compute time has passed, unless the
         computation has been canceled. ``slot`` is a name that identifies the computation, and ``count`` selects the mini-batch.
         """
-        began_ns, due_ns = self.cause_ns, self.cause_ns + next(self._durations_ns)
+        began_ns = self.cause_ns
+        due_ns = self.cause_ns + next(self._durations_ns)
         self.gradient = slot
 
         def computed(future: Future) -> None:
@@ -337,7 +330,8 @@ class Worker(Holder):
 
     def go_down(self) -> None:
         """Begin an outage: interrupt the current work and notify the coordinator."""
-        self.up, self.in_outage = False, True
+        self.up = False
+        self.in_outage = True
         self.interrupt()
         self.send_to(COORDINATOR, "down")
 
@@ -350,11 +344,7 @@ class Worker(Holder):
         self.come_back("copy" if self.stateless else self.job.environment.on_return)
 
     def come_back(self, how: str) -> None:
-        """Restore the worker's state after an outage, and then resume work.
-
-        ``how`` is ``"keep"`` to keep the state, ``"reset"`` to return to the initial state, or ``"copy"`` to copy a neighbor's
-        state.
-        """
+        """Restore the state after an outage (see :meth:`restore`), and resume work."""
         self.restore(how, self.neighbors, lambda copied: self.go_up())
 
     def go_up(self) -> None:
@@ -365,31 +355,32 @@ class Worker(Holder):
             self.proceed()
 
     def restore(self, how: str, sources: list[int], then: Callable[[bool], None]) -> None:
-        """Restore the worker's state after an outage.
+        """Restore the state after an outage, and call ``then(was_copied)``.
 
-        Args:
-            how: ``"keep"`` to keep the state, ``"reset"`` to return to the initial state, or ``"copy"`` to copy the state of
-                another worker.
-            sources: The workers from which a state may be copied. They are asked in order until one provides a state.
-            then: A function that is called afterwards. Its argument is true if a state was copied.
+        ``how`` is ``"keep"``, ``"reset"`` (to the initial state) or ``"copy"`` (from the first of ``sources`` that has a state).
         """
         self.stateless |= how == "reset"
-        self._sources, self._then = list(sources) if how == "copy" else [], then
+        self._sources = list(sources) if how == "copy" else []
+        self._after_restore = then
         self._ask_source()
 
     def _ask_source(self) -> None:
         self._sources = [
-            one for one in self._sources if one in self.peers and not self.apart(self.number, one)
+            source for source in self._sources if source in self.peers and not self.apart(self.number, source)
         ]
         if self._sources:
-            self._asked = self.new_slot()
+            self._pending_request = self.new_slot()
             self.send_to(
-                COORDINATOR, "copy", source=self._sources[0], request=self._asked, written_ns=self.written_ns
+                COORDINATOR,
+                "copy",
+                source=self._sources[0],
+                request=self._pending_request,
+                written_ns=self.written_ns,
             )
             return
         if self.stateless:
             self.reset()
-        self._then(False)
+        self._after_restore(False)
 
     def reset(self) -> None:
         """Reset the worker to its initial state, and log the event."""
@@ -416,19 +407,11 @@ class Worker(Holder):
     def _receive_state(
         self, source: int, request: str, written_ns: int, time_ns: int, tensors: Tensors | None
     ) -> None:
-        """Receive the state that this worker has requested from another worker in order to recover from an outage.
+        """Adopt a requested state, or ask the next source if this one had none.
 
-        Normally this worker adopts the state and logs the copy. If the other worker had no state to give, the next candidate is
-        asked. If this worker's own state has changed in the meantime, the request is repeated.
-
-        Args:
-            source: The worker that replies.
-            request: The ID of the request. Replies to outdated requests are ignored.
-            written_ns: The time of the last update of this worker's state, as it was when the request was sent.
-            time_ns: The time at which ``source`` made the copy.
-            tensors: The copied state, or None if ``source`` had none to give.
+        ``written_ns`` is this worker's at the time of the request. If it has changed since, the request is repeated.
         """
-        if not self._sources or request != self._asked:
+        if not self._sources or request != self._pending_request:
             return
         if tensors is None:
             self._sources.pop(0)
@@ -437,17 +420,16 @@ class Worker(Holder):
             return
         self.take(tensors, time_ns, source)
         self.log(time_ns, FETCH.name, self.number, source)
-        self._sources, self.stateless, self.cause_ns = [], False, self.clock.now_ns()
-        self._then(True)
+        self._sources = []
+        self.stateless = False
+        self.cause_ns = self.clock.now_ns()
+        self._after_restore(True)
 
     def take(self, state: Tensors, time_ns: int, source: int) -> None:
         """Replace this worker's state by a copy from the worker ``source``, and log the event."""
         self.write(state, time_ns, COPY.name, self.number, source)
 
     def gone(self, worker: int) -> None:
-        """Handle the death of another worker's process.
-
-        If this worker was waiting for a copy of the dead worker's state, it asks the next possible source instead.
-        """
+        """Ask the next source, if this worker was waiting for the state of the dead one."""
         if self._sources[:1] == [worker]:
             self._ask_source()

@@ -89,26 +89,28 @@ def meta_train(
             "a MetaParameters object",
             "Use load_meta_parameters to load one from a name or a file.",
         )
-    tasks = tasks if isinstance(tasks, Sequence) else [tasks]
-    first = random_meta_parameters(hidden, seed) if initial is None else dataclasses.replace(initial, name="")
-    return _run(MetaTraining(tasks, pes or PES(), first, seed, devices), progress)
+    if not isinstance(tasks, Sequence):
+        tasks = [tasks]
+    if initial is None:
+        initial = random_meta_parameters(hidden, seed)
+    else:
+        initial = dataclasses.replace(initial, name="")
+    return _run(MetaTraining(tasks, pes or PES(), initial, seed, devices), progress)
 
 
 def _run(
     training: MetaTraining, progress: bool, after_step: Callable[[MetaTraining], None] = lambda training: None
 ) -> MetaTrained:
     """Run the remaining outer steps of a meta-training, and return its result."""
-    total, done = training.pes.outer_steps, len(training.losses)
-    with bar(shown=progress, total=total, initial=done, desc="meta-training", unit="step") as shown:
+    total = training.pes.outer_steps
+    done = len(training.losses)
+    with bar(shown=progress, total=total, initial=done, desc="meta-training", unit="step") as progress_bar:
         while not training.done:
             training.step()
-            shown.set_postfix_str(f"meta-loss {training.losses[-1].mean():.3f}", refresh=False)
-            shown.update()
+            progress_bar.set_postfix_str(f"meta-loss {training.losses[-1].mean():.3f}", refresh=False)
+            progress_bar.update()
             after_step(training)
     return training.result()
-
-
-# -- folders -----------------------------------------------------------------------------------------------------------
 
 
 def run_meta_training(
@@ -122,22 +124,7 @@ def run_meta_training(
     progress: bool = False,
     command_line: list[str] | None = None,
 ) -> MetaTrained:
-    """Meta-train a learned optimizer as a spec describes, and write the results into a folder.
-
-    Args:
-        source: The path of a TOML file, the name of a packaged spec, or a dictionary with the contents of such a file.
-        overrides: Strings of the form ``"dotted.key=TOML value"``.
-        smoke: Whether to apply the spec's ``[smoke]`` table before the overrides.
-        out: The output folder. The default is ``runs/NAME-001``, or the next free number.
-        overwrite: Whether to replace an existing folder.
-        devices: The number of JAX devices to use, as in :func:`meta_train`.
-        progress: Whether to show a progress bar.
-        command_line: The command line to record in the manifest.
-
-    Raises:
-        InvalidInput: The spec or the folder is invalid. Nothing has been written.
-        MetaTrainingFailed: A meta-gradient is NaN or infinite. The folder holds the last valid meta-parameters.
-    """
+    """Run ``decentral meta-train``. After a failure, the folder has the last valid meta-parameters."""
     ranks.require_one_process("A meta-training")
     spec = load_meta_spec(source, overrides=overrides, smoke=smoke)
     folders.require_free(out, overwrite)
@@ -145,9 +132,13 @@ def run_meta_training(
         training = spec.training(devices)
         text = tomli_w.dumps(spec.as_dict()).encode()
         manifest = new_manifest(
-            spec.name, command_line, kind=folders.META_TRAINING, devices=training.devices, spec_hash=hash_of(text),
+            spec.name,
+            command_line,
+            kind=folders.META_TRAINING,
+            devices=training.devices,
+            spec_hash=hash_of(text),
             input_hashes=input_hashes(spec.as_dict()),
-        )  # fmt: skip
+        )
         with RunWriter.create(out, manifest, overwrite=overwrite) as writer:
             resume_hint(f"To continue, run: decentral resume {writer.path}")
             writer.write_spec(text)
@@ -155,13 +146,7 @@ def run_meta_training(
 
 
 def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaTrained:
-    """Resume a meta-training from its last checkpoint. The result is bitwise identical to that of an uninterrupted one.
-
-    Raises:
-        InvalidInput: The meta-training is already finished, its checkpoint is damaged, or the spec, the input files or the
-            devices have changed since it started.
-        MetaTrainingFailed: A meta-gradient is NaN or infinite. The folder holds the last valid meta-parameters.
-    """
+    """Resume from the last checkpoint, with bitwise the same result as without an interruption."""
     ranks.require_one_process("A meta-training")
     path = folders.require_run(folder)
     manifest = folders.read_manifest(path)
@@ -189,26 +174,9 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
 
 
 def _execute(writer: RunWriter, spec: MetaSpec, training: MetaTraining, progress: bool) -> MetaTrained:
-    path, manifest = writer.path, writer.manifest
+    path = writer.path
     # A MetaTraining has the methods that Checkpoints needs from a simulation.
     checkpoints: Any = Checkpoints(path / "checkpoint")
-
-    def write() -> MetaTrained:
-        """Save the meta-training's history and current meta-parameters in its output folder, and return the result so far."""
-        trained = dataclasses.replace(training.result(), folder=path)
-        losses, pes = training.losses, spec.pes
-        inner_steps = losses.size * pes.truncation * pes.perturbations
-        cost = {"wall_s": round(sum(training.wall_s.values()), 1), "inner_steps": inner_steps}
-        manifest.update(wall_s=training.wall_s, cost=cost)
-        kept = ("name", "start", "commit", "versions", "device", "devices", "cost")
-        origin = {key: manifest.get(key) for key in kept} | {
-            "by": "decentral meta-train", "seed": spec.seed, "spec": spec.as_dict(), "outer_steps": len(losses),
-            "meta_loss": float(losses[-20:].mean()) if len(losses) else None,
-        }  # fmt: skip
-        folders.write_arrays(path / "history.npz", trained.history)
-        save_meta_parameters(path / "meta_parameters.npz", trained.meta_parameters, origin)
-        return trained
-
     try:
         _run(training, progress, checkpoints.after_step)
     except BaseException:
@@ -216,8 +184,28 @@ def _execute(writer: RunWriter, spec: MetaSpec, training: MetaTraining, progress
         with contextlib.suppress(OSError):  # On a full disk, the original error is the one to report.
             checkpoints.after_step(training)
         with contextlib.suppress(OSError):
-            write()
+            _write_results(writer, spec, training)
         raise
-    trained = write()
+    trained = _write_results(writer, spec, training)
     plot_meta_loss(training.losses, trained.tasks, path / "meta_loss.png", title=spec.name)
+    return trained
+
+
+def _write_results(writer: RunWriter, spec: MetaSpec, training: MetaTraining) -> MetaTrained:
+    """Save the history and the meta-parameters, and return the result so far."""
+    trained = dataclasses.replace(training.result(), folder=writer.path)
+    losses = training.losses
+    inner_steps = losses.size * spec.pes.truncation * spec.pes.perturbations
+    cost = {"wall_s": round(sum(training.wall_s.values()), 1), "inner_steps": inner_steps}
+    writer.manifest.update(wall_s=training.wall_s, cost=cost)
+    manifest_keys = ("name", "start", "commit", "versions", "device", "devices", "cost")
+    provenance = {key: writer.manifest.get(key) for key in manifest_keys} | {
+        "by": "decentral meta-train",
+        "seed": spec.seed,
+        "spec": spec.as_dict(),
+        "outer_steps": len(losses),
+        "meta_loss": float(losses[-20:].mean()) if len(losses) else None,
+    }
+    folders.write_arrays(writer.path / "history.npz", trained.history)
+    save_meta_parameters(writer.path / "meta_parameters.npz", trained.meta_parameters, provenance)
     return trained

@@ -52,9 +52,6 @@ class MetaSpec:
         task: The tasks, each as the dict of one ``[[task]]`` table.
         hidden: The number of units in each hidden layer of the optimizer's neural network.
         seed: The random seed of the meta-training. It is also the seed of every task that does not set its own.
-
-    Raises:
-        InvalidInput: ``name``, ``hidden`` or ``seed`` is invalid.
     """
 
     name: str
@@ -75,14 +72,7 @@ class MetaSpec:
         return plain | {"pes": pes, "task": list(self.task)}
 
     def training(self, devices: int | None = None) -> MetaTraining:
-        """Set up the meta-training that this spec describes, and return it as a ``MetaTraining`` that has not taken a step yet.
-
-        This loads the data of every task. For a task that is a distributed run, it also simulates when the workers compute and
-        communicate. ``devices`` is the number of JAX devices to use.
-
-        Raises:
-            InvalidInput: The tasks, the settings in ``pes`` and ``devices`` are inconsistent with each other.
-        """
+        """Load the tasks, and return a meta-training that has not taken a step yet."""
         tasks = [_task(table, self.seed) for table in self.task]
         return MetaTraining(
             tasks, self.pes, random_meta_parameters(self.hidden, self.seed), self.seed, devices
@@ -92,53 +82,39 @@ class MetaSpec:
 def load_meta_spec(
     source: str | Path | Mapping[str, Any], *, overrides: Sequence[str] = (), smoke: bool = False
 ) -> MetaSpec:
-    """Read the spec of a meta-training, apply overrides and validate it.
-
-    Args:
-        source: The path of a TOML file, the name of a packaged spec, or a dictionary with the contents of such a file.
-        overrides: Strings of the form ``"dotted.key=TOML value"``, such as ``"pes.outer_steps=100"``.
-        smoke: Whether to apply the spec's ``[smoke]`` table before the overrides.
-
-    Raises:
-        InvalidInputs: The spec is invalid. The error lists all problems.
-    """
+    """Read a spec, apply its ``[smoke]`` table and the overrides, and report all its problems at once."""
     where = "spec" if isinstance(source, Mapping) else str(source)
     tables = read_tables(source, overrides=overrides, smoke=smoke, category="meta_trainings")
-    if runs := [key for key in ("topology", "problem", "algorithm", "stop") if key in tables]:
-        advice = "a meta-training has this table only inside a [[task]]. To run an ordinary spec, use decentral run."
-        raise InvalidInputs(where, [f"{runs[0]}: {advice}"])
+    for key in ("topology", "problem", "algorithm", "stop"):
+        if key in tables:
+            advice = "a meta-training has this table only inside a [[task]]. To run an ordinary spec, use decentral run."
+            raise InvalidInputs(where, [f"{key}: {advice}"])
     problems: list[str] = []
     pes = grammar.build("pes", tables.pop("pes", {}), PES, problems, called="pes.{}".format)
-    given = tables.pop("task", [])
-    tasks: Any = [given] if isinstance(given, Mapping) else given
+    tasks: Any = tables.pop("task", [])
+    if isinstance(tasks, Mapping):
+        tasks = [tasks]
     if not isinstance(tasks, list) or not tasks:
         advice = 'Add a [[task]] table with problem = { kind = ... } and optimizer = { kind = "learned" }'
         problems.append(f"task: the spec has no task. {advice}.")
         tasks = []
     for number, table in enumerate(tasks):
-        found: list[str] = []
-        attempt(lambda: _run_of(table, 0), found)  # noqa: B023  The lambda is called immediately.
-        problems += [
-            f"task.{number}.{re.sub(r'^(task|algorithm.alone)[.]', '', problem)}" for problem in found
-        ]
+        problems += [f"task.{number}.{problem}" for problem in _task_problems(table)]
     spec = grammar.build("", tables, MetaSpec, problems, pes=pes or PES(), task=tuple(tasks))
     if problems:
         raise InvalidInputs(where, dict.fromkeys(problems))
     return spec
 
 
+def _task_problems(table: object) -> list[str]:
+    """Describe what is wrong with a ``[[task]]`` table, with keys relative to that table."""
+    problems: list[str] = []
+    attempt(lambda: _run_of(table, 0), problems)
+    return [re.sub(r"^(task|algorithm.alone)[.]", "", problem) for problem in problems]
+
+
 def _run_of(table: Any, seed: int) -> Spec:
-    """Convert a ``[[task]]`` table of a meta-training into an ordinary run spec. The conversion validates the table.
-
-    A task with ``kind = "problem"`` becomes a run with a single worker.
-
-    Args:
-        table: The ``[[task]]`` table.
-        seed: The seed of the meta-training, which is used if the task has none.
-
-    Raises:
-        InvalidInput: The table is invalid.
-    """
+    """Validate a ``[[task]]`` table by converting it to the spec of an ordinary run."""
     if not isinstance(table, Mapping):
         raise InvalidInput(
             "kind", table, "a [[task]] table", "Each task must be a TOML table, not a single value."
@@ -170,11 +146,7 @@ def _run_of(table: Any, seed: int) -> Spec:
 
 
 def _with_placeholder(table: Any) -> Any:
-    """Return a copy of a meta-training task's settings in which every learned optimizer has placeholder weights.
-
-    A task is validated like an ordinary experiment, in which a learned optimizer needs weights (the key ``meta_parameters``).
-    A task does not set them, because they are still to be trained.
-    """
+    """Give every learned optimizer in a table placeholder weights, which an ordinary spec requires."""
     if isinstance(table, list | tuple):
         return [_with_placeholder(item) for item in table]
     if not isinstance(table, Mapping):
@@ -193,21 +165,25 @@ def _with_placeholder(table: Any) -> Any:
 
 
 def _task(table: Mapping[str, Any], seed: int) -> Task:
-    """Create one task on which a learned optimizer is meta-trained, from a ``[[task]]`` table of the TOML file.
-
-    The result is a ``ProblemTask`` for training on a single worker, or a ``TraceTask`` for a distributed run. ``seed`` is used if
-    the table has no seed of its own.
-    """
-    spec, name = _run_of(table, seed), table.get("name", "")
-    ((own, algorithm),) = spec.algorithms().items()
+    """Build the task of a ``[[task]]`` table. ``seed`` is used if the table has none."""
+    spec = _run_of(table, seed)
+    name = table.get("name", "")
+    ((algorithm_name, algorithm),) = spec.algorithms().items()
     if table.get("kind", "problem") == "problem":
         problems = [spec.problem_of(seed) for seed in spec.seed_list]
         return ProblemTask(problems[0], algorithm.optimizer, stack_shards(problems), name)  # type: ignore[attr-defined]
     graph: Any = spec.topology_of(spec.seed)
     return trace_task(
-        spec.problem_of(spec.seed), graph, algorithm, spec.protocols()[own], cluster=spec.cluster_object(),
-        stop=spec.stop_object(), steps=table["steps"], seeds=spec.seed_list, name=name or None,
-    )  # fmt: skip
+        spec.problem_of(spec.seed),
+        graph,
+        algorithm,
+        spec.protocols()[algorithm_name],
+        cluster=spec.cluster_object(),
+        stop=spec.stop_object(),
+        steps=table["steps"],
+        seeds=spec.seed_list,
+        name=name or None,
+    )
 
 
 def random_meta_parameters(hidden: int, seed: int) -> MetaParameters:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import Protocol
 
 import jax
 
-PyTree = Any
+from decentral.pytrees import PyTree
 
 
 class Task(Protocol):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -18,7 +17,7 @@ from decentral.optimizer.meta_parameters import MetaParameters
 from decentral.problem import Problem
 from decentral.protocol import Protocol
 from decentral.protocol.stop import AnyStop
-from decentral.pytrees import pytree, static
+from decentral.pytrees import PyTree, pytree, static
 from decentral.random_keys import Draw
 from decentral.results.record import Record
 from decentral.simulation.events import with_events
@@ -26,8 +25,6 @@ from decentral.simulation.setup import user_setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unroll import Chunk, Moment, Unroll
 from decentral.topology import Topology
-
-PyTree = Any
 
 
 @pytree
@@ -85,11 +82,11 @@ class ProblemTask:
             The episode's state, which is a tuple of the model's parameters, the optimizer's state, the index of the data set, the
             key of the mini-batches, and the step count.
         """
-        at, data_key, batches = jax.random.split(key, 3)
-        params = self.problem.initial(at)
-        memory = self.optimizer.with_meta_parameters(meta).transformation().init(params)
+        init_key, data_key, batch_key = jax.random.split(key, 3)
+        params = self.problem.initial(init_key)
+        optimizer_state = self.optimizer.with_meta_parameters(meta).transformation().init(params)
         worker = jax.random.randint(data_key, (), 0, len(jax.tree.leaves(self.shards)[0]), jnp.int32)
-        return params, memory, worker, batches, jnp.zeros((), jnp.uint32)
+        return params, optimizer_state, worker, batch_key, jnp.zeros((), jnp.uint32)
 
     def step(self, meta: PyTree, state: PyTree) -> tuple[PyTree, jax.Array]:
         """Take one training step: compute a mini-batch gradient and apply the learned optimizer.
@@ -101,11 +98,11 @@ class ProblemTask:
         Returns:
             The new state, and the loss on the mini-batch before the update.
         """
-        params, memory, worker, key, taken = state
-        loss, gradient = self.problem.value_and_gradient(params, self.shards, worker, key, taken)
+        params, optimizer_state, worker, key, count = state
+        loss, gradient = self.problem.value_and_gradient(params, self.shards, worker, key, count)
         optimizer = self.optimizer.with_meta_parameters(meta)
-        params, memory = optimizer.descend(params, gradient, memory)
-        return (params, memory, worker, key, taken + 1), loss
+        params, optimizer_state = optimizer.descend(params, gradient, optimizer_state)
+        return (params, optimizer_state, worker, key, count + 1), loss
 
 
 @pytree
@@ -167,29 +164,32 @@ class TraceTask:
         Returns:
             The new state, and the mean mini-batch loss of the workers' models after these events.
         """
-        algorithm, (moment, step) = self._algorithm(meta), state
+        algorithm = self._algorithm(meta)
+        moment, step = state
         chunk = jax.tree.map(lambda column: column[step], self.chunks)
         moment = self.unroll.advance(algorithm, moment, chunk)
         models = self.unroll.models(algorithm, moment, chunk)
         simulation = self.unroll.simulation
-        problem, context = simulation.problems[0], simulation.context
-        workers, weights = simulation.trace.n_workers, problem.worker_weights(context.shards)
+        problem = simulation.problems[0]
+        context = simulation.context
+        workers = simulation.trace.n_workers
+        weights = problem.worker_weights(context.shards)
 
         def evaluate(params, key, replica):
             key = jax.random.fold_in(jax.random.fold_in(key, int(Draw.META_LOSS)), step)
-            where, batch = jax.random.split(key)
-            worker = replica * workers + jax.random.randint(where, (), 0, workers, jnp.int32)
+            worker_key, batch_key = jax.random.split(key)
+            worker = replica * workers + jax.random.randint(worker_key, (), 0, workers, jnp.int32)
             shard = context.shard_of[worker]
-            taken = jnp.zeros((), jnp.uint32)
-            loss, _ = problem.value_and_gradient(params, context.shards, shard, batch, taken)
+            count = jnp.zeros((), jnp.uint32)
+            loss, _ = problem.value_and_gradient(params, context.shards, shard, batch_key, count)
             return loss if weights is None else loss * weights[shard].astype(loss.dtype)
 
-        first = slice(None, None, workers // simulation.models)
-        losses = jax.vmap(evaluate)(models, moment.keys[first], context.replica_of[first])
+        model_owners = slice(None, None, workers // simulation.models)
+        losses = jax.vmap(evaluate)(models, moment.keys[model_owners], context.replica_of[model_owners])
         is_up = None if chunk.members is None else chunk.members.ravel()
         return (moment, step + 1), losses.mean(where=is_up)
 
-    def _algorithm(self, meta: MetaParameters) -> Any:
+    def _algorithm(self, meta: MetaParameters) -> Algorithm:
         """Return the run's algorithm with the given meta-parameters in all its learned optimizers."""
         return jax.tree.map(
             lambda node: node.with_meta_parameters(meta) if _is_learned(node) else node,
@@ -242,22 +242,18 @@ def trace_task(
             "problem", getattr(problem, "name", problem), allowed, "Use a problem such as problem.mlp."
         )
     check_integer("steps", steps)
-    once = Record(count=1, evaluate=False)
-    (setup,) = with_events(
-        [
-            user_setup(
-                problem,
-                topology,
-                algorithm,
-                protocol,
-                cluster=cluster,
-                stop=stop,
-                seeds=seeds,
-                record=once,
-                executor="batched",
-            )
-        ]
+    setup = user_setup(
+        problem,
+        topology,
+        algorithm,
+        protocol,
+        cluster=cluster,
+        stop=stop,
+        seeds=seeds,
+        record=Record(count=1, evaluate=False),
+        executor="batched",
     )
+    (setup,) = with_events([setup])
     if not any(map(_is_learned, jax.tree.leaves(setup.algorithms[0], is_leaf=_is_learned))):
         allowed = 'an algorithm with Optimizer("learned", ...) in it'
         raise InvalidInput(
@@ -273,10 +269,10 @@ def trace_task(
         )
     # Chunks of equal duration would have different numbers of events and would need padding.
     cuts = np.linspace(0, events, steps + 1).round().astype(int)[1:]
-    even = Record(events=tuple(cuts.tolist()), evaluate=False)
-    unroll = Unroll(Simulation(dataclasses.replace(setup, record=even)))
+    record = Record(events=tuple(cuts.tolist()), evaluate=False)
+    unroll = Unroll(Simulation(dataclasses.replace(setup, record=record)))
     return TraceTask(name or f"{problem.name}, {setup.name}", unroll, unroll.chunks)
 
 
-def _is_learned(node: Any) -> bool:
+def _is_learned(node: object) -> bool:
     return isinstance(node, Optimizer) and node.kind == "learned"

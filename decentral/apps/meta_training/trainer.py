@@ -1,4 +1,4 @@
-"""The numerical part of meta-training with PES. Specs and run folders are handled in ``decentral.apps.meta_training.run``."""
+"""The numerical part of meta-training. :class:`PES` defines episodes, pairs and outer steps."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ from decentral.apps.meta_training.task import Task
 from decentral.arrays import is_key, unwrap_keys
 from decentral.errors import InvalidInput, RunFailed, check_integer, check_number
 from decentral.optimizer.meta_parameters import MetaParameters
-
-PyTree = Any
+from decentral.pytrees import PyTree
 
 
 @dataclasses.dataclass(frozen=True)
@@ -88,9 +87,11 @@ class PES:
             check_number(name, getattr(self, name))
         if check_integer("perturbations", self.perturbations) % 2:
             raise InvalidInput(
-                "perturbations", self.perturbations, "an even number",
+                "perturbations",
+                self.perturbations,
+                "an even number",
                 "Perturbations come in antithetic pairs: each is both added to and subtracted from the meta-parameters.",
-            )  # fmt: skip
+            )
         lengths = self.episode_steps
         if isinstance(lengths, Sequence) and not isinstance(lengths, str):
             lengths = tuple(check_integer("episode_steps", steps) for steps in lengths)
@@ -128,11 +129,7 @@ class PES:
 
 
 class Episodes(NamedTuple):
-    """The training runs in progress that measure how well a learned optimizer works on one task.
-
-    Such a run is called an episode. Evolution strategies run every episode as a pair of copies. One copy adds a random
-    perturbation to the learned optimizer's weights, and the other subtracts it. When a pair finishes its episode, it starts a
-    new one. Every array below has a leading axis with one entry per pair.
+    """The episodes in progress on one task. Every array has a leading axis with one entry per pair.
 
     Attributes:
         ends: The current training states of the two copies, with the leading axes ``(pairs, 2)``. The copy that adds the
@@ -153,14 +150,7 @@ class Episodes(NamedTuple):
 
 
 class MetaState(NamedTuple):
-    """The state of a learned optimizer's meta-training between two updates of its weights.
-
-    Attributes:
-        meta: The weights (meta-parameters) of the learned optimizer.
-        optimizer: The state of the outer optimizer, which updates these weights.
-        step: The number of updates (outer steps) so far.
-        episodes: For each task, the training runs with the learned optimizer that are in progress.
-    """
+    """The state between two outer steps. ``optimizer`` is AdamW's, and ``episodes`` has one entry per task."""
 
     meta: PyTree
     optimizer: PyTree
@@ -200,37 +190,22 @@ class MetaTrainingFailed(RunFailed):
     """
 
     def __init__(self, step: int, losses: Mapping[str, float], so_far: MetaTrained) -> None:
-        bad = [name for name, loss in losses.items() if not np.isfinite(loss)]
-        where = (
-            f"the losses of {', '.join(bad)} are"
-            if bad
-            else "the losses are finite, but the meta-gradient is"
-        )
+        failed_tasks = [name for name, loss in losses.items() if not np.isfinite(loss)]
+        if failed_tasks:
+            subject = f"the losses of {', '.join(failed_tasks)} are"
+        else:
+            subject = "the losses are finite, but the meta-gradient is"
         super().__init__(
-            f"outer step {step}: {where} NaN or infinite. The meta-parameters of the previous step are kept. "
+            f"outer step {step}: {subject} NaN or infinite. The meta-parameters of the previous step are kept. "
             f"Try a smaller optimizer.step_multiplier to keep episodes stable, shorter episodes (pes.episode_steps), or a "
             "smaller pes.learning_rate or pes.std."
         )
-        self.step, self.so_far = step, so_far
+        self.step = step
+        self.so_far = so_far
 
 
 class MetaTraining:
-    """The meta-training of a learned optimizer with persistent evolution strategies (PES), while it is in progress.
-
-    It advances by one outer step (update of the meta-parameters) at a time, and can be checkpointed like a simulation.
-
-    Args:
-        tasks: The tasks on which the optimizer is trained. They have equal weights.
-        pes: The settings of PES and of the outer optimizer.
-        meta: The initial meta-parameters.
-        seed: The seed of the perturbations and the episodes.
-        devices: The number of JAX devices among which the antithetic pairs of perturbations are divided equally. The default is
-            the largest available number that divides the number of pairs.
-
-    Raises:
-        InvalidInput: There is no task, an episode is longer than a task allows, or ``devices`` exceeds the available devices or
-            does not divide the number of pairs.
-    """
+    """A meta-training in progress, which can be stepped and checkpointed like a simulation."""
 
     name = "state"
     """The name under which the checkpoint is stored."""
@@ -238,44 +213,34 @@ class MetaTraining:
     def __init__(
         self, tasks: Sequence[Task], pes: PES, meta: PyTree, seed: int, devices: int | None = None
     ) -> None:
-        if not tasks:
-            raise InvalidInput("tasks", tasks, "at least one task")
-        for task in tasks:
-            if not (all(hasattr(task, part) for part in ("name", "max_steps", "start", "step"))):
-                raise InvalidInput(
-                    "tasks",
-                    task,
-                    "objects that implement Task",
-                    "For example, use ProblemTask(problem, optimizer).",
-                )
-            if task.max_steps is not None and task.max_steps < pes.episode_steps[1]:
-                allowed = f"lengths of at most {task.max_steps} steps, the limit of the task {task.name}"
-                advice = "Shorten the episodes (inner training runs), or create the task with more steps."
-                raise InvalidInput("episode_steps", list(pes.episode_steps), allowed, advice)
+        _check_tasks(tasks, pes)
         if isinstance(meta, MetaParameters):
             used = {getattr(task, "parametrization", None) for task in tasks}
             meta = dataclasses.replace(meta, parametrization=used.pop() if len(used) == 1 else None)
-        available = jax.devices()
-        if devices is None:
-            devices = max(k for k in range(1, len(available) + 1) if pes.pairs % k == 0)
-        elif check_integer("devices", devices) > len(available) or pes.pairs % devices:
-            allowed = f"a divisor of {pes.pairs} that is at most the number of JAX devices ({len(available)})"
-            advice = f"The {pes.pairs} antithetic pairs (perturbations / 2) must be divided equally among the devices."
-            raise InvalidInput("devices", devices, allowed, advice)
-        self.names, self.pes, self.devices = tuple(task.name for task in tasks), pes, devices
-        mesh = Mesh(np.array(available[:devices]), ("pairs",))
-        whole, shared = PartitionSpec(), PartitionSpec("pairs")
-        everywhere, by_pair = NamedSharding(mesh, whole), NamedSharding(mesh, shared)
-        self._shardings: Any = MetaState(everywhere, everywhere, everywhere, by_pair)  # type: ignore[arg-type]
+        devices = _device_count(devices, pes.pairs)
+        self.names = tuple(task.name for task in tasks)
+        self.pes = pes
+        self.devices = devices
+        mesh = Mesh(np.array(jax.devices()[:devices]), ("pairs",))
+        replicated = PartitionSpec()
+        sharded = PartitionSpec("pairs")
+        everywhere = NamedSharding(mesh, replicated)
+        across_pairs = NamedSharding(mesh, sharded)
+        self._shardings: Any = MetaState(everywhere, everywhere, everywhere, across_pairs)  # type: ignore[arg-type]
         self._tasks = jax.device_put(tuple(tasks), everywhere)
         self._windows_on_devices = jax.shard_map(
-            self._windows, mesh=mesh, in_specs=(whole, whole, whole, shared), out_specs=(whole, whole, shared), check_vma=False
-        )  # fmt: skip
+            self._windows,
+            mesh=mesh,
+            in_specs=(replicated, replicated, replicated, sharded),
+            out_specs=(replicated, replicated, sharded),
+            check_vma=False,
+        )
         self._step = jax.jit(self._stepped, out_shardings=(self._shardings, everywhere, everywhere))
         self.state = self._placed(self._begin(meta, seed))
         self.losses = np.zeros((0, len(tasks)), np.float32)
         self.gradient_norm = np.zeros(0, np.float32)
-        self.wall_s, self._stage = {"compile": 0.0, "train": 0.0}, "compile"
+        self.wall_s = {"compile": 0.0, "train": 0.0}
+        self._stage = "compile"
 
     @property
     def done(self) -> bool:
@@ -283,14 +248,11 @@ class MetaTraining:
         return len(self.losses) >= self.pes.outer_steps
 
     def step(self) -> None:
-        """Run one outer step, which estimates the meta-gradient and updates the meta-parameters once.
-
-        Raises:
-            MetaTrainingFailed: The meta-gradient is NaN or infinite. The state is left as it was before the step.
-        """
+        """Run one outer step. If its meta-gradient is not finite, raise and leave the state unchanged."""
         began = time.perf_counter()
-        state, *found = self._step(self._tasks, self.state)
-        losses, norm = map(np.asarray, found)
+        state, losses, norm = self._step(self._tasks, self.state)
+        losses = np.asarray(losses)
+        norm = np.asarray(norm)
         self.wall_s[self._stage] += time.perf_counter() - began
         self._stage = "train"
         if not np.isfinite(norm):
@@ -298,7 +260,8 @@ class MetaTraining:
             raise MetaTrainingFailed(len(self.losses) + 1, by_task, self.result())
         history = np.append(self.losses, losses[None], 0), np.append(self.gradient_norm, norm)
         # Assign both without a call in between, so that Ctrl-C cannot leave the state and the history inconsistent.
-        self.state, (self.losses, self.gradient_norm) = state, history
+        self.state = state
+        self.losses, self.gradient_norm = history
 
     def result(self) -> MetaTrained:
         """Return the current meta-parameters and the history so far."""
@@ -313,46 +276,40 @@ class MetaTraining:
         return state | {"losses": self.losses, "gradient_norm": self.gradient_norm}
 
     def restore(self, arrays: Mapping[str, np.ndarray]) -> None:
-        """Restore the state and the history from the output of :meth:`snapshot`.
-
-        Raises:
-            ValueError, KeyError: The snapshot belongs to a meta-training with other tasks or settings.
-        """
+        """Load a :meth:`snapshot`. One of another meta-training raises ValueError or KeyError."""
         leaves, structure = jax.tree.flatten(self.state)
-        given = [jnp.asarray(arrays[f"state_{index:04d}"]) for index in range(len(leaves))]
+        restored = [jnp.asarray(arrays[f"state_{index:04d}"]) for index in range(len(leaves))]
         for index, leaf in enumerate(leaves):
             like = unwrap_keys(leaf)
-            if (given[index].shape, given[index].dtype) != (like.shape, like.dtype):
+            if (restored[index].shape, restored[index].dtype) != (like.shape, like.dtype):
                 raise ValueError(
-                    f"The state array {index} has shape {given[index].shape} and type {given[index].dtype}, "
+                    f"The state array {index} has shape {restored[index].shape} and type {restored[index].dtype}, "
                     f"but {like.shape} and {like.dtype} are expected."
                 )
             if like is not leaf:
-                given[index] = jax.random.wrap_key_data(given[index])
-        self.state = self._placed(jax.tree.unflatten(structure, given))
-        self.losses, self.gradient_norm = arrays["losses"], arrays["gradient_norm"]
+                restored[index] = jax.random.wrap_key_data(restored[index])
+        self.state = self._placed(jax.tree.unflatten(structure, restored))
+        self.losses = arrays["losses"]
+        self.gradient_norm = arrays["gradient_norm"]
 
     def _begin(self, meta: PyTree, seed: int) -> MetaState:
-        """Return the initial state for meta-training a learned optimizer whose weights start at ``meta``.
-
-        The training runs (episodes) that evaluate the optimizer are only placeholders in this state. They have a length of 0
-        steps, so the first step of the meta-training treats them as finished and starts real ones.
-        """
-        pairs, episodes = self.pes.pairs, []
+        """Return the initial state. Its episodes have length 0, so the first step replaces them."""
+        pairs = self.pes.pairs
+        episodes = []
         for number, task in enumerate(self._tasks):
             start = jax.eval_shape(task.start, meta, jax.random.key(0))
             ends = jax.tree.map(partial(_blank, (pairs, 2)), start)
             accumulated = jax.tree.map(partial(_blank, (pairs,)), meta)
-            places = number * pairs + jnp.arange(pairs)
-            keys = jax.vmap(partial(jax.random.fold_in, jax.random.key(seed)))(places)
-            none = jnp.zeros(pairs, jnp.int32)
-            episodes.append(Episodes(ends, accumulated, none.astype(jnp.uint32), none, none, keys))
+            pair_indices = number * pairs + jnp.arange(pairs)
+            keys = jax.vmap(partial(jax.random.fold_in, jax.random.key(seed)))(pair_indices)
+            zeros = jnp.zeros(pairs, jnp.int32)
+            episodes.append(Episodes(ends, accumulated, zeros.astype(jnp.uint32), zeros, zeros, keys))
         return MetaState(
             meta, self.pes.transformation().init(meta), jnp.zeros((), jnp.int32), tuple(episodes)
         )
 
     def _placed(self, state: MetaState) -> MetaState:
-        """Place the meta-training's state on the JAX devices. The episodes are sharded, and everything else is replicated."""
+        """Shard the episodes over the devices, and replicate everything else."""
         return MetaState(*map(jax.device_put, state, self._shardings))
 
     # -- compiled ------------------------------------------------------------------------------------------------------
@@ -360,7 +317,7 @@ class MetaTraining:
     def _stepped(self, tasks: tuple[Task, ...], state: MetaState) -> tuple[MetaState, jax.Array, jax.Array]:
         gradient, losses, episodes = self._windows_on_devices(tasks, state.meta, state.step, state.episodes)
         # Losses in float64 give a float64 gradient, but the optimizer's state must keep its dtype.
-        gradient = jax.tree.map(lambda leaf, own: leaf.astype(own.dtype), gradient, state.meta)
+        gradient = jax.tree.map(lambda leaf, weight: leaf.astype(weight.dtype), gradient, state.meta)
         norm = jnp.sqrt(sum(jnp.vdot(leaf, leaf) for leaf in jax.tree.leaves(gradient)))
         updates, optimizer = self.pes.transformation().update(gradient, state.optimizer, state.meta)
         meta = optax.apply_updates(state.meta, updates)
@@ -369,53 +326,36 @@ class MetaTraining:
     def _windows(
         self, tasks: tuple[Task, ...], meta: PyTree, step: jax.Array, episodes: tuple[Episodes, ...]
     ) -> tuple[PyTree, jax.Array, tuple[Episodes, ...]]:
-        """Estimate the meta-gradient, which is the gradient of the loss with respect to the learned optimizer's weights.
-
-        The estimate comes from advancing the training runs (episodes) of every task by ``pes.truncation`` steps. The episodes are
-        divided among the JAX devices. Each device calls this method with its own share.
-
-        Returns:
-            A tuple of three values:
-
-            - The meta-gradient, averaged over all tasks and devices.
-            - The mean loss of each task, averaged over all devices.
-            - This device's updated episodes, with one entry per task.
-        """
-        gradients, losses, after = zip(
-            *map(_alone(partial(self._window, meta, step)), tasks, episodes), strict=True
-        )
+        """Advance one device's episodes. The meta-gradient and the tasks' losses are means over devices."""
+        window = _in_unit_batch(partial(self._window, meta, step))
+        gradients, losses, episodes = zip(*map(window, tasks, episodes), strict=True)
         gradient = jax.tree.map(lambda *parts: jnp.mean(jnp.stack(parts), axis=0), *gradients)
-        return *jax.lax.pmean((gradient, jnp.stack(losses)), "pairs"), after
+        gradient, losses = jax.lax.pmean((gradient, jnp.stack(losses)), "pairs")
+        return gradient, losses, episodes
 
     def _window(
         self, meta: PyTree, step: jax.Array, task: Task, episodes: Episodes
     ) -> tuple[PyTree, jax.Array, Episodes]:
-        """Estimate, on one task, the gradient of the loss with respect to the learned optimizer's weights ``meta``.
-
-        This method draws random perturbations of ``meta``. It then advances the task's training runs (``episodes``) by
-        ``pes.truncation`` steps with the perturbed weights, and compares their losses.
-
-        Returns:
-            The estimated gradient, the mean loss over these steps, and the updated episodes.
-        """
+        """Advance a task by ``pes.truncation`` steps. Return its meta-gradient, mean loss and episodes."""
         std = self.pes.std
         perturbation = jax.vmap(lambda key: _perturbation(key, step, meta, std))(episodes.key)
-        both = jax.tree.map(
-            lambda own, shift: jnp.stack([own + shift, own - shift], axis=1), meta, perturbation
+        perturbed = jax.tree.map(
+            lambda weight, shift: jnp.stack([weight + shift, weight - shift], axis=1), meta, perturbation
         )
         # At most one episode ends within a window, so the start of the next one is computed once and not at every step.
-        length, age, start = jax.vmap(self._drawn)(episodes.key, episodes.number)
-        following = jax.vmap(jax.vmap(task.start, (0, None)))(both, start), age, length
+        length, age, start_key = jax.vmap(self._drawn)(episodes.key, episodes.number)
+        next_episode = jax.vmap(jax.vmap(task.start, (0, None)))(perturbed, start_key), age, length
         advance = jax.vmap(jax.vmap(task.step))
 
-        def one(carry: tuple, _: None) -> tuple[tuple, tuple]:
-            over = carry[1] >= carry[2]
-            ends, age, length = jax.tree.map(partial(by_pair, over), following, carry)
-            ends, losses = advance(both, ends)
-            return (ends, age + 1, length), (losses, over)
+        def inner_step(carry: tuple, _: None) -> tuple[tuple, tuple]:
+            _, age, length = carry
+            has_ended = age >= length
+            ends, age, length = jax.tree.map(partial(by_pair, has_ended), next_episode, carry)
+            ends, losses = advance(perturbed, ends)
+            return (ends, age + 1, length), (losses, has_ended)
 
         carry = episodes.ends, episodes.age, episodes.length
-        (ends, age, length), (losses, restarted) = jax.lax.scan(one, carry, None, self.pes.truncation)
+        (ends, age, length), (losses, restarted) = jax.lax.scan(inner_step, carry, None, self.pes.truncation)
         gradient, accumulated = pes_gradient(
             losses[..., 0], losses[..., 1], restarted, episodes.accumulated, perturbation, std
         )
@@ -423,45 +363,63 @@ class MetaTraining:
         return gradient, jnp.mean(losses), Episodes(ends, accumulated, number, age, length, episodes.key)
 
     def _drawn(self, key: jax.Array, number: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
-        """Draw the random settings of a new episode, which is one training run with the learned optimizer.
+        """Draw the log-uniform length, the initial age and the key of a pair's episode ``number``.
 
-        Meta-training runs several sequences of episodes in parallel. In each sequence, an episode starts when the last one ends.
-
-        Args:
-            key: The random key of the sequence.
-            number: The number of episodes that the sequence has started before.
-
-        Returns:
-            A tuple of three values:
-
-            - The episode's length in steps, an int32 from a log-uniform distribution.
-            - The initial value of its step counter, an int32. It is 0, except in the first episode of a sequence. There it is
-              random, so that the sequences do not all restart at the same time.
-            - The random key with which the episode is initialized.
+        Only the first episode has a random age, so that the pairs do not all restart together.
         """
-        length, offset, start = jax.random.split(jax.random.fold_in(key, 2 * number), 3)
+        length_key, age_key, start_key = jax.random.split(jax.random.fold_in(key, 2 * number), 3)
         low, high = self.pes.episode_steps
-        share = jax.random.uniform(length, dtype=jnp.float32)
+        share = jax.random.uniform(length_key, dtype=jnp.float32)
         steps = (low * jnp.exp(share * np.float32(np.log((high + 1) / low)))).astype(jnp.int32)
         steps = jnp.minimum(steps, high)
-        age = jax.random.randint(offset, (), 0, self.pes.truncation, jnp.int32)
+        age = jax.random.randint(age_key, (), 0, self.pes.truncation, jnp.int32)
         # Leave at least one window. Otherwise the episode would end in its first window and restart from the same state.
         age = jnp.minimum(age, steps - self.pes.truncation)
-        return steps, jnp.where(number == 0, age, 0), start
+        return steps, jnp.where(number == 0, age, 0), start_key
 
 
-def _alone(window: Callable) -> Callable:
-    """Return an equivalent of the function ``window`` that runs inside a ``jax.vmap`` over a batch of size one.
+def _check_tasks(tasks: Sequence[Task], pes: PES) -> None:
+    if not tasks:
+        raise InvalidInput("tasks", tasks, "at least one task")
+    for task in tasks:
+        if not (all(hasattr(task, part) for part in ("name", "max_steps", "start", "step"))):
+            raise InvalidInput(
+                "tasks",
+                task,
+                "objects that implement Task",
+                "For example, use ProblemTask(problem, optimizer).",
+            )
+        if task.max_steps is not None and task.max_steps < pes.episode_steps[1]:
+            allowed = f"lengths of at most {task.max_steps} steps, the limit of the task {task.name}"
+            advice = "Shorten the episodes (inner training runs), or create the task with more steps."
+            raise InvalidInput("episode_steps", list(pes.episode_steps), allowed, advice)
 
-    The ``vmap`` only changes floating-point rounding. It is kept because the learned optimizers that ship with this package were
-    trained with it, and their training should remain exactly reproducible.
+
+def _device_count(requested: int | None, pairs: int) -> int:
+    """Return the number of devices among which the pairs are divided, by default the largest possible."""
+    available = len(jax.devices())
+    if requested is None:
+        return max(count for count in range(1, available + 1) if pairs % count == 0)
+    if check_integer("devices", requested) > available or pairs % requested:
+        allowed = f"a divisor of {pairs} that is at most the number of JAX devices ({available})"
+        advice = (
+            f"The {pairs} antithetic pairs (perturbations / 2) must be divided equally among the devices."
+        )
+        raise InvalidInput("devices", requested, allowed, advice)
+    return requested
+
+
+def _in_unit_batch(window: Callable) -> Callable:
+    """Run a function inside a ``jax.vmap`` of size one.
+
+    This changes only the rounding. The packaged optimizers were trained with it, and should stay exactly reproducible.
     """
 
-    def one(*arguments: PyTree) -> PyTree:
-        found = jax.vmap(window)(*jax.tree.map(lambda leaf: leaf[None], arguments))
-        return jax.tree.map(lambda leaf: leaf[0], found)
+    def batched(*arguments: PyTree) -> PyTree:
+        results = jax.vmap(window)(*jax.tree.map(lambda leaf: leaf[None], arguments))
+        return jax.tree.map(lambda leaf: leaf[0], results)
 
-    return one
+    return batched
 
 
 def _perturbation(key: jax.Array, step: jax.Array, meta: PyTree, std: float) -> PyTree:
@@ -472,10 +430,7 @@ def _perturbation(key: jax.Array, step: jax.Array, meta: PyTree, std: float) -> 
 
 
 def _blank(lead: tuple[int, ...], leaf: Any) -> jax.Array:
-    """Return a placeholder for a stack of arrays like ``leaf``, with the shape ``(*lead, *leaf.shape)`` and the same dtype.
-
-    The placeholder is overwritten later, so its values do not matter.
-    """
+    """Return a placeholder of shape ``(*lead, *leaf.shape)`` with the dtype of ``leaf``."""
     if is_key(leaf):
         return jnp.broadcast_to(jax.random.key(0), (*lead, *leaf.shape))
     return jnp.zeros((*lead, *leaf.shape), leaf.dtype)

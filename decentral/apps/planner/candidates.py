@@ -1,4 +1,7 @@
-"""The training methods that the planner chooses from, their specs, and first estimates of their training times."""
+"""The training methods that the planner chooses from, their specs, and first estimates of their training times.
+
+A *candidate* is a method with one choice of its settings. :mod:`decentral.apps.planner.question` defines the other terms.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +33,7 @@ FRAGMENTS = 4
 
 
 def streaming_delay(local_steps: int) -> int:
-    """Return the number of training steps for which streaming DiLoCo lets a message travel before it uses the result.
-
-    Streaming DiLoCo splits the model into fragments and synchronizes them in turn, each once per ``local_steps`` steps. The delay
-    is ``local_steps`` divided by the number of fragments, so each fragment is due just when the next one is sent.
-    """
+    """Return the delay in steps with which each fragment is due just when the next one is sent."""
     return local_steps // FRAGMENTS
 
 
@@ -112,16 +111,16 @@ METHODS = {
         "synchronous gossip",
         "in synchronous rounds, each worker averages its model with one neighbor at a time (D-PSGD)",
         "dpsgd",
-        (1, 16, 64),
-        8,
+        steps=(1, 16, 64),
+        patience=8,
         gossips=True,
     ),
     "gossip": CandidateMethod(
         "asynchronous gossip",
         "each worker averages its model with random neighbors, and no worker waits (AD-PSGD)",
         "gossip",
-        (1, 4, 16, 64),
-        8,
+        steps=(1, 4, 16, 64),
+        patience=8,
         int8=True,
         gossips=True,
     ),
@@ -129,8 +128,8 @@ METHODS = {
         "A2CiD2",
         "asynchronous gossip with a momentum term that speeds up consensus",
         "a2cid2",
-        (1, 4, 16, 64),
-        8,
+        steps=(1, 4, 16, 64),
+        patience=8,
         int8=True,
         gossips=True,
         is_accelerated=True,
@@ -167,116 +166,123 @@ class Candidate:
 
     @property
     def waits(self) -> bool:
-        """Whether the workers run in lockstep, so that the sequence of iterates does not depend on compute or message times."""
+        """Whether the workers run in lockstep, so that the iterates do not depend on timing."""
         return self.method.protocol in ("all_reduce", "rounds")
 
     def gradient_batch(self, question: Question) -> int:
-        """Return the batch size of one gradient on one worker, in sequences.
-
-        For the method ACCO, this is half of the worker's batch, because ACCO computes two gradients per step.
-        """
-        return max(int(question.table["batch"] * self.batch / (2 if self.name == "acco" else 1)), 1)
+        """Return the sequences in one gradient of one worker."""
+        gradients_per_step = 2 if self.name == "acco" else 1
+        return max(int(question.table["batch"] * self.batch / gradients_per_step), 1)
 
     def proxy_steps(self, stride: float) -> int:
-        """Return this training method's number of local steps per synchronization, scaled down for a run on a proxy model.
-
-        A proxy model is a small neural network that stands in for the real model. One of its steps represents ``stride`` real
-        steps. The real number of local steps is therefore divided by ``stride`` and rounded, so that the proxy run and the real
-        run have about the same total number of synchronizations.
-        """
+        """Return the local steps with which a proxy run synchronizes as often as the real one."""
         unit = FRAGMENTS if self.name == "streaming_diloco" else 1
         # With a single local step, DiLoCo's replicas would not drift apart at all.
         least = min(self.steps, 2) if self.name == "diloco" else 1
         return unit * max(round(self.steps / stride / unit), least)
 
     def tables(self, question: Question, stride: float) -> dict[str, Any]:
-        """Return the part of an experiment configuration that runs this training method on the user's cluster.
+        """Return the spec tables of a run that has ``stride`` times fewer steps than the real one.
 
-        The result is a dictionary with the sections ``topology``, ``protocol``, ``cluster`` and ``algorithm``.
-
-        The experiment is a shortened version of the real training, with ``stride`` times fewer steps. Its workers and links are
-        slowed down to make up for this. It therefore lasts as many simulated seconds as the real training, and spends the same
-        fraction of them on communication.
+        Its workers and links are slowed down, so that it lasts as long and spends the same fraction on communication.
         """
-        n, steps = question.workers, self.proxy_steps(stride)
-        cluster: dict[str, Any] = question.table | {"batch": self.gradient_batch(question)}
-        algorithm: dict[str, Any] = {"kind": self.method.kind} | ({"compressor": "int8"} if self.int8 else {})
+        steps = self.proxy_steps(stride)
+        return {
+            "topology": {"kind": self.graph, "n": question.workers},
+            "protocol": self._protocol_table(steps),
+            "cluster": self._cluster_table(question, stride, steps),
+            "algorithm": self._algorithm_table(question.workers, steps),
+        }
+
+    def _protocol_table(self, steps: int) -> dict[str, Any]:
         protocol: dict[str, Any] = {"kind": self.method.protocol}
         if self.method.protocol == "poisson":
             protocol["exchanges_per_time_unit"] = 1 / steps
         elif self.name == "dpsgd":
-            protocol |= {"mixing": "matchings", "local_steps": steps, "overlap": self.steps == 1}
-            protocol |= {"mixing": "one_peer_exponential"} if self.graph == "exponential" else {}
+            mixing = "one_peer_exponential" if self.graph == "exponential" else "matchings"
+            protocol |= {"mixing": mixing, "local_steps": steps, "overlap": self.steps == 1}
+        elif self.name == "streaming_diloco":
+            protocol["local_steps"] = steps // FRAGMENTS
         elif self.method.protocol == "rounds":
-            algorithm["local_steps"] = protocol["local_steps"] = steps
+            protocol["local_steps"] = steps
+        return protocol
+
+    def _algorithm_table(self, workers: int, steps: int) -> dict[str, Any]:
+        algorithm: dict[str, Any] = {"kind": self.method.kind}
+        if self.int8:
+            algorithm["compressor"] = "int8"
+        if self.method.protocol == "rounds" and self.name != "dpsgd":
+            algorithm["local_steps"] = steps
         if self.name.endswith("diloco"):
             # The best outer learning rate grows with the number of workers
             # (https://arxiv.org/abs/2503.09799, checked against its Finding 4 for the trend, not for the formula).
-            algorithm["outer_learning_rate"] = round(min(0.25 * math.sqrt(n), 0.8), 2)
+            algorithm["outer_learning_rate"] = round(min(0.25 * math.sqrt(workers), 0.8), 2)
             # Adam's momentum must decay as much per round as in the real run. Otherwise it adds to the outer momentum, and
             # the loss oscillates.
             algorithm["optimizer"] = {"b1": round(0.9 ** (self.steps / steps), 3)}
         if self.name == "streaming_diloco":
             # With the paper's keep = 0.5, the proxy model needs twice as many tokens as DiLoCo. The paper finds no difference.
-            algorithm["keep"], protocol["local_steps"] = 0.0, steps // FRAGMENTS
+            algorithm["keep"] = 0.0
             algorithm["delay"] = streaming_delay(steps)
-        if stride > 1:
-            longer = stride * steps / self.steps
-            given = question.description
-            for key in ("host_s_per_message", "host_s_per_byte"):
-                if host_s := getattr(given.base.links, key):
-                    cluster["links"] = cluster.get("links", {}) | {key: host_s * longer}
-            cluster["speeds"] = [speed / stride for speed in given.base.speeds]
-            cluster["latency_factor"] = given.latency_factor * longer
-            cluster["bandwidth_factor"] = given.bandwidth_factor / longer
-        return {
-            "topology": {"kind": self.graph, "n": n},
-            "protocol": protocol,
-            "cluster": cluster,
-            "algorithm": algorithm,
-        }
+        return algorithm
+
+    def _cluster_table(self, question: Question, stride: float, steps: int) -> dict[str, Any]:
+        cluster: dict[str, Any] = question.table | {"batch": self.gradient_batch(question)}
+        if stride <= 1:
+            return cluster
+        link_slowdown = stride * steps / self.steps
+        original = question.description
+        for key in ("host_s_per_message", "host_s_per_byte"):
+            host_s = getattr(original.base.links, key)
+            if host_s:
+                cluster["links"] = cluster.get("links", {}) | {key: host_s * link_slowdown}
+        cluster["speeds"] = [speed / stride for speed in original.base.speeds]
+        cluster["latency_factor"] = original.latency_factor * link_slowdown
+        cluster["bandwidth_factor"] = original.bandwidth_factor / link_slowdown
+        return cluster
 
 
 def candidates(workers: int, only: Sequence[str] = (), batches: Sequence[float] = BATCHES) -> list[Candidate]:
-    """Return all combinations of method, message format, graph, local steps and batch size that the planner considers.
+    """Return the candidates that ``only`` selects, or all. ``batches`` are multiples of the baseline's."""
+    selected = []
+    for entry in only or METHODS:
+        selected += _candidates_of(entry, workers, batches)
+    return list(dict.fromkeys(selected))
 
-    Args:
-        workers: The number of workers.
-        only: The methods to include, such as ``"diloco"``, ``"diloco:100"`` or ``"a2cid2:1:ring:plain"``; by default all.
-        batches: The batch sizes, as multiples of the batch size of the all-reduce baseline.
 
-    Raises:
-        InvalidInput: An entry of ``only`` names an unknown method, or an option that the method does not have.
-    """
-    found = []
-    for asked in only or METHODS:
-        name, *options = asked.split(":")
-        method = METHODS[check_choice("--algorithms", name, METHODS)]
-        steps, int8 = method.steps, (False, True)[: 1 + method.int8]
-        dense = "complete" if workers & (workers - 1) else "exponential"
-        graphs = (dense, "ring") if method.gossips and workers > 3 else ("ring",)
-        for option in options:
-            if (
-                option.isdecimal()
-                and len(method.steps) > 1
-                and not (name == "streaming_diloco" and int(option) % FRAGMENTS)
-            ):
-                steps = (check_integer("--algorithms", int(option), 1, 100_000),)
-            elif option in GRAPHS and method.gossips:
-                graphs = (option,)
-            elif option in ("plain", "int8") and method.int8:
-                int8 = (option == "int8",)
-            else:
-                has = [f"a number of local steps such as {max(method.steps)}"] * (len(method.steps) > 1)
-                has += [*GRAPHS] * method.gossips + ["plain", "int8"] * method.int8
-                allowed = f"{name} followed by any of: {', '.join(has)}" if has else f"{name} without options"
-                raise InvalidInput(
-                    "--algorithms", asked, allowed, f"The option {option!r} is not valid for this method."
-                )
-        found += [
-            Candidate(name, *values, asked) for values in itertools.product(int8, graphs, steps, batches)
-        ]
-    return list(dict.fromkeys(found))
+def _candidates_of(entry: str, workers: int, batches: Sequence[float]) -> list[Candidate]:
+    """Expand an entry such as ``"diloco"``, ``"diloco:100"`` or ``"a2cid2:1:ring:plain"``."""
+    name, *options = entry.split(":")
+    method = METHODS[check_choice("--algorithms", name, METHODS)]
+    steps = method.steps
+    int8 = (False, True) if method.int8 else (False,)
+    is_power_of_two = (workers & (workers - 1)) == 0
+    dense_graph = "exponential" if is_power_of_two else "complete"
+    graphs = (dense_graph, "ring") if method.gossips and workers > 3 else ("ring",)
+    step_unit = FRAGMENTS if name == "streaming_diloco" else 1
+    for option in options:
+        if option.isdecimal() and len(method.steps) > 1 and int(option) % step_unit == 0:
+            steps = (check_integer("--algorithms", int(option), 1, 100_000),)
+        elif option in GRAPHS and method.gossips:
+            graphs = (option,)
+        elif option in ("plain", "int8") and method.int8:
+            int8 = (option == "int8",)
+        else:
+            advice = f"The option {option!r} is not valid for this method."
+            raise InvalidInput("--algorithms", entry, _describe_options(name), advice)
+    return [Candidate(name, *values, entry) for values in itertools.product(int8, graphs, steps, batches)]
+
+
+def _describe_options(name: str) -> str:
+    method = METHODS[name]
+    options = []
+    if len(method.steps) > 1:
+        options.append(f"a number of local steps such as {max(method.steps)}")
+    if method.gossips:
+        options.extend(GRAPHS)
+    if method.int8:
+        options += ["plain", "int8"]
+    return f"{name} followed by any of: {', '.join(options)}" if options else f"{name} without options"
 
 
 class CandidateEstimate(NamedTuple):
@@ -305,41 +311,33 @@ class CandidateEstimate(NamedTuple):
         return self.pass_s * self.length
 
 
-def estimate(question: Question, one: Candidate) -> CandidateEstimate:
-    """Estimate the training time of a method, and check that the cluster has enough memory and bandwidth.
+def estimate(question: Question, candidate: Candidate) -> CandidateEstimate:
+    """Estimate a candidate's time to the target, or give the reason why it cannot run.
 
-    The training time is the time to reach the target loss. It is the product of two factors:
-
-    * The time per token, from the simulated events of the method.
-    * The number of tokens that the method needs. This is predicted from the critical batch size (McCandlish et al. 2018) and the
-      number of local steps. For gossip methods, it also depends on how well the communication graph is connected.
-
-    Args:
-        question: The model, the cluster and the target loss.
-        one: The candidate, which is a training method with one choice of its settings.
-
-    Returns:
-        The estimate. If the candidate cannot run on the cluster, the field ``unfit`` gives the reason.
+    The time per token comes from simulated events. The number of tokens is predicted from the critical batch size
+    (McCandlish et al. 2018), the local steps and the connectivity of the graph.
     """
-    tables = one.tables(question, 1.0)
+    tables = candidate.tables(question, 1.0)
     algorithm = tables["algorithm"] | {"optimizer": {"kind": "adam"}}
-    job = dataclasses.replace(question.description.job, batch=one.gradient_batch(question))
-    graph = _graph(one.graph, question.workers)
+    job = dataclasses.replace(question.description.job, batch=candidate.gradient_batch(question))
+    graph = _graph(candidate.graph, question.workers)
     try:
         result = price(
             algorithm, dataclasses.replace(question.cluster, workload=job), tables["protocol"], graph
         )
     except InvalidInput as error:
         return CandidateEstimate(unfit="memory" if isinstance(error, TooLarge) else "layout")
-    gradient_batch = one.gradient_batch(question) / question.table["batch"]
+    gradient_batch = candidate.gradient_batch(question) / question.table["batch"]
     batch = gradient_batch * round(result.gradients_per_update, 1)
-    drift = one.proxy_steps(question.stride) * one.batch
-    if one.method.gossips:
-        drift *= math.sqrt(graph.chi_1 * graph.chi_2) if one.method.is_accelerated else graph.chi_1
-    share = question.fewest_steps / question.steps
+    drift = candidate.proxy_steps(question.stride) * candidate.batch
+    if candidate.method.gossips:
+        drift *= math.sqrt(graph.chi_1 * graph.chi_2) if candidate.method.is_accelerated else graph.chi_1
+    critical_share = question.fewest_steps / question.steps
     return CandidateEstimate(
         pass_s=question.steps / gradient_batch * result.step_s,
-        length=(1 + share * batch) / (1 + share) * math.sqrt(1 + 3 * drift / one.method.patience),
+        length=(1 + critical_share * batch)
+        / (1 + critical_share)
+        * math.sqrt(1 + 3 * drift / candidate.method.patience),
         price=result,
         batch=batch,
         unfit="bandwidth" if result.misses_exchanges else "",
@@ -349,21 +347,22 @@ def estimate(question: Question, one: Candidate) -> CandidateEstimate:
 def distinct(
     question: Question, estimates: Mapping[Candidate, CandidateEstimate]
 ) -> dict[Candidate, CandidateEstimate]:
-    """Remove the candidates (training methods with their settings) that the planner does not need to simulate.
+    """Keep the candidates that can run, and only the fastest of those with the same proxy run.
 
-    A candidate is removed if it cannot run on the cluster, or if its simulation would nearly duplicate that of another one.
-    Duplicates arise because simulations are shortened: 100 and 120 local steps, for example, may both be scaled down to 2. Of
-    such duplicates, the one with the highest estimated throughput is kept.
-
-    Returns:
-        The remaining entries of ``estimates``, which maps each candidate to its estimated training time.
+    For example, 100 and 120 local steps may both be scaled down to 2.
     """
-    best = {}
-    fitting = [one for one in estimates if not estimates[one].unfit]
-    # Times within the noise of a simulation are a tie, which the candidate that synchronizes most often wins.
-    for one in sorted(fitting, key=lambda one: (round(estimates[one].pass_s / question.ideal_s, 2), one)):
-        best.setdefault((one.asked, one.graph, one.proxy_steps(question.stride), estimates[one].batch), one)
-    return {one: estimates[one] for one in best.values()}
+
+    def rank(candidate: Candidate) -> tuple[float, Candidate]:
+        # Times within the noise of a simulation are a tie, which the candidate that synchronizes most often wins.
+        return round(estimates[candidate].pass_s / question.ideal_s, 2), candidate
+
+    fastest = {}
+    fitting = [candidate for candidate in estimates if not estimates[candidate].unfit]
+    for candidate in sorted(fitting, key=rank):
+        steps = candidate.proxy_steps(question.stride)
+        proxy_run = candidate.asked, candidate.graph, steps, estimates[candidate].batch
+        fastest.setdefault(proxy_run, candidate)
+    return {candidate: estimates[candidate] for candidate in fastest.values()}
 
 
 @cache

@@ -13,7 +13,7 @@ import tomli_w
 
 from decentral import ranks
 from decentral.apps.planner.candidates import BATCHES, METHODS, candidates, distinct, estimate
-from decentral.apps.planner.question import ask
+from decentral.apps.planner.question import Question, ask
 from decentral.apps.planner.race import Race
 from decentral.apps.planner.report import WHY_NOT, Recommendation, first_estimate, setting
 from decentral.config.overrides import algorithm_tables, changed
@@ -76,6 +76,39 @@ def plan(
     ranks.require_one_process("The planner")
     log = write_line if progress else lambda line: None
     check_number("--price", 0 if price is None else price)
+    methods, only = _read_methods(source, model, algorithms, overrides)
+    cluster = methods.tables["cluster"]
+    question = ask(cluster if isinstance(cluster, Mapping) else {"file": cluster}, budget, target, batch)
+    selected = candidates(question.workers, only, _batch_factors(question, methods, batch))
+    if batch and not methods.cluster.job.batch:
+        methods = methods.with_values({"cluster.global_batch": batch})
+    log(CostReport(methods, methods.prices()).table())
+    log(setting(question))
+    estimates = {candidate: estimate(question, candidate) for candidate in selected}
+    runnable = distinct(question, estimates)
+    if not runnable:
+        why = " or ".join(sorted({WHY_NOT[rejected.unfit] for rejected in estimates.values()}))
+        raise Conflict(
+            "--algorithms",
+            f"None of the selected methods ({','.join(only) or 'all'!r}) can run on this cluster, because they {why}. "
+            "Select other methods, more local steps or a smaller model.",
+            ",".join(only),
+        )
+    with folders.fresh(out, "plan") as path, launcher_from(launcher, path / "jobs") as launch:
+        log(first_estimate(question, estimates))
+        race = Race(question, launch, log, progress and sys.stderr.isatty())
+        ranking = race.run(runnable, named=bool(only))
+        recommendation = Recommendation(
+            question, ranking, race.dropped(ranking), estimates, race.what_if(ranking), price, path
+        )
+    _write_files(recommendation)
+    return recommendation
+
+
+def _read_methods(
+    source: Source, model: str | Mapping[str, Any] | None, algorithms: Sequence[str], overrides: Sequence[str]
+) -> tuple[Methods, list[str]]:
+    """Return the methods to price, and the entries to rank. No entries means all methods."""
     tables = spec_tables(source, list(dict.fromkeys(entry.partition(":")[0] for entry in algorithms)))
     if model is not None:
         tables = changed(tables, {"cluster.model": model})
@@ -83,42 +116,27 @@ def plan(
     only = _ranked(methods, algorithms) if "algorithm" in tables else []
     if methods.workers is not None:
         methods = methods.with_values({"cluster.workers": methods.workers})
-    cluster = methods.tables["cluster"]
-    question = ask(cluster if isinstance(cluster, Mapping) else {"file": cluster}, budget, target, batch)
-    batches = [size for size in BATCHES if size * question.table["batch"] >= 1]
+    return methods, only
+
+
+def _batch_factors(question: Question, methods: Methods, batch: int | None) -> list[float]:
+    """Return the multiples of the baseline's batch to try. A batch that the user has set is kept."""
     if batch or methods.cluster.job.batch or methods.cluster.job.global_batch:
-        batches = [1.0]
-    field = candidates(question.workers, only, batches)
-    if batch and not methods.cluster.job.batch:
-        methods = methods.with_values({"cluster.global_batch": batch})
-    log(CostReport(methods, methods.prices()).table())
-    log(setting(question))
-    estimates = {one: estimate(question, one) for one in field}
-    fit = distinct(question, estimates)
-    if not fit:
-        why = " or ".join(sorted({WHY_NOT[found.unfit] for found in estimates.values()}))
-        raise Conflict(
-            "--algorithms",
-            f"None of the selected methods ({','.join(only) or 'all'!r}) can run on this cluster, because they {why}. "
-            "Select other methods, more local steps or a smaller model.",
-            ",".join(only),
-        )
-    with folders.fresh(out, "plan") as path, launcher_from(launcher, path / "jobs") as where:
-        log(first_estimate(question, estimates))
-        race = Race(question, where, log, progress and sys.stderr.isatty())
-        ranking = race.run(fit, named=bool(only))
-        found = Recommendation(
-            question, ranking, race.dropped(ranking), estimates, race.what_if(ranking), price, path
-        )
-    small = ranking[0].trials[0]
-    whole = dataclasses.replace(small, length=ranking[0].mean_s / small.pass_s)
-    winner = tomli_w.dumps(whole.spec(question, 1.0) | {"record": {"trace": False}})
-    title = f"# {found.label(ranking[0].candidate)}: every step and message of the run, with the small proxy model.\n"
-    folders.write_bytes(path / "winner.toml", (title + winner).encode())
-    folders.write_bytes(path / "plan.txt", f"{found}\n".encode())
-    folders.write_json(path / "plan.json", found.data())
-    save_figure(found.figure(), path / "plan.png")
-    return found
+        return [1.0]
+    return [factor for factor in BATCHES if factor * question.table["batch"] >= 1]
+
+
+def _write_files(recommendation: Recommendation) -> None:
+    winner = recommendation.ranking[0]
+    small_trial = winner.trials[0]
+    full_trial = dataclasses.replace(small_trial, length=winner.mean_s / small_trial.pass_s)
+    spec = full_trial.spec(recommendation.question, stride=1.0) | {"record": {"trace": False}}
+    title = f"# {recommendation.label(winner.candidate)}: every step and message of the run, with the small proxy model.\n"
+    folder = recommendation.folder
+    folders.write_bytes(folder / "winner.toml", (title + tomli_w.dumps(spec)).encode())
+    folders.write_bytes(folder / "plan.txt", f"{recommendation}\n".encode())
+    folders.write_json(folder / "plan.json", recommendation.data())
+    save_figure(recommendation.figure(), folder / "plan.png")
 
 
 def _ranked(methods: Methods, algorithms: Sequence[str]) -> list[str]:
@@ -137,10 +155,10 @@ def _ranked(methods: Methods, algorithms: Sequence[str]) -> list[str]:
     if not ranked:
         raise Conflict("--algorithms", f"{message} Use decentral cost or decentral run.")
     if unranked:
-        warnings.warn(message, stacklevel=3)
+        warnings.warn(message, stacklevel=4)
     if any(table.keys() - {"name", "kind"} for table in tables):
         warnings.warn(
             "The spec's algorithm settings apply to the first table only. The planner searches its own.",
-            stacklevel=3,
+            stacklevel=4,
         )
     return ranked

@@ -1,4 +1,8 @@
-"""The input of the planner (model, cluster and training target), and how it is scaled down to the small proxy models."""
+"""The input of the planner, and how it is scaled down to the proxy models.
+
+The *baseline* is all-reduce training on a given number of tokens, and the *target* is its final loss. A *proxy model* is a
+small neural network that is trained in place of the user's model, with the timing of the real cluster.
+"""
 
 from __future__ import annotations
 
@@ -26,25 +30,23 @@ gives 20 to 22 tokens per parameter.
 """
 REFERENCE_BATCH = 0.2
 """The reference batch size, as a fraction of the critical batch size. It needs 20% more tokens than a very small batch."""
-DEFAULT_WORKERS, MOST_WORKERS = 16, 64
-"""The default and the largest number of workers.
-
-Unless the user sets ``workers``, nodes are grouped into about ``DEFAULT_WORKERS`` workers. More than ``MOST_WORKERS`` would take
-too long to simulate.
-"""
-FEWEST_STEPS, MOST_STEPS, MOST_GRADIENTS = 100, 3000, 24_000
-"""The minimum and maximum number of steps, and the maximum total number of gradients, in a run of a proxy model.
-
-The limits refer to the reference batch size.
-"""
+DEFAULT_WORKERS = 16
+"""The approximate number of workers into which nodes are grouped, unless the user sets ``workers``."""
+MOST_WORKERS = 64
+"""The largest number of workers. More would take too long to simulate."""
+# The limits of a proxy run at the reference batch size.
+FEWEST_STEPS = 100
+MOST_STEPS = 3000
+MOST_GRADIENTS = 24_000
 NOISE = 3e-4
 """The variance of the label noise of a proxy model, after averaging over all gradients of a run.
 
 This value and the scales of the proxy model were chosen by hand, so that DiLoCo needs about as many additional tokens as in
 table 4 of https://arxiv.org/abs/2503.09799.
 """
-SMALL, LARGE = 16, 32
-"""The widths of the small and the large proxy model."""
+# The widths of the two proxy models.
+SMALL = 16
+LARGE = 32
 PROXY_FEWEST_STEPS = 150
 """The number of steps that a proxy model needs to reach the target, even with an arbitrarily large batch.
 
@@ -98,10 +100,7 @@ class Question:
         return dataclasses.asdict(self)
 
     def but(self, **changes: Any) -> Question:
-        """Return a copy of the planner's input (model, cluster and target) in which some cluster settings are changed.
-
-        Each keyword argument replaces one key of the ``[cluster]`` table.
-        """
+        """Return a copy in which some keys of the ``[cluster]`` table are replaced."""
         return dataclasses.replace(self, table=self.table | changes)
 
     @property
@@ -116,7 +115,7 @@ class Question:
 
     @property
     def steps(self) -> float:
-        """The number of steps that all-reduce training takes to process ``self.tokens`` tokens and reach the target loss."""
+        """The number of steps of the baseline."""
         return self.tokens / (self.table["batch"] * (self.model.tokens_per_sample or 1) * self.workers)
 
     @property
@@ -139,17 +138,12 @@ class Question:
 
     @cached_property
     def stride(self) -> float:
-        """The factor by which the planner's simulated runs have fewer steps than the real training.
-
-        Simulating the real training would take too long, so the planner trains a small stand-in model for fewer steps. With a
-        stride of 100, one simulated step represents 100 real steps.
-        """
+        """The number of real steps that one step of a proxy run represents."""
         # With this many steps, the ratio of the batch size to the critical batch size is the same as for the real model. The
         # number is then clipped, so that the simulated run is neither too short nor too long.
         matched = self.steps * PROXY_FEWEST_STEPS / self.fewest_steps
-        return self.steps / min(
-            max(matched, FEWEST_STEPS), self.steps, MOST_STEPS, MOST_GRADIENTS / self.workers
-        )
+        proxy_steps = min(max(matched, FEWEST_STEPS), self.steps, MOST_STEPS, MOST_GRADIENTS / self.workers)
+        return self.steps / proxy_steps
 
 
 def ask(
@@ -164,13 +158,10 @@ def ask(
     workload = description.job.model
     if workload is None:
         raise Conflict("cluster.model", "The planner needs a named model, for example --model 1b.")
-    # The specs of a plan must work from any folder.
-    if is_config_path(table.get("model")) or isinstance(table.get("model"), Mapping):
-        table["model"] = expand_model(table["model"])
-    if os.path.isfile(table.get("file", "")):
-        table["file"] = os.path.abspath(table["file"])
+    _make_portable(table)
     table.pop("global_batch", None)
-    batch = description.job.global_batch if batch is None else batch
+    if batch is None:
+        batch = description.job.global_batch
     if target is None and budget is None:
         target = description.job.tokens
     if description.job.failures is not None:
@@ -185,49 +176,68 @@ def ask(
             "The model is not a transformer, so there is no default target. Give the number of training samples with "
             "--target, or the available time with --budget.",
         )
-    tokens = (
-        TOKENS_PER_PARAMETER * float(workload.parameters)
-        if target is None
-        else amount("--target", target, COUNTS)
-    )
+    if target is None:
+        tokens = TOKENS_PER_PARAMETER * float(workload.parameters)
+    else:
+        tokens = amount("--target", target, COUNTS)
+
+    def question_for(workers: int, tokens: float) -> Question:
+        workers = check_integer("cluster.workers", workers, 2, MOST_WORKERS)
+        question = Question(table | {"workers": workers}, tokens, budget_s)
+        return question.but(batch=_worker_batch(question, description, batch))
+
+    *preferred_counts, last_count = _worker_counts(description)
+    workers = next((count for count in preferred_counts if _fits(question_for(count, tokens))), last_count)
+    question = question_for(workers, tokens)
+    if target is None and budget_s is not None:
+        # New tokens change the batch size and thus the speed, so they are fitted to the budget twice.
+        question = question_for(workers, tokens * budget_s / question.ideal_s)
+        question = dataclasses.replace(question, tokens=question.tokens * budget_s / question.ideal_s)
+    _check(question, budget if target is None else None)
+    return question
+
+
+def _make_portable(table: dict[str, Any]) -> None:
+    """Remove relative paths, because the specs of a plan must work from any folder."""
+    if is_config_path(table.get("model")) or isinstance(table.get("model"), Mapping):
+        table["model"] = expand_model(table["model"])
+    if os.path.isfile(table.get("file", "")):
+        table["file"] = os.path.abspath(table["file"])
+
+
+def _worker_counts(description: ClusterSpec) -> list[int]:
+    """Return the numbers of workers to try, in order, until the model fits."""
     counts = description.worker_counts()
+    if description.workers:
+        return [description.workers]
     grouped = [count for count in counts if 1 < count <= counts[0]] or counts[:1]
     nearest = min(grouped, key=lambda count: abs(math.log(count / DEFAULT_WORKERS)))
-    default_counts = [count for count in grouped if count <= nearest]
+    return [count for count in grouped if count <= nearest]
 
-    def on(workers: int, tokens: float) -> Question:
-        question = Question(
-            table | {"workers": check_integer("cluster.workers", workers, 2, MOST_WORKERS)}, tokens, budget_s
-        )
-        if batch is not None:
-            if check_integer("--batch", batch) % workers:
-                raise InvalidInput(
-                    "--batch",
-                    batch,
-                    f"a multiple of the {workers} workers",
-                    "The global batch is divided equally among the workers.",
-                )
-            return question.but(batch=batch // workers)
-        if description.job.batch is not None:
-            return question.but(batch=description.job.batch)
-        sequences = REFERENCE_BATCH * tokens / question.fewest_steps / (workload.tokens_per_sample or 1)
-        each = 2 ** max(round(math.log2(sequences / description.total_devices)), 0)
-        # Workers of different sizes get the same batch, which each of them must be able to divide among its devices.
-        unit = math.lcm(*(one.devices for one in description.hardware_of(workers)))
-        return question.but(batch=unit * max(round(each * description.total_devices / workers / unit), 1))
 
-    *smaller, largest = [description.workers] if description.workers else default_counts
-    workers = next((count for count in smaller if _fits(on(count, tokens))), largest)
-    question = on(workers, tokens)
-    if target is None and budget_s is not None:
-        question = on(workers, tokens * budget_s / question.ideal_s)
-        question = dataclasses.replace(question, tokens=question.tokens * budget_s / question.ideal_s)
+def _worker_batch(question: Question, description: ClusterSpec, global_batch: int | None) -> int:
+    """Return the baseline's sequences per worker: the user's choice, or else the reference batch."""
+    workers = question.workers
+    if global_batch is not None:
+        if check_integer("--batch", global_batch) % workers:
+            advice = "The global batch is divided equally among the workers."
+            raise InvalidInput("--batch", global_batch, f"a multiple of the {workers} workers", advice)
+        return global_batch // workers
+    if description.job.batch is not None:
+        return description.job.batch
+    batch_tokens = REFERENCE_BATCH * question.tokens / question.fewest_steps
+    sequences = batch_tokens / (question.model.tokens_per_sample or 1)
+    per_device = 2 ** max(round(math.log2(sequences / description.total_devices)), 0)
+    # Workers of different sizes get the same batch, which each of them must be able to divide among its devices.
+    unit = math.lcm(*(hardware.devices for hardware in description.hardware_of(workers)))
+    return unit * max(round(per_device * description.total_devices / workers / unit), 1)
+
+
+def _check(question: Question, budget: str | float | None) -> None:
+    """Reject a question that cannot be planned. ``budget`` is given if it determined the target."""
     if question.steps < FEWEST_STEPS:
-        name, got = (
-            ("--budget", budget)
-            if target is None and budget
-            else ("--target", f"{question.tokens:.3g} {question.unit}")
-        )
+        name = "--budget" if budget else "--target"
+        got = budget or f"{question.tokens:.3g} {question.unit}"
         message = (
             f"With {got}, the run would have only {question.steps:.3g} steps, but the planner needs at least {FEWEST_STEPS}. "
             f"Increase {name}, and check its unit: --budget is a duration, such as 3h, and --target is an amount of training "
@@ -241,7 +251,6 @@ def ask(
             "'keep' or 'copy'",
             "The planner cannot reset a worker after an outage, because that would also restart its learning rate schedule.",
         )
-    return question
 
 
 def _fits(question: Question) -> bool:

@@ -1,6 +1,7 @@
 """The planner's search by successive halving.
 
 Estimates from simulated events select the first candidates. These are tuned with equal budgets, and the fastest get more seeds.
+:mod:`decentral.apps.planner.question` defines the target and the proxy models.
 """
 
 from __future__ import annotations
@@ -43,13 +44,9 @@ The error of the step times is larger than this, but it is similar for all metho
 
 @dataclass(frozen=True, eq=False)
 class Finalist:
-    """A training method, with its settings, that has reached the last stage of the planner's search.
+    """A candidate that has been measured on both proxy models, the small one first.
 
-    It has been measured on both proxy models, which are the two small neural networks that stand in for the user's model.
-
-    Attributes:
-        trials: The tuned learning rates and results on the smaller and on the larger proxy model.
-        seconds: The times to reach the target in seconds, with shape ``(proxy models, seeds)``.
+    ``seconds`` holds its times to the target, with shape ``(proxy models, seeds)``.
     """
 
     trials: tuple[Trial, Trial]
@@ -62,52 +59,30 @@ class Finalist:
 
     @property
     def mean_s(self) -> float:
-        """The time in seconds that this method needs to reach the target loss.
-
-        It is measured on two proxy models (small stand-ins for the user's model), and is the geometric mean over both models and
-        all seeds.
-        """
+        """The time to the target, as a geometric mean over the proxy models and seeds."""
         return float(np.exp(np.log(self.seconds).mean()))
 
     @property
     def band_s(self) -> tuple[float, float]:
-        """The uncertainty of the time to reach the target loss, as a pair ``(low, high)`` in seconds.
-
-        The time is measured on two proxy models (small stand-ins for the user's model). Each gives a 95% confidence interval over
-        its seeds. The pair is the smallest range that contains both intervals.
-        """
+        """The smallest range that contains the 95% confidence intervals of both proxy models."""
         mean, half = mean_interval(np.log(self.seconds).T)
         return math.exp((mean - half).min()), math.exp((mean + half).max())
 
     @property
     def reached(self) -> bool:
-        """Whether this method came close to the target loss on both proxy models (small stand-ins for the user's model).
-
-        If not, its time to the target is only an extrapolation.
-        """
+        """Whether both proxy models came close to the target. If not, the time is extrapolated."""
         return all(trial.reached for trial in self.trials)
 
     def beats(self, other: Finalist) -> bool:
-        """Return whether this method clearly reaches the target loss sooner than the method ``other``.
-
-        Three conditions must hold:
-
-        * The difference in time is statistically significant in a comparison that is paired over seeds.
-        * The speedup exceeds 5% (``MARGIN``) on both proxy models, which are small stand-ins for the user's model.
-        * This method's runs came close to the target loss, so that its time is not just an extrapolation.
-        """
+        """Return whether this finalist is significantly faster, and by ``MARGIN`` on both proxy models."""
         interval = paired(other.seconds.ravel(), self.seconds.ravel()).ratio_interval
         ahead = np.log(other.seconds / self.seconds).mean(1) > math.log(MARGIN)
         return bool(self.reached and interval and interval[0] > 1 and ahead.all())
 
 
 def leaders(finalists: Sequence[Finalist]) -> list[Finalist]:
-    """Return the fastest training method among ``finalists`` and those that may be tied with it, fastest first.
-
-    The methods are sorted by their mean time to reach the target loss. The list ends with the slowest method that the fastest one
-    does not beat by a statistically significant margin (see :meth:`Finalist.beats`).
-    """
-    order = sorted(finalists, key=lambda one: one.mean_s)
+    """Return the fastest finalists, up to the slowest one that the first does not beat."""
+    order = sorted(finalists, key=lambda finalist: finalist.mean_s)
     while order[0].beats(order[-1]):
         order.pop()
     return order
@@ -127,98 +102,87 @@ class WhatIf(NamedTuple):
     others_s: dict[Candidate, float]
 
 
-def _ahead(seconds: Mapping[Candidate, float], count: int, *, everyone: bool, each: int) -> list[Candidate]:
-    """Return the fastest candidates, which advance to the next stage of the planner's search.
-
-    A candidate is a training method with one choice of its settings, such as DiLoCo with 100 local steps.
-
-    Args:
-        seconds: A mapping from each candidate to its training time.
-        count: The number of candidates to return.
-        everyone: Whether every method must keep at least its fastest candidate. The result may then be longer than ``count``.
-        each: The maximum number of returned candidates that belong to the same method.
-    """
-    seen, place = Counter[str](), {}
-    for one in sorted(seconds, key=seconds.__getitem__):
-        place[one] = seen[one.asked]
-        seen[one.asked] += 1
-    order = sorted((one for one in place if place[one] < each), key=lambda one: everyone and place[one] > 0)
-    return order[: max(count, len(seen) * everyone)]
+def _fastest(
+    seconds: Mapping[Candidate, float], count: int, *, keep_all_methods: bool, per_method: int
+) -> list[Candidate]:
+    """Return the ``count`` fastest candidates, or more if that is needed to keep all methods."""
+    method_counts = Counter[str]()
+    rank_in_method = {}
+    for candidate in sorted(seconds, key=seconds.__getitem__):
+        rank_in_method[candidate] = method_counts[candidate.asked]
+        method_counts[candidate.asked] += 1
+    eligible = [candidate for candidate, rank in rank_in_method.items() if rank < per_method]
+    if keep_all_methods:
+        eligible.sort(key=lambda candidate: rank_in_method[candidate] > 0)
+        count = max(count, len(method_counts))
+    return eligible[:count]
 
 
 class Race:
-    """The successive-halving search that simulates and ranks the candidates for one model and cluster.
+    """The search for one question, in which each stage eliminates the slowest candidates.
 
-    A candidate is a training method with one choice of its settings. Each stage trains small proxy models with the remaining
-    candidates, and eliminates the slowest of them.
-
-    Args:
-        question: The model, the cluster and the target.
-        where: A pair ``(launcher, count)``. The launcher runs the simulations, at most ``count`` at a time.
-        log: A function that is called with a line of text at the start of each stage.
-        progress: Whether to show progress bars.
-
-    Attributes:
-        tuned: The latest tuning result of each candidate on the smaller proxy model.
+    ``where`` is a launcher and its number of simultaneous tasks. ``tuned`` has each candidate's latest tuning result on the
+    small proxy model.
     """
 
     def __init__(
         self, question: Question, where: tuple[Launcher, float], log: Callable[[str], Any], progress: bool
     ) -> None:
-        self.question, self.where, self.log, self.progress = question, where, log, progress
+        self.question = question
+        self.where = where
+        self.log = log
+        self.progress = progress
         self.tuned: dict[Candidate, Trial] = {}
-        self.laws = self._all(
+        self.laws = self._run_all(
             "finding the target loss on both proxy models",
             trials.law,
             {width: (width,) for width in (SMALL, LARGE)},
         )
 
-    def _all(self, stage: str, function: Callable, tasks: dict[Any, tuple]) -> dict:
+    def _run_all(self, stage: str, function: Callable, tasks: dict[Any, tuple]) -> dict:
         if tasks:
             self.log(f"{stage} ...")
-        found = dict.fromkeys(tasks)
+        results = dict.fromkeys(tasks)
         work = {key: (self.question, *arguments) for key, arguments in tasks.items()}
-        with bar(shown=self.progress, total=len(tasks), leave=False, unit="run") as shown:
+        with bar(shown=self.progress, total=len(tasks), leave=False, unit="run") as progress_bar:
             for key, outcome in run_tasks(*self.where, f"{function.__module__}:{function.__name__}", work):
                 if outcome.error is not None:
                     raise RunFailed(f"The simulation of {key} failed while {stage}: {outcome.error}")
-                found[key] = outcome.value
-                shown.update()
-        return found
+                results[key] = outcome.value
+                progress_bar.update()
+        return results
 
     def _round(self, stage: str, function: Callable, field: Sequence[Trial]) -> dict[Candidate, Trial]:
         # Sorting puts the trials of one method next to each other, so that a process can reuse its compiled program.
         field = sorted(field, key=lambda trial: trial.candidate)
-        return self._all(
-            stage.format(len(field)), function, {one.candidate: (self.laws[one.width], one) for one in field}
-        )
+        tasks = {trial.candidate: (self.laws[trial.width], trial) for trial in field}
+        return self._run_all(stage.format(len(field)), function, tasks)
 
     def run(
         self, estimates: Mapping[Candidate, CandidateEstimate], *, named: bool, halving: bool = True
     ) -> list[Finalist]:
-        """Run all stages of the planner's search, and return the candidates that reach the last stage, fastest first.
+        """Run all stages, and return the finalists, fastest first.
 
-        A candidate is a training method with one choice of its settings.
-
-        Args:
-            estimates: The first estimates of the candidates that can run on the cluster.
-            named: Whether the user selected the methods by name. If so, the best candidate of each method is kept, however slow
-                it is.
-            halving: Whether to eliminate candidates between the stages. If False, all candidates reach the last stage.
+        If the user has ``named`` the methods, each keeps its best candidate. Without ``halving``, none is eliminated.
         """
         counts = FIELDS if halving else [len(estimates)] * len(FIELDS)
-        most = OF_A_METHOD if halving and not named else counts
-        guessed = {one: estimate.seconds for one, estimate in estimates.items()}
-        first = _ahead(guessed, counts[0], everyone=True, each=most[0])
-        field = [Trial(one, SMALL, estimates[one].pass_s, estimates[one].length) for one in first]
-        for stage, count, each in zip(
-            ("tuning {} candidates", "tuning the best {} again"), counts[1:], most[1:], strict=True
-        ):
-            self.tuned |= (found := self._round(stage, trials.tune, field))
-            field = [
-                found[one]
-                for one in _ahead({one: found[one].mean_s for one in found}, count, everyone=named, each=each)
-            ]
+        per_method = OF_A_METHOD if halving and not named else counts
+        seconds = {candidate: estimate.seconds for candidate, estimate in estimates.items()}
+        fastest = _fastest(seconds, counts[0], keep_all_methods=True, per_method=per_method[0])
+        field = [
+            Trial(candidate, SMALL, estimates[candidate].pass_s, estimates[candidate].length)
+            for candidate in fastest
+        ]
+        for stage, title in enumerate(("tuning {} candidates", "tuning the best {} again"), 1):
+            tuned = self._round(title, trials.tune, field)
+            self.tuned |= tuned
+            seconds = {candidate: trial.mean_s for candidate, trial in tuned.items()}
+            fastest = _fastest(seconds, counts[stage], keep_all_methods=named, per_method=per_method[stage])
+            field = [tuned[candidate] for candidate in fastest]
+        return sorted(self._measure(field), key=lambda finalist: finalist.mean_s)
+
+    def _measure(self, field: Sequence[Trial]) -> list[Finalist]:
+        """Measure tuned candidates with many seeds, on both proxy models."""
         small = self._round("running more seeds for the best {}", trials.measure, field)
         field = [
             dataclasses.replace(trial, width=LARGE, learning_rate=trial.learning_rate * SMALL / LARGE)
@@ -228,27 +192,27 @@ class Race:
         large = self._round(
             "running more seeds on the large proxy model", trials.measure, list(large.values())
         )
-        finalists = [
-            Finalist((small[one], large[one]), np.stack([small[one].seconds, large[one].seconds]))
-            for one in small
+        return [
+            Finalist(
+                (small[candidate], large[candidate]),
+                np.stack([small[candidate].seconds, large[candidate].seconds]),
+            )
+            for candidate in small
         ]
-        return sorted(finalists, key=lambda one: one.mean_s)
 
     def dropped(self, finalists: Sequence[Finalist]) -> list[Trial]:
-        """Return the best result of each method that was eliminated before the last stage of the search, fastest first."""
-        stayed = {one.candidate.asked for one in finalists}
-        seconds = {one: trial.mean_s for one, trial in self.tuned.items() if one.asked not in stayed}
-        return [self.tuned[one] for one in _ahead(seconds, len(seconds), everyone=True, each=1)]
+        """Return the best trial of each eliminated method, fastest first."""
+        final_methods = {finalist.candidate.asked for finalist in finalists}
+        seconds = {
+            candidate: trial.mean_s
+            for candidate, trial in self.tuned.items()
+            if candidate.asked not in final_methods
+        }
+        fastest = _fastest(seconds, len(seconds), keep_all_methods=True, per_method=1)
+        return [self.tuned[candidate] for candidate in fastest]
 
     def what_if(self, finalists: Sequence[Finalist]) -> dict[str, WhatIf]:
-        """Estimate how the training times of the best methods change if the cluster is degraded.
-
-        Three degradations are tried separately: twice the latency, half the bandwidth, and one worker at half its speed. The
-        slowdown of each method is measured by simulating a small proxy model that stands in for the user's model.
-
-        Returns:
-            A dictionary from the description of each degradation to the training times under it.
-        """
+        """Return the training times on three degraded clusters, by the description of the change."""
         cluster = self.question.description
         first, *speeds = np.resize(cluster.base.speeds, self.question.workers).tolist()
         changes = {
@@ -257,33 +221,34 @@ class Race:
             "one worker half as fast": {"speeds": [first / 2, *speeds]},
         }
 
-        def slowdowns(stage: str, field: list[tuple[str, Trial]]) -> dict[tuple[str, Trial], float]:
+        def slowdowns(stage: str, cases: list[tuple[str, Trial]]) -> dict[tuple[str, Trial], float]:
             tasks = {
-                (change, one.candidate): (self.laws[SMALL], one, changes[change]) for change, one in field
+                (change, trial.candidate): (self.laws[SMALL], trial, changes[change])
+                for change, trial in cases
             }
-            return dict(zip(field, self._all(stage, trials.slowdown, tasks).values(), strict=True))
+            return dict(zip(cases, self._run_all(stage, trials.slowdown, tasks).values(), strict=True))
 
-        factors = slowdowns(
-            "simulating degraded clusters",
-            [(change, one.trials[0]) for one in finalists for change in changes],
-        )
-        found = {
-            change: WhatIf(
-                [Finalist(one.trials, one.seconds * factors[change, one.trials[0]]) for one in finalists], {}
-            )
-            for change in changes
-        }
-        # No method gets faster on a degraded cluster, so only a method whose original time is below these limits can win there.
-        # The limits use the small proxy model, because the eliminated methods were run only on that one.
-        best_s = {
-            change: min(one.trials[0].mean_s * factors[change, one.trials[0]] for one in finalists) / MARGIN
-            for change in changes
-        }
-        others = [trial for trial in self.dropped(finalists) if trial.reached]
-        field = [(change, trial) for trial in others for change in changes if trial.mean_s < best_s[change]]
-        for (change, trial), factor in slowdowns(
-            "simulating eliminated methods on the degraded clusters", field
-        ).items():
-            if trial.mean_s * factor < best_s[change]:
-                found[change].others_s[trial.candidate] = trial.mean_s * factor
-        return found
+        small_trials = [finalist.trials[0] for finalist in finalists]
+        cases = [(change, trial) for trial in small_trials for change in changes]
+        factors = slowdowns("simulating degraded clusters", cases)
+        predictions = {}
+        to_beat_s = {}
+        for change in changes:
+            slowed = [
+                Finalist(finalist.trials, finalist.seconds * factors[change, finalist.trials[0]])
+                for finalist in finalists
+            ]
+            predictions[change] = WhatIf(slowed, {})
+            # The eliminated methods were run only on the small proxy model, so they are compared on that one.
+            to_beat_s[change] = min(trial.mean_s * factors[change, trial] for trial in small_trials) / MARGIN
+
+        # No method gets faster on a degraded cluster, so only one whose original time is below the limit can win there.
+        eliminated = [trial for trial in self.dropped(finalists) if trial.reached]
+        cases = [
+            (change, trial) for trial in eliminated for change in changes if trial.mean_s < to_beat_s[change]
+        ]
+        factors = slowdowns("simulating eliminated methods on the degraded clusters", cases)
+        for (change, trial), factor in factors.items():
+            if trial.mean_s * factor < to_beat_s[change]:
+                predictions[change].others_s[trial.candidate] = trial.mean_s * factor
+        return predictions

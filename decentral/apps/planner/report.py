@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -21,6 +21,10 @@ from decentral.cost.pricing import Price
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import BLUE, GREEN, INK, ORANGE, PURPLE, RED
 from decentral.units import format_number
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 WIDTH = 120
 BASELINE = Candidate("all_reduce")
@@ -41,11 +45,16 @@ def hours(seconds: float) -> str:
     return format_number(seconds / 3600)
 
 
-def label(question: Question, one: Candidate, found: CandidateEstimate) -> str:
-    """Return the name under which the planner's report shows a training method with its settings."""
-    parts = [one.method.title + (f" every {one.steps} steps" if one.steps > 1 else "")]
-    parts += [f"{one.graph} graph"] * one.method.gossips + ["8 bits"] * one.int8
-    return ", ".join([*parts, f"batch {format_number(question.tokens / question.steps * found.batch)}"])
+def label(question: Question, candidate: Candidate, estimate: CandidateEstimate) -> str:
+    """Return the name under which the report shows a candidate."""
+    text = candidate.method.title
+    if candidate.steps > 1:
+        text += f" every {candidate.steps} steps"
+    if candidate.method.gossips:
+        text += f", {candidate.graph} graph"
+    if candidate.int8:
+        text += ", 8 bits"
+    return f"{text}, batch {format_number(question.tokens / question.steps * estimate.batch)}"
 
 
 def _paragraphs(*texts: str) -> str:
@@ -57,7 +66,7 @@ def _paragraphs(*texts: str) -> str:
 
 def setting(question: Question) -> str:
     """Return the opening paragraphs of the report, which describe the model, the workers and the target."""
-    kinds = Counter(f"{one.devices} x {one.device.name}" for one in question.cluster.hardware)
+    kinds = Counter(f"{hardware.devices} x {hardware.device.name}" for hardware in question.cluster.hardware)
     workers = " and ".join(f"{count} worker{'s' * (count > 1)} of {kind}" for kind, count in kinds.items())
     # A config.json does not state the sequence length, so the report shows the choice.
     length = question.model.tokens_per_sample
@@ -73,24 +82,20 @@ def setting(question: Question) -> str:
 
 
 def first_estimate(question: Question, estimates: Mapping[Candidate, CandidateEstimate]) -> str:
-    """Return a preview of the planner's result, which is shown before the simulations start.
+    """Describe the three methods that are fastest by the estimates, before any training."""
+    unfit_counts = Counter(estimate.unfit for estimate in estimates.values() if estimate.unfit)
+    counts = [f"{len(estimates)} candidates"]
+    counts += [f"{count} {WHY_NOT[reason]}" for reason, count in unfit_counts.items()]
+    lines = [f"{'; '.join(counts)}. A first estimate, without training:"]
 
-    The text lists the three fastest methods according to their throughput and a formula for the data that they need.
-    """
-    cut = Counter(found.unfit for found in estimates.values() if found.unfit)
-    best: dict[str, Candidate] = {}
-    for one in sorted(
-        (one for one in estimates if not estimates[one].unfit), key=lambda one: estimates[one].seconds
-    ):
-        best.setdefault(one.asked, one)
-    counted = "; ".join(
-        [f"{len(estimates)} candidates", *(f"{count} {WHY_NOT[why]}" for why, count in cut.items())]
-    )
-    lines = [
-        f"  about {hours(estimates[one].seconds)} hours: {label(question, one, estimates[one])}"
-        for one in list(best.values())[:3]
-    ]
-    return "\n".join([f"{counted}. A first estimate, without training:", *lines])
+    fitting = [candidate for candidate in estimates if not estimates[candidate].unfit]
+    best_of_method: dict[str, Candidate] = {}
+    for candidate in sorted(fitting, key=lambda candidate: estimates[candidate].seconds):
+        best_of_method.setdefault(candidate.asked, candidate)
+    for candidate in list(best_of_method.values())[:3]:
+        estimate = estimates[candidate]
+        lines.append(f"  about {hours(estimate.seconds)} hours: {label(question, candidate, estimate)}")
+    return "\n".join(lines)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -141,10 +146,10 @@ class Recommendation:
         ahead = leaders(finalists)
         if not ahead[0].reached:
             return "undecided, because the runs ended too far from the target"
-        *most, last = (str(finalists.index(one) + 1) for one in ahead)
-        return (
-            f"undecided between methods {', '.join(most)} and {last}" if most else f"method {last} is fastest"
-        )
+        numbers = [str(finalists.index(leader) + 1) for leader in ahead]
+        if len(numbers) == 1:
+            return f"method {numbers[0]} is fastest"
+        return f"undecided between methods {', '.join(numbers[:-1])} and {numbers[-1]}"
 
     def _price(self, candidate: Candidate) -> Price:
         result = self.estimates[candidate].price
@@ -165,22 +170,31 @@ class Recommendation:
 
         It includes the ranking of the methods, their costs, and their training times on degraded versions of the cluster.
         """
-        rows = [
-            vars(one.candidate) | {"label": self.label(one.candidate), "seconds": one.mean_s, "band_s": one.band_s}
-            | {"seconds_by_proxy_and_seed": one.seconds.tolist(), "leads": one in self.leaders, "reached": one.reached}
-            | {"what_if_s": {change: there.finalists[k].mean_s for change, there in self.what_if.items()}}
-            | self._cost(one.trials[0], one.mean_s)
-            for k, one in enumerate(self.ranking)
-        ]  # fmt: skip
+        rows = [self._finalist_data(rank, finalist) for rank, finalist in enumerate(self.ranking)]
         overtaking_s = {
-            change: {self.label(one): seconds for one, seconds in there.others_s.items()}
-            for change, there in self.what_if.items()
+            change: {self.label(candidate): seconds for candidate, seconds in degraded.others_s.items()}
+            for change, degraded in self.what_if.items()
         }
         return {
             "cluster": self.question.table,
             "tokens": self.question.tokens,
             "ranking": rows,
             "overtaking_s": overtaking_s,
+        }
+
+    def _finalist_data(self, rank: int, finalist: Finalist) -> dict[str, Any]:
+        return {
+            **vars(finalist.candidate),
+            "label": self.label(finalist.candidate),
+            "seconds": finalist.mean_s,
+            "band_s": finalist.band_s,
+            "seconds_by_proxy_and_seed": finalist.seconds.tolist(),
+            "leads": finalist in self.leaders,
+            "reached": finalist.reached,
+            "what_if_s": {
+                change: degraded.finalists[rank].mean_s for change, degraded in self.what_if.items()
+            },
+            **self._cost(finalist.trials[0], finalist.mean_s),
         }
 
     def _row(self, trial: Trial, seconds: float, band: str) -> dict[str, str]:
@@ -191,46 +205,44 @@ class Recommendation:
             "GPU hours": "device_hours",
             "kWh": "kwh",
             "GPU cost": "money",
+            "traffic cost": "traffic_money",
         }
-        columns |= {"traffic cost": "traffic_money"}
         return row | {
             title: format_number(cost[key]) for title, key in columns.items() if cost[key] is not None
         }
 
     @property
     def _shown(self) -> list[Candidate]:
-        return [one.candidate for one in (*self.ranking, *self.dropped)]
+        return [entry.candidate for entry in (*self.ranking, *self.dropped)]
 
     def _table(self) -> str:
-        rows = {
-            f"{k} {self.label(one.candidate)}": self._row(
-                one.trials[0],
-                one.mean_s,
-                "-".join(hours(end) for end in one.band_s) if one.reached else "guess",
-            )
-            for k, one in enumerate(self.ranking, 1)
-        }
+        rows = {}
+        for rank, finalist in enumerate(self.ranking, 1):
+            band = "-".join(hours(end_s) for end_s in finalist.band_s) if finalist.reached else "guess"
+            title = f"{rank} {self.label(finalist.candidate)}"
+            rows[title] = self._row(finalist.trials[0], finalist.mean_s, band)
         for trial in self.dropped:
             band = "rough" if trial.reached else "guess"
             rows[f"  {self.label(trial.candidate)}"] = self._row(trial, trial.mean_s, band)
         return comparison_table(rows, first="method")
 
     def _degraded_table(self) -> str:
-        rows, notes = {}, []
+        rows = {}
+        notes = []
         for change, (finalists, others_s) in self.what_if.items():
-            rows[change] = {str(k): hours(one.mean_s) for k, one in enumerate(finalists, 1)}
+            rows[change] = {str(rank): hours(finalist.mean_s) for rank, finalist in enumerate(finalists, 1)}
             rows[change]["result"] = "another method may be faster" if others_s else self._verdict(finalists)
             ahead = [
-                f"{self.label(one)}: {hours(others_s[one])} hours"
-                for one in sorted(others_s, key=others_s.__getitem__)
+                f"{self.label(candidate)}: {hours(others_s[candidate])} hours"
+                for candidate in sorted(others_s, key=others_s.__getitem__)
             ]
-            notes += (
-                [f"- With {change}, eliminated methods take roughly: {'; '.join(ahead)}."] if ahead else []
-            )
+            if ahead:
+                notes.append(f"- With {change}, eliminated methods take roughly: {'; '.join(ahead)}.")
         return (comparison_table(rows, first="hours on a degraded cluster") + _paragraphs(*notes)).rstrip()
 
     def _summary(self) -> str:
-        question, first = self.question, self.ranking[0]
+        question = self.question
+        first = self.ranking[0]
         text = f"Result: {self._verdict(self.ranking)}. "
         text += f"Method 1 is {self.label(first.candidate)}: about {hours(first.mean_s)} hours."
         if first.candidate != BASELINE:
@@ -241,28 +253,29 @@ class Recommendation:
                 f" Within your budget of {hours(question.budget_s)} hours, method 1 reaches the loss that the baseline has "
                 f"after about {tokens} {question.unit}."
             )
-        left = {one.asked for one in self.estimates} - {one.asked for one in self._shown}
-        text += (
-            f" Not run because memory or bandwidth is insufficient: {', '.join(sorted(left))}."
-            if left
-            else ""
-        )
+        not_run = {candidate.asked for candidate in self.estimates}
+        not_run -= {candidate.asked for candidate in self._shown}
+        if not_run:
+            text += f" Not run because memory or bandwidth is insufficient: {', '.join(sorted(not_run))}."
         layout = on_devices(self._price(first.candidate))[1].layout
         return _paragraphs(text, f"Parallel layout inside each worker: {layout}.")
 
+    def _order_on(self, proxy: int) -> str:
+        seconds = [finalist.trials[proxy].mean_s for finalist in self.ranking]
+        return ", ".join(str(index + 1) for index in np.argsort(seconds))
+
     def _limitations(self) -> str:
-        question, first = self.question, self.ranking[0].candidate
-        real = question.fewest_steps / question.steps
-        own = PROXY_FEWEST_STEPS * question.stride / question.steps
-        small, large = (
-            ", ".join(map(str, np.argsort([one.trials[k].mean_s for one in self.ranking]) + 1))
-            for k in range(2)
-        )
-        rule = (
-            "formula of Bergsma et al. 2025, fitted up to 3B parameters, not checked against the paper"
-            if question.unit == "tokens"
-            else "taken from ResNet-50"
-        )
+        question = self.question
+        first = self.ranking[0].candidate
+        real_share = question.fewest_steps / question.steps
+        proxy_share = PROXY_FEWEST_STEPS * question.stride / question.steps
+        noise_verdict = "Matched" if 2 / 3 < proxy_share / real_share < 3 / 2 else "Not matched"
+        small = self._order_on(proxy=0)
+        large = self._order_on(proxy=1)
+        if question.unit == "tokens":
+            rule = "formula of Bergsma et al. 2025, fitted up to 3B parameters, not checked against the paper"
+        else:
+            rule = "taken from ResNet-50"
         return _paragraphs(
             "Limitations. Your model was not trained. Two small proxy models were trained with the timings of your cluster.",
             f"- The small proxy model ranks the methods {small}, and the large one {large}. A winner must be faster on both, "
@@ -271,11 +284,10 @@ class Recommendation:
             "your model may behave differently.",
             "- Matched to your setup: the workers, their speeds, and the fraction of time spent on communication (for method "
             f"1, workers wait for {1 - self._price(first).goodput:.0%} of the time). "
-            "There are no failures unless you "
-            "set faults.",
-            f"- {'Matched' if 2 / 3 < own / real < 3 / 2 else 'Not matched'}: the gradient noise. The baseline's batch is "
-            f"{real:.0%} of the critical batch size, at which twice as much data is needed ({rule}). For the proxy models, "
-            f"it is {own:.0%}.",
+            "There are no failures unless you set faults.",
+            f"- {noise_verdict}: the gradient noise. The baseline's batch is "
+            f"{real_share:.0%} of the critical batch size, at which twice as much data is needed ({rule}). "
+            f"For the proxy models, it is {proxy_share:.0%}.",
             "- Partly matched: the drift between replicas (staleness). One simulated step represents "
             f"{question.stride:.0f} real steps. Methods that synchronize at about this interval may be slower than shown, "
             "and gossip at every step may be faster.",
@@ -283,10 +295,14 @@ class Recommendation:
             "learning rate is tuned; do not use its value for your model.",
         )
 
-    def __repr__(self) -> str:
-        table, shown = self._table(), self._shown
-        legend = {one.method.title: one.method.description for one in shown}
-        legend |= {f"{one.graph} graph": GRAPHS[one.graph] for one in shown if one.method.gossips}
+    def _legend(self, table: str) -> str:
+        shown = self._shown
+        legend = {candidate.method.title: candidate.method.description for candidate in shown}
+        legend |= {
+            f"{candidate.graph} graph": GRAPHS[candidate.graph]
+            for candidate in shown
+            if candidate.method.gossips
+        }
         legend["batch"] = (
             f"the global batch size in {self.question.unit}; smaller batches need less data in total, but more messages"
         )
@@ -301,11 +317,14 @@ class Recommendation:
             legend["traffic cost"] = (
                 "the price of the traffic between sites, which is not included in the GPU cost"
             )
-        notes = [f"- {name}: {meaning}." for name, meaning in legend.items()]
-        parts = setting(self.question), self._summary(), table + "\n" + _paragraphs(*notes)
+        return _paragraphs(*(f"- {name}: {meaning}." for name, meaning in legend.items()))
+
+    def __repr__(self) -> str:
+        table = self._table()
+        parts = setting(self.question), self._summary(), f"{table}\n{self._legend(table)}"
         return "\n\n".join([*parts, self._degraded_table(), self._limitations()])
 
-    def figure(self) -> Any:
+    def figure(self) -> Figure:
         """Return a matplotlib figure with the loss curves of the five fastest methods and their times to the target loss."""
         best = self.ranking[:5]
         size = format_number(self.question.model.parameters)
@@ -316,22 +335,8 @@ class Recommendation:
             "seeds, and not the difference between a proxy model and the real model."
         )
         with canvas(title, rows=2, panel=(7.6, 2.7), note=note) as (figure, ((above,), (below,))):
-            for k, (one, color) in enumerate(zip(best, (BLUE, RED, ORANGE, GREEN, PURPLE), strict=False)):
-                trial, (low_s, high_s) = one.trials[1], one.band_s
-                assert trial.losses is not None
-                time_h = np.linspace(0, one.mean_s / 3600, trial.losses.shape[1])
-                curve(above, time_h, trial.losses, "interval", geometric=True, shade=0.1, color=color)
-                below.plot(
-                    [low_s / 3600, high_s / 3600],
-                    [k, k],
-                    color=color,
-                    lw=7,
-                    alpha=0.3,
-                    solid_capstyle="butt",
-                )
-                below.plot(one.mean_s / 3600, k, "o", color=color)
-                text = f"{k + 1}  {self.label(one.candidate)}: {hours(one.mean_s)} h"
-                below.text(0.01, k - 0.2, text, color=color, transform=below.get_yaxis_transform())
+            for rank, finalist in enumerate(best):
+                self._draw_finalist(above, below, rank, finalist)
             above.axhline(1.0, color=INK, lw=0.8, ls="--")
             above.text(0.01, 1.08, "target", color=INK, transform=above.get_yaxis_transform())
             above.set(
@@ -355,3 +360,15 @@ class Recommendation:
             for axes in (above, below):
                 axes.set_xlim(0, right_h)
         return figure
+
+    def _draw_finalist(self, loss_axes: Axes, time_axes: Axes, rank: int, finalist: Finalist) -> None:
+        color = (BLUE, RED, ORANGE, GREEN, PURPLE)[rank]
+        losses = finalist.trials[1].losses
+        assert losses is not None
+        time_h = np.linspace(0, finalist.mean_s / 3600, losses.shape[1])
+        curve(loss_axes, time_h, losses, "interval", geometric=True, shade=0.1, color=color)
+        band_h = [end_s / 3600 for end_s in finalist.band_s]
+        time_axes.plot(band_h, [rank, rank], color=color, lw=7, alpha=0.3, solid_capstyle="butt")
+        time_axes.plot(finalist.mean_s / 3600, rank, "o", color=color)
+        text = f"{rank + 1}  {self.label(finalist.candidate)}: {hours(finalist.mean_s)} h"
+        time_axes.text(0.01, rank - 0.2, text, color=color, transform=time_axes.get_yaxis_transform())

@@ -27,44 +27,42 @@ class Curve(NamedTuple):
 
 
 def curves_of(curves: Mapping[str, Curve], axes: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """Convert metric curves into the JSON data from which the script ``curves.js`` draws the charts of the HTML report.
+    """Return the data of the charts, of which up to three are shown at first.
 
-    The page initially shows up to three main metrics, each in its own chart. The reader can select other metrics.
-
-    Args:
-        curves: The lines, by name.
-        axes: The description of each x axis, by name. It has a ``title``, and optionally ``log`` for a logarithmic scale and
-            ``categories`` with the labels of the positions 0, 1, ...
+    Each x axis has a ``title``, and optionally ``log``, or ``categories`` with the labels of the positions 0, 1, ...
     """
     line_styles = styles(curves)
-    names = dict.fromkeys(metric for curve in curves.values() for metric in curve.metrics)
+    metric_names = dict.fromkeys(metric for curve in curves.values() for metric in curve.metrics)
     means = {
         name: np.concatenate([curve.metrics[name][0] for curve in curves.values() if name in curve.metrics])
-        for name in names
+        for name in metric_names
     }
-    known = {
+    series_by_curve = {
         name: {**curve.axes, **{metric: mean for metric, (mean, _) in curve.metrics.items()}}
         for name, curve in curves.items()
     }
-    first = ["time_s_to_target"] if "time_s_to_target" in names else []
-    panels = dict.fromkeys([*first, *(shown[0] for _, shown in overview_panels(known, "time_s"))])
+    leading_panels = ["time_s_to_target"] if "time_s_to_target" in metric_names else []
+    panels = dict.fromkeys(
+        [*leading_panels, *(shown[0] for _, shown in overview_panels(series_by_curve, "time_s"))]
+    )
     return {
         "axes": axes,
         "metrics": {name: _metric(name, values[np.isfinite(values)]) for name, values in means.items()},
-        "panels": [*panels][:3] or [*names][:1],
-        "lines": [
-            {
-                "name": proper_name(name),
-                "color": line_styles[name]["color"],
-                "dash": _dash(line_styles[name]["linestyle"]),
-                "axes": {axis: json_floats(values) for axis, values in curve.axes.items()},
-                "metrics": {
-                    metric: {"mean": json_floats(mean), "half": json_floats(half)}
-                    for metric, (mean, half) in curve.metrics.items()
-                },
-            }
-            for name, curve in curves.items()
-        ],
+        "panels": [*panels][:3] or [*metric_names][:1],
+        "lines": [_line(name, curve, line_styles[name]) for name, curve in curves.items()],
+    }
+
+
+def _line(name: str, curve: Curve, style: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        "name": proper_name(name),
+        "color": style["color"],
+        "dash": _dash(style["linestyle"]),
+        "axes": {axis: json_floats(values) for axis, values in curve.axes.items()},
+        "metrics": {
+            metric: {"mean": json_floats(mean), "half": json_floats(half)}
+            for metric, (mean, half) in curve.metrics.items()
+        },
     }
 
 

@@ -88,7 +88,7 @@ def report(directory: str | Path) -> Path:
     path = Path(directory) if swept else folders.require_run(directory)
     with files.blaming(path, "DIR", "an intact run folder or sweep folder", "It is damaged: {error}."):
         if swept:
-            found = _sweep(path)
+            document = _sweep(path)
         elif folders.read_manifest(path).get("kind") == folders.META_TRAINING:
             message = (
                 f"{path} holds a meta-training, but reports exist only for runs and sweeps. "
@@ -96,19 +96,11 @@ def report(directory: str | Path) -> Path:
             )
             raise Conflict("DIR", message, str(path))
         else:
-            found = _run(RunFolder(path))
-    badge = "badge" if found.status == "finished" else "badge bad"
-    body: list[Content] = [
-        element("h1", found.name, " ", element("span", found.status, class_=badge)),
-        element("p", found.lead),
-        element("noscript", element("p", "The plots and the timeline need JavaScript, which is disabled.")),
-        element("ul", [element("li", note) for note in found.notes], class_="notes") if found.notes else None,
-    ]  # fmt: skip
-    sections = {**found.sections, "Details": found.details}
-    body += [[element("h2", title), content] for title, content in sections.items() if content is not None]
+            document = _run(RunFolder(path))
+    body = _body(document)
     target = path / "report.html"
     try:
-        folders.write_bytes(target, page(found.name, body, found.data).encode())
+        folders.write_bytes(target, page(document.name, body, document.data).encode())
     except OSError as error:
         raise InvalidInput(
             "DIR", str(path), "a folder that can be written", f"Writing failed: {error}."
@@ -116,15 +108,26 @@ def report(directory: str | Path) -> Path:
     return target
 
 
+def _body(document: _Report) -> list[Content]:
+    badge = "badge" if document.status == "finished" else "badge bad"
+    body: list[Content] = [
+        element("h1", document.name, " ", element("span", document.status, class_=badge)),
+        element("p", document.lead),
+        element("noscript", element("p", "The plots and the timeline need JavaScript, which is disabled.")),
+    ]
+    if document.notes:
+        body.append(element("ul", [element("li", note) for note in document.notes], class_="notes"))
+    sections = {**document.sections, "Details": document.details}
+    body += [[element("h2", title), content] for title, content in sections.items() if content is not None]
+    return body
+
+
 def _text(text: str) -> Markup:
     return element("pre", text, tabindex=0)
 
 
 def _plots(curves: Mapping[str, Any] | None) -> Content:
-    """Return the empty HTML element in which the report's scripts draw the charts, followed by a caption.
-
-    Return None if there are no curves to draw.
-    """
+    """Return the element in which the scripts draw the charts, or None without curves."""
     caption = (
         "Lines are means over seeds. With several seeds, bands show 95% confidence intervals (Student's t)."
     )
@@ -132,25 +135,26 @@ def _plots(curves: Mapping[str, Any] | None) -> Content:
 
 
 def _provenance(entries: Mapping[str, Any]) -> Markup:
-    """Return the report's collapsed section "Provenance", which shows the command line and other metadata of a run."""
+    """Return the collapsed section with the command line and other metadata."""
     command = " ".join(map(str, entries.get("command_line") or []))
     rest = {key: value for key, value in entries.items() if key != "command_line"}
     return folded("Provenance", _text(command) if command else None, facts(rest))
 
 
 def _unfinished(path: Path, manifest: Mapping[str, Any]) -> list[str]:
-    """Return a notice that explains why a run is unfinished and how to resume it, or an empty list for a finished run."""
+    """Return a notice of why a run is unfinished and how to resume it, if it is."""
     if manifest.get("status") == "finished":
         return []
     error = manifest.get("error")
-    notice = f"Not finished{f': {error}' if error else ''}. The results recorded so far are shown below."
+    status = f"Not finished: {error}" if error else "Not finished"
+    notice = f"{status}. The results recorded so far are shown below."
     # Resuming a diverged run would fail again at the same event.
     diverged = manifest.get("diverged")
     return [notice if diverged else f"{notice} To resume it, run: decentral resume {path}"]
 
 
 def _tables(comparison: Comparison, rows: Sequence[dict[str, Any]]) -> list[Content]:
-    """Return the two HTML tables of a report: the main results, and a collapsed table with every column of ``rows``."""
+    """Return the table of the main results, and a collapsed one with every column."""
     everything = comparison_table({str(place): row for place, row in enumerate(rows)}, "html")
     return [table_markup(comparison.table(format="html")), folded("All columns", table_markup(everything))]
 
@@ -159,20 +163,16 @@ def _tables(comparison: Comparison, rows: Sequence[dict[str, Any]]) -> list[Cont
 
 
 def _run(run: RunFolder) -> _Report:
-    topology, problem = run.spec.get("topology", {}), run.spec.get("problem", {})
+    topology = run.spec.get("topology", {})
+    problem = run.spec.get("problem", {})
     graph = f"{topology.get('name') or topology.get('kind')}, {topology.get('n')} workers"
     results = list(run.results.values())
-    curves, timelines = _curves_of_run(results) if results else None, _timelines(run)
-    tables: list[Content] = [element("p", "Nothing was recorded.")]
-    if results:
-        comparison = Comparison(results)
-        tables = _tables(comparison, json.loads(comparison.table(format="json")))
-        for result in results:
-            tables += [
-                element("p", f"{result.name}: {unit.description}")
-                for unit in next(iter(result.optical_units), ())
-            ]
-    none = "The events were not stored (record.trace = false), or the run ended before they were written."
+    curves = _curves_of_run(results) if results else None
+    timelines = _timelines(run)
+    tables = _result_tables(results)
+    no_timeline = (
+        "The events were not stored (record.trace = false), or the run ended before they were written."
+    )
     details = [folded(result.name, facts(how_it_ran(result))) for result in results]
     details += [*_tuning(run.tuning), folded("Spec", _text(run.spec_text)), _provenance(run.manifest)]
     return _Report(
@@ -183,7 +183,7 @@ def _run(run: RunFolder) -> _Report:
         {
             "Results": tables,
             "Plots": _plots(curves),
-            "Timeline": element("div", None if timelines else none, id="timeline-plot"),
+            "Timeline": element("div", None if timelines else no_timeline, id="timeline-plot"),
             "Load per link": link_loads_section(run),
         },
         details,
@@ -191,13 +191,21 @@ def _run(run: RunFolder) -> _Report:
     )
 
 
-def _warnings(run: RunFolder) -> list[str]:
-    """Return the warnings of a run without duplicates, collected from both its manifest and its summary.
+def _result_tables(results: list[Result]) -> list[Content]:
+    if not results:
+        return [element("p", "Nothing was recorded.")]
+    comparison = Comparison(results)
+    tables = _tables(comparison, json.loads(comparison.table(format="json")))
+    for result in results:
+        first_seed_units = next(iter(result.optical_units), ())
+        tables += [element("p", f"{result.name}: {unit.description}") for unit in first_seed_units]
+    return tables
 
-    Both files are read because the manifest lacks the warnings that a Python warnings filter suppressed.
-    """
-    kept = [text for entry in run.summary["algorithms"].values() for text in entry.get("warnings", ())]
-    return list(dict.fromkeys([*run.manifest.get("warnings", []), *kept]))
+
+def _warnings(run: RunFolder) -> list[str]:
+    """Return a run's warnings. Those that a Python filter suppressed are only in its summary."""
+    in_summary = [text for entry in run.summary["algorithms"].values() for text in entry.get("warnings", ())]
+    return list(dict.fromkeys([*run.manifest.get("warnings", []), *in_summary]))
 
 
 def _drawn(records: int) -> np.ndarray:
@@ -209,26 +217,29 @@ def _curves_of_run(results: Iterable[Result]) -> dict[str, Any]:
     curves = {}
     for result in results:
         drawn = _drawn(next(iter(result.metrics.values())).shape[1])
-        values = {name: every[:, drawn] for name, every in result.metrics.items()}
+        values = {name: series[:, drawn] for name, series in result.metrics.items()}
         curves[result.name] = Curve(
             {axis: values[axis].mean(axis=0) for axis in AXES if axis in values},
-            {metric: mean_interval(every) for metric, every in values.items() if metric not in AXES},
+            {metric: mean_interval(series) for metric, series in values.items() if metric not in AXES},
         )
-    there = {axis for curve in curves.values() for axis in curve.axes}
-    return curves_of(curves, {axis: {"title": title} for axis, title in AXES.items() if axis in there})
+    recorded_axes = {axis for curve in curves.values() for axis in curve.axes}
+    return curves_of(
+        curves, {axis: {"title": title} for axis, title in AXES.items() if axis in recorded_axes}
+    )
 
 
 def _timelines(run: RunFolder) -> list[dict[str, Any]]:
-    """Return the data of the report's timeline (Gantt) charts, with one entry per stored trace (log of events).
-
-    Several algorithms can share a trace, so each entry is named after all the algorithms that ran on it.
-    """
+    """Return one timeline per stored trace, named after the algorithms that ran on it."""
     from decentral.apps.report.timeline import CELLS, SLICES, timeline_view
 
     ran_on: dict[str, list[str]] = {}
     for algorithm, trace in run.manifest.get("trace", {}).items():
         ran_on.setdefault(trace, []).append(algorithm)
-    traces = [(", ".join(names), trace) for names in ran_on.values() if (trace := run.trace(names[0]))]
+    traces = []
+    for names in ran_on.values():
+        trace = run.trace(names[0])
+        if trace:
+            traces.append((", ".join(names), trace))
     return [
         timeline_view(trace, slices=SLICES // len(traces), cells=CELLS // len(traces)) | {"name": name}
         for name, trace in traces
@@ -237,16 +248,15 @@ def _timelines(run: RunFolder) -> list[dict[str, Any]]:
 
 def _tuning(tuning: Mapping[str, Any]) -> Iterable[Markup]:
     """Yield a collapsed table for each tuned algorithm, with the values that were tried and those that were chosen."""
-    target, seeds = tuning.get("target"), ", ".join(map(str, tuning.get("seeds", [])))
+    target = tuning.get("target")
+    seeds = ", ".join(map(str, tuning.get("seeds", [])))
     for name, entry in tuning.get("algorithms", {}).items():
         score = f"final {entry['metric']}" if target is None else f"seconds to {entry['metric']} {target:g}"
-        trials = {
-            ", ".join(f"{key} = {value}" for key, value in trial["values"].items()): {
-                score: trial["score"],
-                "chosen": "yes" if trial["values"] == entry["chosen"] else None,
-            }
-            for trial in entry["trials"]
-        }
+        trials = {}
+        for trial in entry["trials"]:
+            label = ", ".join(f"{key} = {value}" for key, value in trial["values"].items())
+            is_chosen = trial["values"] == entry["chosen"]
+            trials[label] = {score: trial["score"], "chosen": "yes" if is_chosen else None}
         table = table_markup(comparison_table(trials, "html", first="values tried"))
         yield folded(f"{name}: tuned on seeds {seeds}", table)
 
@@ -256,8 +266,11 @@ def _tuning(tuning: Mapping[str, Any]) -> Iterable[Markup]:
 
 def _sweep(path: Path) -> _Report:
     sweep = Sweep.load(path)
-    failed, missing = sweep.having("failed"), sweep.having("missing")
-    best, tables, curves = None, [element("p", "No run is finished.")], None
+    failed = sweep.having("failed")
+    missing = sweep.having("missing")
+    best = None
+    tables = [element("p", "No run is finished.")]
+    curves = None
     if sweep.having("finished"):
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # The page itself reports the missing runs.
@@ -265,16 +278,7 @@ def _sweep(path: Path) -> _Report:
         rows = json.loads(comparison.table(format="json"))
         tables = _tables(comparison, rows)
         curves = curves_of_sweep(comparison, rows, joined=sweep.search != "random")
-        by_run = {(row["run"], row["algorithm"]): one for one, row in zip(comparison, rows, strict=True)}
-        if found := [by_run[one.run.id, one.algorithm] for one in sweep.best()]:
-            caveat = (
-                "These settings were selected on the same seeds that are reported, so their results are optimistically "
-                "biased. A [tune] table selects on separate seeds."
-            )
-            best = [
-                table_markup(Comparison(found).table(format="html")),
-                element("p", caveat, class_="small"),
-            ]
+        best = _best_settings(sweep, comparison, rows)
     reasons = {run.id: {"settings": run.label, **(run.failure or {})} for run in failed}
     warned = [
         element("li", f"{run.id} ({run.label}): {text}")
@@ -282,15 +286,17 @@ def _sweep(path: Path) -> _Report:
         for text in _warnings(RunFolder(run.folder))
     ]
     notes = ["To compute the missing runs, repeat the same decentral sweep command."] if missing else []
-    if diverged := sweep.diverged():
+    diverged = sweep.diverged()
+    if diverged:
         notes.append(
             f"{len(diverged)} of the finished runs diverged while staying finite. They are listed under Warnings."
         )
-    count = Counter(run.status for run in sweep.runs)
+    counts = Counter(run.status for run in sweep.runs)
+    statuses = ", ".join(f"{count} {status}" for status, count in counts.items())
     return _Report(
         sweep.name,
         "not finished" if missing else "finished",
-        f"A sweep of {len(sweep.runs)} runs: {', '.join(f'{number} {status}' for status, number in count.items())}.",
+        f"A sweep of {len(sweep.runs)} runs: {statuses}.",
         notes,
         {
             "Best settings": best,
@@ -301,4 +307,16 @@ def _sweep(path: Path) -> _Report:
         },
         [folded("Base spec of the sweep", facts(sweep.source)), _provenance(sweep.provenance)],
         {"curves": curves},
-    )  # fmt: skip
+    )
+
+
+def _best_settings(sweep: Sweep, comparison: Comparison, rows: Sequence[dict[str, Any]]) -> Content:
+    results = {(row["run"], row["algorithm"]): result for result, row in zip(comparison, rows, strict=True)}
+    best_results = [results[best.run.id, best.algorithm] for best in sweep.best()]
+    if not best_results:
+        return None
+    caveat = (
+        "These settings were selected on the same seeds that are reported, so their results are optimistically "
+        "biased. A [tune] table selects on separate seeds."
+    )
+    return [table_markup(Comparison(best_results).table(format="html")), element("p", caveat, class_="small")]

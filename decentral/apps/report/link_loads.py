@@ -19,20 +19,20 @@ if TYPE_CHECKING:
 
 
 def link_loads_section(run: RunFolder) -> Content:
-    """Return the report's section with figures of the network traffic on each link.
-
-    Algorithms with identical traffic share one figure.
-    """
+    """Return the figures of a run. Algorithms with identical traffic share one."""
     from decentral.analysis.link_load import LinkLoad
 
     file = run.path / "links.npz"
     if not file.is_file():
         return element("p", "The load per link is not available. It is stored only with record.trace = true.")
-    arrays, groups = folders.read_arrays(file, "links"), {}
+    arrays = folders.read_arrays(file, "links")
+    groups = {}
     for name in dict.fromkeys(key.rpartition("/")[0] for key in arrays):
         *columns, omitted = (arrays[f"{name}/{field}"] for field in LinkLoad._fields)
-        same = *(column.tobytes() for column in columns), int(omitted)
-        groups.setdefault(same, (LinkLoad._make([*columns, int(omitted)]), []))[1].append(name)
+        content_key = *(column.tobytes() for column in columns), int(omitted)
+        load = LinkLoad._make([*columns, int(omitted)])
+        _, names = groups.setdefault(content_key, (load, []))
+        names.append(name)
     workers = run.manifest.get("labels") or list(map(str, range(run.spec["topology"]["n"])))
     caption = (
         "Means over the run of the first seed. Each half of an edge shows the traffic that leaves the node at that end, and "
@@ -44,22 +44,34 @@ def link_loads_section(run: RunFolder) -> Content:
 
 
 def _link_load(title: str, load: LinkLoad, workers: Sequence[str]) -> Content:
-    """Return the HTML of one figure of the network traffic on each link, with a heading and a short text.
-
-    The text names the busiest link and NIC, and gives the number of messages that could not be attributed to a link.
-    """
+    """Return one figure, with a heading and a description."""
     import matplotlib
-    from matplotlib.ticker import EngFormatter
 
     from decentral.plotting.link_load import link_load_figure, node_names
 
-    omitted = (
-        f"The load of {load.omitted_messages:,} messages is not available per link, because the trace does not record the "
-        "routes of collectives or the sizes of exchanges between pipelines and of imported messages."
-    ) * bool(load.omitted_messages)
+    omitted = ""
+    if load.omitted_messages:
+        omitted = (
+            f"The load of {load.omitted_messages:,} messages is not available per link, because the trace does not "
+            "record the routes of collectives or the sizes of exchanges between pipelines and of imported messages."
+        )
     if not load.bytes_per_s.any():
         return [element("h3", title), element("p", omitted or "No message was transmitted.")]
-    names = node_names(load, workers)
+    text = _describe_busiest(load, node_names(load, workers))
+    image = io.BytesIO()
+    with matplotlib.rc_context(STYLE):
+        link_load_figure(load, workers).savefig(image, format="png", dpi=130, metadata={"Software": None})
+    source = f"data:image/png;base64,{base64.b64encode(image.getvalue()).decode()}"
+    return [
+        element("h3", title),
+        element("p", f"{text} {omitted}".strip()),
+        element("img", src=source, alt=f"Load per link of {title}", class_="load"),
+    ]
+
+
+def _describe_busiest(load: LinkLoad, names: Sequence[str]) -> str:
+    from matplotlib.ticker import EngFormatter
+
     link = int(load.bytes_per_s.argmax())
     text = (
         f"The busiest link, from {names[load.source[link]]} to {names[load.target[link]]}, carried "
@@ -74,12 +86,4 @@ def _link_load(title: str, load: LinkLoad, workers: Sequence[str]) -> Content:
         text += (
             f" The highest utilization of a NIC is {100 * load.nic_utilization[node]:.3g}%, at {names[node]}."
         )
-    image = io.BytesIO()
-    with matplotlib.rc_context(STYLE):
-        link_load_figure(load, workers).savefig(image, format="png", dpi=130, metadata={"Software": None})
-    source = f"data:image/png;base64,{base64.b64encode(image.getvalue()).decode()}"
-    return [
-        element("h3", title),
-        element("p", f"{text} {omitted}".strip()),
-        element("img", src=source, alt=f"Load per link of {title}", class_="load"),
-    ]
+    return text

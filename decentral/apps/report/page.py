@@ -28,22 +28,19 @@ SCRIPTS = ("page.js", "curves.js", "timeline.js")
 
 
 def table_markup(text: str) -> Markup:
-    """Prepare the HTML table ``text`` for the report by removing its inline styles, so that the report's style sheet applies."""
+    """Remove a table's inline styles, so that the report's style sheet applies."""
     # Quotes in the cells are escaped, so this pattern matches only attributes. The security policy would block inline styles.
     return element("div", Markup(re.sub(' style="[^"]*"', "", text)), class_="wide", tabindex=0)
 
 
 def packed(values: np.ndarray) -> str:
-    """Encode an array compactly for the HTML report: its little-endian bytes are compressed with zlib and base64-encoded.
-
-    The JavaScript function ``unpacked`` in ``page.js`` decodes the result.
-    """
+    """Compress and encode an array for the function ``unpacked`` in ``page.js``."""
     plain = np.ascontiguousarray(values, values.dtype.newbyteorder("<"))
     return base64.b64encode(zlib.compress(plain.tobytes(), 9)).decode()
 
 
 def json_floats(values: np.ndarray) -> list[float | None]:
-    """Return the values as a list for JSON, rounded to six significant digits and with None for non-finite values."""
+    """Round values to six significant digits, with None for those that are not finite."""
     return [
         float(f"{value:.6g}") if math.isfinite(value) else None
         for value in np.asarray(values, float).tolist()
@@ -51,19 +48,15 @@ def json_floats(values: np.ndarray) -> list[float | None]:
 
 
 def page(title: str, body: Content, data: Mapping[str, Any]) -> str:
-    """Return a complete HTML document with embedded styles, scripts and data.
+    """Return an HTML document with embedded styles, scripts and data.
 
-    Args:
-        title: The title of the browser window.
-        body: The content of the page.
-        data: The data that the scripts draw. The entry ``curves`` (from ``curves_of``) is drawn into the element with the id
-            ``curves-plot``, and ``timelines`` (from ``timeline_view``) into ``timeline-plot``.
+    The scripts draw ``data["curves"]`` into the element ``curves-plot``, and ``data["timelines"]`` into ``timeline-plot``.
     """
-    here = files("decentral.apps.report")
-    style = here.joinpath("style.css").read_text("utf-8")
-    script = "".join(here.joinpath(name).read_text("utf-8") for name in SCRIPTS)
+    assets = files("decentral.apps.report")
+    style = assets.joinpath("style.css").read_text("utf-8")
+    script = "".join(assets.joinpath(name).read_text("utf-8") for name in SCRIPTS)
     # HTML entities are not decoded inside a script element, and a literal "<" could close it.
-    plain = json.dumps(data, allow_nan=False, separators=(",", ":")).replace("<", "\\u003c")
+    data_json = json.dumps(data, allow_nan=False, separators=(",", ":")).replace("<", "\\u003c")
     policy = (
         f"default-src 'none'; img-src data:; style-src '{_hash(style)}'; script-src '{_hash(script)}'; "
         "base-uri 'none'; form-action 'none'"
@@ -78,7 +71,7 @@ def page(title: str, body: Content, data: Mapping[str, Any]) -> str:
         element("style", Markup(style)),
     )
     scripts = [
-        element("script", Markup(plain), type="application/json", id="data"),
+        element("script", Markup(data_json), type="application/json", id="data"),
         element("script", Markup(script)),
     ]
     return f"<!doctype html>\n{element('html', head, element('body', body, scripts), lang='en')}\n"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -14,57 +14,75 @@ MOST_CATEGORIES = 12
 """The largest number of distinct values for which a numeric setting is plotted on a categorical axis."""
 
 
+class _Line(NamedTuple):
+    """The rows of a sweep's table that form one line, and the settings against which it is drawn."""
+
+    keys: list[str]
+    rows: list[Mapping[str, Any]]
+
+
 def curves_of_sweep(
     comparison: Comparison, rows: Sequence[dict[str, Any]], *, joined: bool
 ) -> dict[str, Any] | None:
-    """Return the data for charts of a sweep's final metrics against each swept setting. Return None if no setting varies.
+    """Return the chart data for the ``rows`` of a comparison's table, or None if no setting varies.
 
-    Args:
-        comparison: The results of the sweep.
-        rows: The rows of the comparison's table.
-        joined: Whether to connect the points that share the algorithm and all settings except the one on the x axis. Use False
-            for a random search, whose runs share no values.
+    With ``joined``, points that differ only in the setting on the x axis are connected.
     """
-    settings = [list((result.place and result.place.settings) or {}) for result in comparison]
-    axes: dict[str, dict[str, Any]] = {}
-    places: dict[str, dict[Any, float]] = {}
-    for key in dict.fromkeys(key for own in settings for key in own):
-        values = list(dict.fromkeys(row[key] for row, own in zip(rows, settings, strict=True) if key in own))
-        numeric = all(type(value) in (int, float) for value in values)
-        values = sorted(values) if numeric else values
-        categories = None if numeric and len(values) > MOST_CATEGORIES else [str(value) for value in values]
-        places[key] = {value: place if categories else value for place, value in enumerate(values)}
-        log = categories is None and 0 < 8 * values[0] < values[-1]
-        axes[key] = {"title": key, "categories": categories, "log": log}
+    swept_keys = [list((result.place and result.place.settings) or {}) for result in comparison]
+    axes = {}
+    positions = {}
+    for key in dict.fromkeys(key for keys in swept_keys for key in keys):
+        values = [row[key] for row, keys in zip(rows, swept_keys, strict=True) if key in keys]
+        axes[key], positions[key] = _axis(key, list(dict.fromkeys(values)))
 
-    lines: dict[str, tuple[list[str], list[Mapping[str, Any]]]] = {}
-    for row, own in zip(rows, settings, strict=True):
-        if not joined:
-            lines.setdefault(row["algorithm"], (own, []))[1].extend(
-                [row, {}]
-            )  # The empty row breaks the line.
-            continue
-        for key in own:
-            others = ", ".join(f"{other} = {row[other]}" for other in own if other != key)
-            name = f"{row['algorithm']} ({others})" if others else row["algorithm"]
-            lines.setdefault(name, ([key], []))[1].append(row)
-
-    # Times to target are not comparable if the runs have different targets.
-    incomparable = ("_minus_best", *(["_to_target"] if len({row.get("target") for row in rows}) > 1 else []))
-    metrics = [name for name in rows[0] if any(isinstance(row[name], dict) for row in rows)]
+    metrics = _comparable_metrics(rows)
     curves = {}
-    for name, (own, points) in lines.items():
+    for name, line in _lines(rows, swept_keys, joined).items():
         if joined:
-            points.sort(key=lambda row: places[own[0]][row[own[0]]])
-        curves[name] = Curve(
-            {key: np.array([places[key].get(row.get(key), np.nan) for row in points]) for key in own},
-            {
-                metric: (_column(points, metric, "mean"), _column(points, metric, "half_width"))
-                for metric in metrics
-                if not metric.endswith(incomparable)
-            },
-        )
+            line.rows.sort(key=lambda row, key=line.keys[0]: positions[key][row[key]])
+        x_values = {
+            key: np.array([positions[key].get(row.get(key), np.nan) for row in line.rows])
+            for key in line.keys
+        }
+        intervals = {
+            metric: (_column(line.rows, metric, "mean"), _column(line.rows, metric, "half_width"))
+            for metric in metrics
+        }
+        curves[name] = Curve(x_values, intervals)
     return curves_of(curves, axes) if axes else None
+
+
+def _axis(key: str, values: list[Any]) -> tuple[dict[str, Any], dict[Any, float]]:
+    """Return the description of a setting's axis, and the position of each value on it."""
+    is_numeric = all(type(value) in (int, float) for value in values)
+    if is_numeric:
+        values = sorted(values)
+    if is_numeric and len(values) > MOST_CATEGORIES:
+        is_wide = 0 < 8 * values[0] < values[-1]
+        return {"title": key, "categories": None, "log": is_wide}, {value: value for value in values}
+    axis = {"title": key, "categories": [str(value) for value in values], "log": False}
+    return axis, {value: position for position, value in enumerate(values)}
+
+
+def _lines(rows: Sequence[dict[str, Any]], swept_keys: list[list[str]], joined: bool) -> dict[str, _Line]:
+    lines: dict[str, _Line] = {}
+    for row, keys in zip(rows, swept_keys, strict=True):
+        if not joined:
+            line = lines.setdefault(row["algorithm"], _Line(keys, []))
+            line.rows.extend([row, {}])  # The empty row breaks the line.
+            continue
+        for key in keys:
+            others = ", ".join(f"{other} = {row[other]}" for other in keys if other != key)
+            name = f"{row['algorithm']} ({others})" if others else row["algorithm"]
+            lines.setdefault(name, _Line([key], [])).rows.append(row)
+    return lines
+
+
+def _comparable_metrics(rows: Sequence[dict[str, Any]]) -> list[str]:
+    targets = {row.get("target") for row in rows}
+    incomparable = ("_minus_best", "_to_target") if len(targets) > 1 else ("_minus_best",)
+    metrics = [name for name in rows[0] if any(isinstance(row[name], dict) for row in rows)]
+    return [metric for metric in metrics if not metric.endswith(incomparable)]
 
 
 def _column(rows: Iterable[Mapping[str, Any]], metric: str, part: str) -> np.ndarray:

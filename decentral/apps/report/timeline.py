@@ -27,39 +27,25 @@ SPAN = 2**32 - 2
 
 
 def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> dict[str, Any]:
-    """Convert the events of a run into the JSON data from which ``timeline.js`` draws the report's zoomable Gantt chart.
+    """Return the data from which ``timeline.js`` draws the first seed of a trace.
 
-    The chart has one row per worker, and within each row one lane per kind of activity. To limit the size of the report,
-    individual activities and messages are stored only for the beginning of the run. The whole run is stored more coarsely, as
-    averages over time bins.
-
-    Args:
-        trace: The events of a run. If it has several seeds, the first one is shown.
-        slices: The maximum number of individual activities to store, and likewise of individual messages.
-        cells: The approximate limit on the number of averages (lanes times rows times time bins).
-
-    Returns:
-        A dictionary with the chart's rows and lanes, and with three compressed arrays.
-
-        * ``"slices"`` has the individual activities up to the time ``"exact_until_s"``. Its columns are the start, the length, a
-          code for how the activity ended, the row, the lane and the label.
-        * ``"lines"`` has the individual messages up to the same time. Its columns are the start, the length, a code for how the
-          transmission ended, the sender and the receiver.
-        * ``"shares"`` has the fraction of each time bin in which a lane is busy. If events take no time, it has the number of
-          events in the bin instead.
+    The chart has one row per worker, with one lane per kind of activity. At most ``slices`` activities (``"slices"``) and
+    messages (``"lines"``) are stored, up to ``"exact_until_s"``. About ``cells`` loads (``"shares"``) cover the whole run.
     """
-    replicas, trace = len(trace.replicas), trace.replica(0)
-    chart, horizon_s = chart_of(trace, most=MOST_ROWS), trace.horizon_s or 1.0
+    replicas = len(trace.replicas)
+    trace = trace.replica(0)
+    chart = chart_of(trace, most=MOST_ROWS)
+    horizon_s = trace.horizon_s or 1.0
     bars = Intervals(*map(np.concatenate, zip(*(lane.bars for lane in chart.lanes), strict=True)))
-    lane = np.repeat(np.arange(len(chart.lanes)), [lane.bars.worker.size for lane in chart.lanes])
+    lane_of_bar = np.repeat(np.arange(len(chart.lanes)), [lane.bars.worker.size for lane in chart.lanes])
     order = np.argsort(bars.start_s, kind="stable")
     exact_until_s = float(bars.start_s[order[slices]]) if order.size > slices else horizon_s
-    kept, lines = bars.where(order[:slices]), chart.lines.where(slice(slices))
+    first_bars = bars.where(order[:slices])
+    lines = chart.lines.where(slice(slices))
     lines = lines.where(lines.start_s <= exact_until_s)
     bins = int(np.clip(cells // (len(chart.lanes) * len(chart.names)), 64, MOST_BINS))
     timed = trace.duration_s is not None
     shares, peak = _shares(chart.lanes, len(chart.names), np.linspace(0, horizon_s, bins + 1), timed)
-    busy = utilization(trace) if timed else None
     return {
         "seed": trace.replicas[0].seed,
         "replicas": replicas,
@@ -71,30 +57,34 @@ def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> 
         "exact_until_s": exact_until_s,
         "note": chart.note,
         "rows": chart.names,
-        "lanes": [{name: getattr(lane, name) for name in ("label", "color", "top", "height")} for lane in chart.lanes],
+        "lanes": [
+            {name: getattr(lane, name) for name in ("label", "color", "top", "height")}
+            for lane in chart.lanes
+        ],
         "labels": [op.title for op in trace.ops],
-        "slices": _packed_table(kept, horizon_s, kept.worker, lane[order[:slices]], trace.op[kept.event]),
+        "slices": _packed_table(
+            first_bars, horizon_s, first_bars.worker, lane_of_bar[order[:slices]], trace.op[first_bars.event]
+        ),
         "lines": _packed_table(lines, horizon_s, lines.sender, lines.receiver),
         "bins": bins,
         "peak": peak,
         "shares": packed(shares),
-        "busy": busy and {
-            "compute": json_floats(busy.compute_s[chart.workers] / horizon_s),
-            "idle": json_floats(busy.idle_share[chart.workers]),
-        },
-    }  # fmt: skip
+        "busy": _busy_shares(trace, chart.workers, horizon_s) if timed else None,
+    }
+
+
+def _busy_shares(trace: Trace, workers: np.ndarray, horizon_s: float) -> dict[str, list[float | None]]:
+    usage = utilization(trace)
+    return {
+        "compute": json_floats(usage.compute_s[workers] / horizon_s),
+        "idle": json_floats(usage.idle_share[workers]),
+    }
 
 
 def _packed_table(part: Intervals, horizon_s: float, *more: np.ndarray) -> str:
-    """Encode time intervals as one compressed string, from which the HTML report draws its timeline.
+    """Encode intervals as consecutive uint32 columns, with times in ticks (see ``SPAN``).
 
-    Times are rounded to integer ticks, where the whole run (``horizon_s`` seconds) is ``SPAN`` ticks long. The string holds the
-    following uint32 arrays one after another, each with one value per interval in ``part``:
-
-    * The start, as the difference from the start of the previous interval.
-    * The length.
-    * A code for how the interval ended.
-    * Each of the arrays in ``more``.
+    The columns are the start (relative to the previous one), the length, the outcome, and each of ``more``.
     """
     start, end = (
         np.rint(np.clip(times / horizon_s, 0, 1) * SPAN).astype(np.int64)
@@ -106,33 +96,31 @@ def _packed_table(part: Intervals, horizon_s: float, *more: np.ndarray) -> str:
 
 
 def _shares(lanes: Sequence[Lane], rows: int, edges_s: np.ndarray, timed: bool) -> tuple[np.ndarray, float]:
-    """Compute how busy each worker is in each time bin, for the zoomed-out view of the report's Gantt chart.
+    """Return the loads as uint8 of shape ``(lanes, rows, bins)``, and the load that 255 stands for.
 
-    Args:
-        lanes: The time intervals of each kind of activity, such as computation or communication.
-        rows: The number of rows of the chart, which has one for each worker.
-        edges_s: The edges of the time bins, in seconds.
-        timed: Whether activities have durations. If so, the load in a bin is the fraction of it that the activity covers.
-            Otherwise the load is the number of events in the bin.
-
-    Returns:
-        A pair ``(loads, peak)``. ``loads`` is a uint8 array of shape ``(lanes, rows, bins)``, in which 255 stands for a load of
-        ``peak``.
+    A load is the busy fraction of a bin if activities are ``timed``, and otherwise the number of events in it.
     """
-    found = np.zeros((len(lanes), rows, edges_s.size - 1))
-    for number, lane in enumerate(lanes):
-        row, start_s, end_s, *_ = lane.bars.where(np.lexsort((lane.bars.start_s, lane.bars.worker)))
-        start_s = without_overlap(row, start_s, end_s, rows)
-        first = np.searchsorted(row, np.arange(rows + 1))
-        for k in range(rows):
-            start, end = (times[first[k] : first[k + 1]] for times in (start_s, end_s))
-            if timed and start.size:
-                busy_s = np.cumsum(end - start)  # The cumulative busy time at the end of each interval.
-                until_s = np.stack([busy_s - (end - start), busy_s], 1).ravel()
-                found[number, k] = (
-                    np.diff(np.interp(edges_s, np.stack([start, end], 1).ravel(), until_s)) / edges_s[1]
-                )
-            elif start.size:
-                found[number, k] = np.histogram(end, edges_s)[0]
-    peak = 1.0 if timed else max(1.0, float(found.max()))
-    return np.ceil(255 * np.clip(found / peak, 0, 1) - 1e-6).astype(np.uint8), peak
+    loads = np.zeros((len(lanes), rows, edges_s.size - 1))
+    for lane_index, lane in enumerate(lanes):
+        bars = lane.bars.where(np.lexsort((lane.bars.start_s, lane.bars.worker)))
+        start_s = without_overlap(bars.worker, bars.start_s, bars.end_s, rows)
+        offsets = np.searchsorted(bars.worker, np.arange(rows + 1))
+        for row in range(rows):
+            if offsets[row] == offsets[row + 1]:
+                continue
+            in_row = slice(offsets[row], offsets[row + 1])
+            if timed:
+                loads[lane_index, row] = _covered_fractions(start_s[in_row], bars.end_s[in_row], edges_s)
+            else:
+                loads[lane_index, row] = np.histogram(bars.end_s[in_row], edges_s)[0]
+    peak = 1.0 if timed else max(1.0, float(loads.max()))
+    return np.ceil(255 * np.clip(loads / peak, 0, 1) - 1e-6).astype(np.uint8), peak
+
+
+def _covered_fractions(start_s: np.ndarray, end_s: np.ndarray, edges_s: np.ndarray) -> np.ndarray:
+    """Return the fraction of each of the equal bins that sorted, disjoint intervals cover."""
+    length_s = end_s - start_s
+    busy_at_end_s = np.cumsum(length_s)
+    times_s = np.stack([start_s, end_s], 1).ravel()
+    busy_s = np.stack([busy_at_end_s - length_s, busy_at_end_s], 1).ravel()
+    return np.diff(np.interp(edges_s, times_s, busy_s)) / edges_s[1]
