@@ -142,20 +142,7 @@ class Optimizer(Recipe):
             arguments = _torch_arguments(kind, arguments)
         else:
             arguments = _named_arguments(kind, arguments)
-        for name in ("learning_rate", "weight_decay", "clip"):
-            if arguments.get(name) is not None:
-                arguments[name] = check_hyperparameter(f"optimizer.{name}", arguments[name])
-        if isinstance(arguments.get("clip"), float) and arguments["clip"] == 0:
-            raise InvalidInput("optimizer.clip", 0, "a number above 0", "To turn clipping off, leave it out.")
-        if kind == "sgd" and arguments.get("nesterov") and arguments.get("momentum") is None:
-            warnings.warn(
-                "optimizer.nesterov = True is not used: it needs momentum. Set optimizer.momentum.",
-                stacklevel=2,
-            )
-        if arguments.get("schedule") is not None:
-            arguments["schedule"] = as_schedule(arguments["schedule"])
-        if "parametrization" in arguments:
-            check_choice("optimizer.parametrization", arguments["parametrization"], PARAMETRIZATIONS)
+        _normalize_common_arguments(kind, arguments)
         if arguments.get("parametrization") == "mup":
             check_mup(self._rule)
         self.arguments = arguments
@@ -484,6 +471,24 @@ def _named_arguments(kind: str, user_arguments: Mapping[str, Any]) -> dict[str, 
     check_decay(kind, arguments, accepted)
     check_shape_scaling(arguments)
     return arguments
+
+
+def _normalize_common_arguments(kind: str | TorchGroups, arguments: dict[str, Any]) -> None:
+    """Check the arguments that all optimizers share, and convert them in place."""
+    for name in ("learning_rate", "weight_decay", "clip"):
+        if arguments.get(name) is not None:
+            arguments[name] = check_hyperparameter(f"optimizer.{name}", arguments[name])
+    if isinstance(arguments.get("clip"), float) and arguments["clip"] == 0:
+        raise InvalidInput("optimizer.clip", 0, "a number above 0", "To turn clipping off, leave it out.")
+    if kind == "sgd" and arguments.get("nesterov") and arguments.get("momentum") is None:
+        warnings.warn(
+            "optimizer.nesterov = True is not used: it needs momentum. Set optimizer.momentum.",
+            stacklevel=3,
+        )
+    if arguments.get("schedule") is not None:
+        arguments["schedule"] = as_schedule(arguments["schedule"])
+    if "parametrization" in arguments:
+        check_choice("optimizer.parametrization", arguments["parametrization"], PARAMETRIZATIONS)
 
 
 def with_scaled_steps(optimizer: Optimizer, factor: jax.Array) -> Optimizer:

@@ -15,7 +15,7 @@ from decentral.pytrees import PyTree
 def noisy_sgd(
     learning_rate: Any, eta: float = 0.01, gamma: float = 0.55, key: int = 0
 ) -> optax.GradientTransformation:
-    """Return ``optax.noisy_sgd`` with its random key stored as an integer array, so that it can be part of a worker's state."""
+    """Return ``optax.noisy_sgd`` with its key stored as integers, as a worker's state needs."""
     noisy = optax.noisy_sgd(learning_rate, eta, gamma, key)
     return optax.GradientTransformation(
         lambda params: own_noise(noisy.init(params), jax.random.key(key)), noisy.update

@@ -128,7 +128,7 @@ class TorchGroups:
 
 
 def is_from_torch(value: Any) -> bool:
-    """Return whether a value is a PyTorch optimizer or scheduler, the class of one, or a list that contains one."""
+    """Return whether a value is, or lists, an object or a class of ``torch.optim``."""
     if isinstance(value, list | tuple):
         return any(map(is_from_torch, value))
     cls = value if isinstance(value, type) else type(value)

@@ -106,7 +106,7 @@ class Job:
 
     @property
     def completes_rounds(self) -> bool:
-        """Whether a run that stops after a number of gradients still performs the communication that follows the last one."""
+        """Whether the communication after the last gradient still takes place."""
         return getattr(self.protocol, "completes_rounds", False)
 
     @cached_property

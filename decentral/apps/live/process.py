@@ -66,7 +66,7 @@ class Clock:
         return int((time.monotonic_ns() - self._zero_ns) * self._rate) + self._ahead_ns
 
     def now_ns(self) -> int:
-        """Return the current time in nanoseconds. Once the clock has started, successive values are strictly increasing."""
+        """Return the time, which strictly increases once the clock has started."""
         self._last_ns = max(self._last_ns + bool(self._rate), self._physical_ns())
         return self._last_ns
 

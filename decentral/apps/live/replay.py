@@ -59,7 +59,7 @@ def first_difference(
 
 
 def _first_unequal(ours: list, theirs: list) -> int | None:
-    """Return the first index at which two lists differ, or None if they are equal. A missing item counts as different."""
+    """Return the first index at which two lists differ or one has ended, if any."""
     return next((k for k, (a, b) in enumerate(zip_longest(ours, theirs)) if a != b), None)
 
 

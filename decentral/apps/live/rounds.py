@@ -205,10 +205,9 @@ class RoundsWorker(Member):
 
 
 class AllReduceWorker(Member):
-    """A worker process of the ``AllReduce`` protocol, which holds a copy of the global model and optimizer state.
+    """A worker of ``AllReduce``, which holds a copy of the global state.
 
-    All copies are meant to be identical, so the run's log describes a single model and records only its all-reduce steps.
-    A worker logs nothing when it computes a gradient or fetches another worker's copy.
+    All copies are identical, so the log describes a single model. It records the steps, but no gradients or copies.
     """
 
     def abandon(self, slot: str) -> None:

@@ -18,7 +18,7 @@ Arrays = Mapping[str, np.ndarray]
 
 
 def saved_difference(loaded: Result, replayed: Result) -> str | None:
-    """Describe the first saved array of a loaded result that differs from its replay, or return None if all agree."""
+    """Describe the first saved array that differs from its replay, if any."""
     assert loaded.place is not None
     eps = float(np.finfo(replayed.problems[0].dtype).eps)
     model_file = loaded.place.run.path / f"model_{loaded.name}.safetensors"
@@ -63,7 +63,7 @@ def _checkpoint_differences(loaded: Result, replayed: Result, eps: float) -> Ite
 
 
 def _split_checkpoint(result: Result) -> tuple[Arrays, Arrays]:
-    """Return the states and the metrics of a checkpoint, without its hashes, which depend on the versions of Python and JAX."""
+    """Return a checkpoint's states and metrics, without its version-dependent hashes."""
     arrays = result.checkpoint() or {}
     states = {key: array for key, array in arrays.items() if key.startswith("state_")}
     metrics = {key: array for key, array in arrays.items() if not key.startswith(("state_", "fingerprint_"))}
@@ -75,7 +75,7 @@ def _link_differences(loaded: Result, replayed: Result) -> Iterator[str]:
 
 
 def array_differences(stored: Arrays, replayed: Arrays, eps: float) -> Iterator[str]:
-    """Describe every array that is missing, is extra, or differs by more than rounding at the machine precision ``eps``."""
+    """Describe the arrays that are missing, extra, or unequal at the machine precision ``eps``."""
     for name in sorted(stored.keys() - replayed.keys()):
         yield f"the replay has no array {name}"
     # An array that decays to zero, such as a momentum, keeps the rounding errors of the others.

@@ -235,10 +235,7 @@ def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) ->
     """Append each seed's verdict to ``runs``. Raise ``_Mismatch`` for a fault of the whole folder."""
     spec = _checked_spec(folder)
     setups = build_setups(spec, check_unused=False)
-    names = spec.algorithm_names()
-    hashes = folder.manifest.get("trace_hash", {})
-    if set(hashes) != set(names) or not all(isinstance(seed_hashes, list) for seed_hashes in hashes.values()):
-        raise _Mismatch(f"manifest.json does not list the trace hashes of exactly the algorithms {names}.")
+    hashes = _trace_hashes(folder, spec.algorithm_names())
     metrics = {}
     if folder.finished or (folder.path / "metrics.npz").exists():
         with _reading(folder.path / "metrics.npz"):
@@ -279,6 +276,14 @@ def _checked_spec(folder: RunFolder) -> Spec:
         if hash_of(folder.spec_text.encode()) != folder.manifest.get("spec_hash"):
             raise _Mismatch("spec.toml does not have the hash that manifest.json records.")
     return load_spec(folder.path / "spec.toml")
+
+
+def _trace_hashes(folder: RunFolder, names: Sequence[str]) -> dict[str, list[str]]:
+    """Return the manifest's hash of each seed's trace, by algorithm."""
+    hashes = folder.manifest.get("trace_hash", {})
+    if set(hashes) != set(names) or not all(isinstance(seed_hashes, list) for seed_hashes in hashes.values()):
+        raise _Mismatch(f"manifest.json does not list the trace hashes of exactly the algorithms {names}.")
+    return hashes
 
 
 def _check_summary(folder: RunFolder, spec: Spec, setups: list[Setup], results: list[Result]) -> None:

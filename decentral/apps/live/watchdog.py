@@ -51,7 +51,7 @@ class Watchdog:
         del self._last_message_s[node]
 
     def died(self, node: int) -> None:
-        """Stop watching a process that has died. The time since its last message does not count as unresponsive time."""
+        """Stop watching a dead process. The time since its last message is not a gap."""
         self._last_message_s.pop(node, None)
 
     def frozen(self) -> dict[int, float]:

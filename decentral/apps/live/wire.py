@@ -82,7 +82,7 @@ class Wire:
         self.address = self._inbox.getsockopt_string(zmq.LAST_ENDPOINT).removeprefix("tcp://")
 
     def callback(self, domain: str, key: bytes) -> bool:
-        """Return whether the owner of a public key may send to the inbox. ZeroMQ calls this method to authenticate a peer."""
+        """Authenticate a peer by its public key. ZeroMQ calls this method."""
         return key == self._public
 
     def _socket(self, kind: int) -> zmq.Socket:
@@ -96,7 +96,7 @@ class Wire:
         return endpoint
 
     def connect(self, address: str) -> zmq.Socket:
-        """Return the socket that is connected to the inbox at ``address``. Opening a new connection takes about a millisecond."""
+        """Return the socket to an inbox. Opening a new one takes about a millisecond."""
         import zmq
 
         if address not in self._outboxes:

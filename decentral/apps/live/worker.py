@@ -253,7 +253,7 @@ class Worker(Holder):
         self._after_restore: Callable[[bool], None] = lambda copied: None
 
     def run(self, attempt: int) -> Tensors | None:
-        """Run the worker until the live run ends, and return its final state. An unfinished gradient is not waited for."""
+        """Run until the end, without waiting for an unfinished gradient."""
         try:
             return super().run(attempt)
         finally:
@@ -304,7 +304,7 @@ class Worker(Holder):
             self.cancel_gradient()
 
     def cancel_gradient(self) -> None:
-        """Cancel the gradient computation in progress without logging an event. A result that still arrives is ignored."""
+        """Cancel the gradient in progress without logging an event."""
         self.gradient = None
         self._future.cancel()
 

@@ -58,6 +58,6 @@ def task_labels(tasks: Sequence[str]) -> list[str]:
 
 
 def moving_mean(series: np.ndarray) -> np.ndarray:
-    """Return the moving average over the last ``WINDOW`` values, or over all available values at the start of the series."""
+    """Return the moving average over at most ``WINDOW`` values."""
     # A running sum is avoided, because one non-finite value would make all later averages non-finite.
     return np.array([series[max(0, end - WINDOW) : end].mean() for end in range(1, len(series) + 1)])

@@ -286,10 +286,7 @@ def _describe_options(name: str) -> str:
 
 
 class CandidateEstimate(NamedTuple):
-    """An estimate of the training time of one candidate (a method with its settings), made without training a model.
-
-    All-reduce training on a given number of tokens serves as the baseline. Its final loss is the target that the candidate must
-    reach.
+    """An estimate of a candidate's training time, made without training a model.
 
     Attributes:
         pass_s: The time in seconds that the candidate takes to process as many tokens as the baseline.

@@ -89,13 +89,9 @@ def leaders(finalists: Sequence[Finalist]) -> list[Finalist]:
 
 
 class WhatIf(NamedTuple):
-    """The planner's predictions for a degraded version of the user's cluster, such as one with half the bandwidth.
+    """The training times on a degraded cluster.
 
-    Attributes:
-        finalists: The methods that did best on the original cluster, with their training times on the degraded one. They keep
-            their original order.
-        others_s: A mapping from other methods to their rough training times on the degraded cluster, in seconds. It lists only
-            methods that are faster there than all of ``finalists``.
+    ``finalists`` keep their original order. ``others_s`` has the rough times of the eliminated methods that beat them all.
     """
 
     finalists: list[Finalist]

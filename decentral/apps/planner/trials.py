@@ -53,10 +53,7 @@ class Law(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Trial:
-    """The planner's record of how fast one training method is, which is updated after each round of simulated runs.
-
-    The runs train a small stand-in for the user's model, with the timing of the real cluster. They measure the time to reach the
-    target, which is the final loss of an all-reduce baseline.
+    """A candidate's results on one proxy model, which are updated after each round of runs.
 
     Attributes:
         candidate: The training method and its settings.

@@ -247,7 +247,7 @@ def _timelines(run: RunFolder) -> list[dict[str, Any]]:
 
 
 def _tuning(tuning: Mapping[str, Any]) -> Iterable[Markup]:
-    """Yield a collapsed table for each tuned algorithm, with the values that were tried and those that were chosen."""
+    """Yield a collapsed table of the tried values of each tuned algorithm."""
     target = tuning.get("target")
     seeds = ", ".join(map(str, tuning.get("seeds", [])))
     for name, entry in tuning.get("algorithms", {}).items():
