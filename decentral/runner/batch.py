@@ -26,9 +26,9 @@ from decentral.runner.output import write_inputs
 from decentral.runner.resume import resume
 from decentral.runner.run import run
 from decentral.simulation.batch import group_by_kind, kind_of, outcomes, together
+from decentral.simulation.common_target import with_target
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.events import with_events
-from decentral.simulation.outcome import with_target
 from decentral.simulation.setup import Setup
 from decentral.spec.build import Shared, build_setups
 from decentral.spec.hashing import fingerprints, source_hash

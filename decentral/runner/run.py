@@ -25,10 +25,11 @@ from decentral.runner.checkpoints import CHECKPOINT_EVERY_S, Checkpoints
 from decentral.runner.interrupt import interruptible
 from decentral.runner.output import write_figures, write_inputs
 from decentral.runner.tuning import trial_setups, tuned
+from decentral.simulation.common_target import with_target
 from decentral.simulation.divergence import Diverged
 from decentral.simulation.driver import as_callbacks, run_to_end
 from decentral.simulation.events import with_events
-from decentral.simulation.outcome import RunOutcome, with_target
+from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.spec.build import build_setups

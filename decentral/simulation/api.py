@@ -14,10 +14,11 @@ from decentral.problem import Problem
 from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.results.record import Record
 from decentral.results.result import Callback, Result, without_large_state
+from decentral.simulation.common_target import with_target
 from decentral.simulation.driver import run_to_end
-from decentral.simulation.events import require_gradients, warn_of_missing_weights, with_events
+from decentral.simulation.events import require_gradients, with_events
 from decentral.simulation.extension import continue_from, extended
-from decentral.simulation.outcome import with_target
+from decentral.simulation.misleading_runs import warn_of_missing_weights
 from decentral.simulation.setup import Setup, replay_setup, user_setup
 from decentral.simulation.shapes import (
     flows,

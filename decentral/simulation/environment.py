@@ -1,36 +1,31 @@
-"""The rates, compute times and message sizes with which an algorithm runs on a topology and a cluster.
-
-In addition to the forward and backward pass, compute times include the queues at optical processing units (OPUs) and the steps of
-learned optimizers.
-"""
+"""The rates, compute times and message sizes with which an algorithm runs on a topology and a cluster."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
-import math
 import warnings
 from functools import lru_cache
 
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.base import name_in_messages
-from decentral.algorithm.sketch import Sketch
 from decentral.cluster import Cluster, Constant, Hardware, Job, device
 from decentral.cluster.cluster import linked
 from decentral.cluster.compute import DeviceTime, MeasuredTime
-from decentral.cost.step.machine import MEMORY_FRACTION
-from decentral.cost.step.optical import RandomProjection
-from decentral.cost.step.optimizers import OptimizerCost
 from decentral.errors import Conflict
 from decentral.executor.memory import size_of
-from decentral.optical.feedback import PRECISION, as_feedback
 from decentral.optimizer.base import bound_to
 from decentral.problem import Problem, quadratic
-from decentral.problem.workload import measured_gradient_s, parameters_of, product_flops, stage_workloads
-from decentral.protocol import Environment, Poisson, Protocol, Recorded, Requirements, StepCosts
+from decentral.problem.workload import measured_gradient_s, parameters_of, stage_workloads
+from decentral.protocol import Environment, Protocol, Recorded, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.overlap import slowdown
-from decentral.protocol.service import Service, require_served
+from decentral.simulation.compute_costs import (
+    check_optical_units,
+    needs_opus,
+    with_compute_costs,
+    with_sketches,
+)
 from decentral.simulation.device_costs import (
     for_any_model,
     on_devices,
@@ -118,8 +113,8 @@ def environment_of(
         sized = algorithm
     if not isinstance(protocol, Recorded):
         # Without a cluster, only the accuracy of optical methods is simulated.
-        if cluster is not None and cluster != Cluster() and _needs_opus(protocol, algorithm, cluster):
-            _check_optical_units(protocol, topology, cluster)
+        if cluster is not None and cluster != Cluster() and needs_opus(protocol, algorithm, cluster):
+            check_optical_units(protocol, topology, cluster)
         cluster = linked(cluster, topology)
     if not has_hardware:
         costs, cluster = with_compute_costs(
@@ -162,7 +157,7 @@ def environment_of(
             parameters = (
                 parameters_of(problem) if job.model is None else float(job.model.trainable_parameters)
             )
-            costs = _with_sketches(costs, sketch, parameters, protocol.message_rate(environment), cluster)
+            costs = with_sketches(costs, sketch, parameters, protocol.message_rate(environment), cluster)
             environment = protocol.environment(topology, requirements, cluster, costs)
         if has_hardware and (background_s := protocol.background_s(environment)):
             factor = slowdown(background_s, 1 / cluster.gradient_rate(topology.n))
@@ -175,31 +170,6 @@ def environment_of(
         named = dataclasses.replace(environment.topology, labels=topology.labels)
         environment = dataclasses.replace(environment, topology=named)
     return dataclasses.replace(environment, costs=costs)
-
-
-def _with_sketches(
-    costs: StepCosts, sketch: Sketch, parameters: float, message_rate: float, cluster: Cluster
-) -> StepCosts:
-    """Add the OPU requests that sketch ``message_rate`` messages per gradient, in the largest blocks that fit."""
-    if message_rate == 0:
-        return costs
-    devices = [unit.hardware for unit in cluster.optical_units]
-    inputs = int(
-        min(parameters, *(min(opu.max_inputs, opu.max_outputs // sketch.fraction) for opu in devices))
-    )
-    every = max(round(1 / message_rate), 1)
-    blocks = math.ceil(round(math.ceil(parameters / inputs) * message_rate * every, 6))
-    task = RandomProjection(inputs, sketch.kept(inputs), blocks, "anchor", bits=PRECISION, signed=True)
-    step = costs.worker_step
-    if step is not None:
-        warning = (
-            "The time and memory for decoding optical sketches are not counted. Each receiver would have to store "
-            f"and apply a matrix of {task.inputs:,} x {task.outputs:,} values."
-        )
-        step = dataclasses.replace(step, uses_opus=True, warnings=(*step.warnings, warning))
-    return dataclasses.replace(
-        costs, service=Service(task, before=1.0, after=0.0, every=every), worker_step=step
-    )
 
 
 def _with_sizes(costs: StepCosts, resolved: Algorithm, problem: Problem, job: Job) -> StepCosts:
@@ -279,94 +249,3 @@ def with_learning_rates(algorithm: Algorithm) -> Algorithm:
         return optimizer.with_learning_rate(0.01) if lacks_rate else optimizer
 
     return with_optimizers(algorithm, with_rate)
-
-
-def with_compute_costs(
-    protocol: Protocol,
-    topology: Topology | DirectedTopology,
-    algorithm: Algorithm,
-    problem: Problem,
-    requirements: Requirements,
-    costs: StepCosts,
-    cluster: Cluster | None,
-) -> tuple[StepCosts, Cluster | None]:
-    """Adjust explicit compute times for an algorithm whose steps are cheaper or more expensive than usual.
-
-    A cluster's compute time assumes backpropagation and an ordinary optimizer. There are two adjustments:
-
-    * Direct feedback alignment skips the activation gradients, so a gradient takes two thirds of the time. Its random projections
-      may run on optical processing units (OPUs).
-    * A learned optimizer adds the time of its step. This time is added to each gradient if every worker steps its own model, and
-      to each synchronization if the optimizer updates a global model.
-
-    Nothing is adjusted for a recorded trace, or for ideal Poisson clocks without a cluster.
-
-    Returns:
-        Updated versions of the arguments ``costs`` and ``cluster``, which together specify the adjusted times.
-    """
-    if isinstance(protocol, Recorded):
-        return costs, cluster
-    feedback = as_feedback(algorithm.feedback)
-    service = None if feedback is None else feedback.service(feedback.projection(problem))
-    uses_opus = bool(service and service.task and cluster and cluster.optical_units)
-    if cluster is None and isinstance(protocol, Poisson):
-        return costs, cluster
-    machines, staged = cluster or Cluster(), bool({"stages", "feedback"} & set(requirements.patterns))
-    # `own` is added to each gradient, or in a pipeline to each backward pass of a stage. `outer` is added at the end of each
-    # synchronization. It covers an outer optimizer and the optimizer of a single global model.
-    own, outer = (_share_of_gradient(cost, problem, machines, staged) for cost in optimizer_costs(algorithm))
-    if {"gradient", "batches"} & set(requirements.patterns):
-        own, outer = 0.0, own * algorithm.optimizer_steps
-        if "batches" in requirements.patterns:
-            outer /= topology.n  # Each worker updates one shard. Sharing the per-tensor means costs little.
-    own /= algorithm.events_per_update
-    optimizer_s = outer / machines.gradient_rate(topology.n)
-    costs = dataclasses.replace(costs, optimizer_share=own, optimizer_s=optimizer_s)
-    if service is not None and uses_opus:
-        _check_optical_units(protocol, topology, machines)
-        service = dataclasses.replace(service, after=service.after + own, stages=len(costs.stages) or 1)
-        return dataclasses.replace(costs, service=service), machines
-    # The times of pipeline stages are specified separately, and are not adjusted for feedback alignment.
-    share = own + (1.0 if service is None else service.share)
-    return costs, cluster if staged or share == 1.0 else machines.faster(1 / share)
-
-
-def _needs_opus(protocol: Protocol, algorithm: Algorithm, cluster: Cluster) -> bool:
-    """Return whether an algorithm sends requests to the optical processing units of a cluster."""
-    if getattr(protocol, "feedback_s", 0.0) and not (cluster.hardware or cluster.optical_units):
-        return False  # The pipeline states the time of its own OPU.
-    feedback = as_feedback(algorithm.feedback)
-    has_optical_feedback = feedback is not None and feedback.is_random and feedback.matrix == "optical"
-    return has_optical_feedback or optical_sketch(algorithm) is not None
-
-
-def _check_optical_units(protocol: Protocol, topology: Topology | DirectedTopology, cluster: Cluster) -> None:
-    """Check that every worker can send requests to an optical processing unit."""
-    if not cluster.optical_units:
-        raise Conflict(
-            "cluster.optical_units",
-            "The algorithm needs an optical processing unit (OPU), but the cluster has none. Set this key, use "
-            "the cluster opu_rack, or project on the GPUs with the matrix or projector 'gaussian'.",
-        )
-    if not isinstance(protocol, ClusterProtocol):
-        message = f"{type(protocol).__name__} has no queue for OPUs. Derive it from NodeProtocol."
-        raise Conflict("protocol", message)
-    require_served(topology, cluster)
-
-
-def _share_of_gradient(
-    cost: OptimizerCost | None, problem: Problem, cluster: Cluster, is_pipeline: bool
-) -> float:
-    """Return the time of a learned optimizer's step relative to a gradient, or 0 for an ordinary optimizer."""
-    if cost is None:
-        return 0.0
-    parameters = parameters_of(problem)
-    compute = cluster.compute
-    if not isinstance(compute, DeviceTime):
-        return parameters * cost.flops / product_flops(problem)
-    # A DeviceTime with given FLOPs describes no model, but its device still limits the memory bandwidth.
-    hardware = device(compute.name)
-    flops_per_s = hardware.peak_flops(compute.dtype) * compute.efficiency
-    step_s = cost.seconds(parameters, flops_per_s, hardware.memory_bytes_per_s * MEMORY_FRACTION)
-    gradient_s = product_flops(problem) / flops_per_s if is_pipeline else compute.mean_s
-    return step_s / gradient_s

@@ -12,40 +12,34 @@ from typing import Any
 import numpy as np
 
 from decentral import ranks
-from decentral.algorithm import Algorithm
 from decentral.errors import Conflict, RunWarning, without_numbers
 from decentral.protocol import Environment, Protocol, Recorded, Stop
 from decentral.protocol.observer import ObserverRequired
 from decentral.simulation.evaluation_cost import evaluation_warning
+from decentral.simulation.graph_constants import (
+    realized_environments,
+    warn_of_other_constants,
+)
+from decentral.simulation.hyperparameters import resolve_all
 from decentral.simulation.memory import can_stream
 from decentral.simulation.misleading_runs import (
     compression_warning,
     ignored_start_warning,
     no_communication_warning,
+    warn_of_missing_weights,
 )
 from decentral.simulation.observer import observed_traces
 from decentral.simulation.poor_mixing import mixing_warning
-from decentral.simulation.setup import Setup, hyperparameters, resolve_all
+from decentral.simulation.setup import Setup
 from decentral.simulation.weights import unequal_samples
-from decentral.topology import Topology
 from decentral.topology.nodes import naming
 from decentral.trace import stream as windows
 from decentral.trace.merging import merge
-from decentral.trace.ops import CANCEL, EXCHANGE_COMMIT, EXCHANGE_START, OFFER, Op
 from decentral.trace.stream import Stream
 from decentral.trace.trace import Replica, Trace
 
 MANY = 10
 """The expected number of gradients per worker at or above which a run without any gradient is an error."""
-MOST_WORKERS_FOR_CHI = 1000
-"""The largest number of workers for which a run computes and reports the graph constants chi_1 and chi_2.
-
-On larger graphs, this takes longer than a small run. ``decentral topology`` prints the constants of a graph.
-"""
-RATES_WARNING = 0.2
-"""The relative difference between a realized and an assumed graph constant above which a warning is issued."""
-ENOUGH = 100
-"""The number of exchanges per edge above which realized graph constants are reliable enough to compare with assumed ones."""
 
 
 class NoGradients(Conflict):
@@ -91,10 +85,10 @@ def with_events(setups: Sequence[Setup]) -> list[Setup]:
             warnings.warn(message, RunWarning, stacklevel=4)
         algorithms = setup.algorithms
         if setup.constants == "realized":
-            realized = _realized_environments(source.events, setup.environments)
+            realized = realized_environments(source.events, setup.environments)
             algorithms = resolve_all((setup.given,) * len(realized), setup.problems, realized)
         else:
-            _warn_of_other_constants(setup, source.events)
+            warn_of_other_constants(setup, source.events)
         if isinstance(setup.protocol, Recorded):
             warn_of_missing_weights(setup.protocol.trace, algorithms[0])
         found.append(
@@ -219,67 +213,6 @@ def require_gradients(trace: Trace | Stream, environments: Sequence[Environment 
         return
 
 
-def _realized_environments(trace: Trace | Stream, environments: Sequence[Environment]) -> list[Environment]:
-    """Return each seed's environment with its assumed exchange rates replaced by those measured in the events of ``trace``.
-
-    Raises:
-        InvalidInput: The trace has too few pairwise exchanges to determine the rates.
-    """
-    found = []
-    for index, environment in enumerate(environments):
-        realized = trace.realized_topology(environment.time_unit_s, index)
-        if realized is None:
-            message = (
-                "With constants='realized', step sizes are derived from the pairwise exchanges that occur in the run, but this "
-                "run has too few or none. Use constants='assumed', or run for longer."
-            )
-            raise Conflict("constants", message, "realized")
-        nominal = None if environment.exchanges_overlap is None else environment.undirected
-        found.append(dataclasses.replace(environment, topology=realized, nominal_topology=nominal))
-    return found
-
-
-def has_graph_constants(environment: Environment | None) -> bool:
-    """Return whether a run's graph constants chi_1 and chi_2, which measure its connectivity, should be reported.
-
-    They are defined for undirected graphs with more than one worker, and take too long to compute for very large graphs.
-    """
-    return (
-        environment is not None
-        and isinstance(environment.topology, Topology)
-        and 1 < environment.topology.n <= MOST_WORKERS_FOR_CHI
-    )
-
-
-def _warn_of_other_constants(setup: Setup, events: Trace | Stream) -> None:
-    """Warn if the default step sizes assume a better or worse connected communication graph than the run really had.
-
-    Connectivity is measured by the graph constants chi_1 and chi_2. The values that the step sizes assume are compared with the
-    values computed from the exchanges that occurred in the first seed.
-    """
-    environment = setup.environments[0]
-    # On a time-varying graph the step sizes assume the worst graph, not the average one.
-    if not has_graph_constants(environment) or environment.worst is not None:
-        return
-    if events.realized_rates()["exchange"] * events.horizon_s < ENOUGH:  # Even a tree has too few.
-        return
-    if hyperparameters([setup.given]) == hyperparameters(setup.algorithms[:1]):
-        return
-    realized = events.realized_topology(environment.time_unit_s, 0)
-    if realized is None or realized.total_rate * events.horizon_s < ENOUGH * len(realized.edges):
-        return
-    for constant in ("chi_1", "chi_2"):
-        assumed, happened = getattr(environment, constant), getattr(realized, constant)
-        # Step sizes on a cluster already account for the expected losses and waits.
-        expected = getattr(environment.delayed.expected_topology, constant)
-        if min(abs(happened / assumed - 1), abs(happened / expected - 1)) > RATES_WARNING:
-            warnings.warn(
-                f"{setup.name}: {constant} of the realized exchanges is {happened:.3g} time units, but the step sizes assume "
-                f'{assumed:.3g}. To derive them from the realized value, set constants="realized".',
-                stacklevel=5,
-            )
-
-
 @contextlib.contextmanager
 def _collected_warnings() -> Iterator[list[str]]:
     """Collect the messages of the ``UserWarning`` warnings in a block, instead of showing them.
@@ -309,40 +242,3 @@ def _is_hashable(value: Any) -> bool:
     except TypeError:
         return False
     return True
-
-
-def warn_of_missing_weights(trace: Trace, algorithm: Algorithm) -> None:
-    """Warn if a trace is replayed without the per-edge and per-worker weights that the algorithm's step sizes need.
-
-    An algorithm with ``step_sizes="cluster"`` uses such weights to compensate for delays and unequal speeds. The weights are
-    computed from the cluster and the rates of the original run, which a trace does not store.
-    """
-    has_own_unit = trace.duration_s is not None and getattr(algorithm, "time_unit", 1.0) != 1.0
-    if algorithm.step_sizes == "cluster" and (has_own_unit or _overlaps(trace)):
-        warnings.warn(
-            "These events have overlapping exchanges or unequal speeds, but a trace does not store the weights that the step "
-            "sizes need for them. All weights are 1, so the results differ and may diverge. Use decentral.replay with "
-            "environment=result.environments, or simulate on the original cluster.",
-            stacklevel=3,
-        )
-
-
-def _overlaps(trace: Trace) -> bool:
-    """Return whether some worker begins a pairwise exchange before its previous one has been applied or canceled."""
-
-    def events(*ops: Op) -> np.ndarray:
-        return np.flatnonzero(np.isin(trace.op, [code for code, op in enumerate(trace.ops) if op in ops]))
-
-    started, offered, ended = events(EXCHANGE_START), events(OFFER), events(EXCHANGE_COMMIT, CANCEL)
-    if not len(ended):
-        return False
-    event = np.concatenate([started, started, offered, ended])
-    worker = trace.operands[
-        event, np.repeat([0, 1, 0], [len(started), len(started), len(offered) + len(ended)])
-    ]
-    order = np.lexsort((event, worker))
-    worker, change = worker[order], np.where(order < len(event) - len(ended), 1, -1)
-    total = np.cumsum(change)
-    in_flight = total - (total - change)[np.searchsorted(worker, worker)]
-    # In a live run, the next exchange of a rendezvous can overtake the cancellation of the previous one.
-    return bool(in_flight.max() > (2 if len(offered) else 1))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import warnings
+
 import jax
 import numpy as np
 
-from decentral.algorithm import A2CiD2, Gossip
+from decentral.algorithm import A2CiD2, Algorithm, Gossip
 from decentral.algorithm.base import innermost
 from decentral.algorithm.compression import is_coarse
 from decentral.simulation.setup import Setup
@@ -71,3 +73,42 @@ def _has_warm_start(setup: Setup) -> bool:
         if not jax.tree.all(jax.tree.map(np.array_equal, initial, other_draw)):
             return False
     return any(np.any(leaf) for leaf in jax.tree.leaves(initial))
+
+
+def warn_of_missing_weights(trace: Trace, algorithm: Algorithm) -> None:
+    """Warn if a trace is replayed without the per-edge and per-worker weights that the algorithm's step sizes need.
+
+    An algorithm with ``step_sizes="cluster"`` uses such weights to compensate for delays and unequal speeds. The weights are
+    computed from the cluster and the rates of the original run, which a trace does not store.
+    """
+    has_own_unit = trace.duration_s is not None and getattr(algorithm, "time_unit", 1.0) != 1.0
+    if algorithm.step_sizes == "cluster" and (has_own_unit or _overlaps(trace)):
+        warnings.warn(
+            "These events have overlapping exchanges or unequal speeds, but a trace does not store the weights that the step "
+            "sizes need for them. All weights are 1, so the results differ and may diverge. Use decentral.replay with "
+            "environment=result.environments, or simulate on the original cluster.",
+            stacklevel=3,
+        )
+
+
+def _overlaps(trace: Trace) -> bool:
+    """Return whether some worker begins a pairwise exchange before its previous one has been applied or canceled."""
+
+    def events(*wanted: ops.Op) -> np.ndarray:
+        return np.flatnonzero(np.isin(trace.op, [code for code, op in enumerate(trace.ops) if op in wanted]))
+
+    started = events(ops.EXCHANGE_START)
+    offered = events(ops.OFFER)
+    ended = events(ops.EXCHANGE_COMMIT, ops.CANCEL)
+    if not len(ended):
+        return False
+    event = np.concatenate([started, started, offered, ended])
+    worker = trace.operands[
+        event, np.repeat([0, 1, 0], [len(started), len(started), len(offered) + len(ended)])
+    ]
+    order = np.lexsort((event, worker))
+    worker, change = worker[order], np.where(order < len(event) - len(ended), 1, -1)
+    total = np.cumsum(change)
+    in_flight = total - (total - change)[np.searchsorted(worker, worker)]
+    # In a live run, the next exchange of a rendezvous can overtake the cancellation of the previous one.
+    return bool(in_flight.max() > (2 if len(offered) else 1))

@@ -22,8 +22,9 @@ from decentral.problem import Problem
 from decentral.protocol import Environment, StepCosts, Stop
 from decentral.results.record import Record
 from decentral.results.writer import NOT_RUNNABLE
+from decentral.simulation.hyperparameters import hyperparameters
 from decentral.simulation.memory import check_memory
-from decentral.simulation.setup import Setup, hyperparameters, make_setup, replay_setup
+from decentral.simulation.setup import Setup, make_setup, replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unused_settings import warn_of_unused
 from decentral.spec.objects import ObjectSpec

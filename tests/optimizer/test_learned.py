@@ -23,7 +23,7 @@ from decentral.optimizer.meta_parameters import (
     provenance,
     save_meta_parameters,
 )
-from decentral.simulation.setup import hyperparameters
+from decentral.simulation.hyperparameters import hyperparameters
 from decentral.spec.spec import load_spec
 from decentral.trace.merging import merge
 from tests.helpers.errors import raises_invalid

@@ -18,7 +18,7 @@ from decentral.optimizer import LearningRateSchedule, Optimizer, optimizers
 from decentral.optimizer.base import as_optimizer
 from decentral.optimizer.catalog import CONTRIBUTED
 from decentral.problem import moe
-from decentral.simulation.setup import hyperparameters
+from decentral.simulation.hyperparameters import hyperparameters
 from decentral.spec.spec import load_spec
 from decentral.topology import named
 from decentral.trace.merging import merge

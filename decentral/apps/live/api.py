@@ -46,9 +46,9 @@ from decentral.results import folder as folders
 from decentral.results.record import Record
 from decentral.results.result import Result
 from decentral.runner.launchers import Launcher, launcher_from, submit
+from decentral.simulation.common_target import with_target
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.events import require_gradients
-from decentral.simulation.outcome import with_target
 from decentral.simulation.setup import Setup, user_setup
 from decentral.simulation.shapes import flows
 from decentral.simulation.simulation import Simulation

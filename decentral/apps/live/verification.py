@@ -38,7 +38,8 @@ from decentral.results.sweep import is_sweep
 from decentral.results.writer import summary_of
 from decentral.runner.launchers import Launcher, launcher_from, run_tasks
 from decentral.runner.output import manifest_events
-from decentral.simulation.outcome import RunOutcome, with_target
+from decentral.simulation.common_target import with_target
+from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.weights import with_objective_weights, worker_weights

@@ -1,0 +1,142 @@
+"""The time that feedback alignment, learned optimizers and optical processing units (OPUs) add to a step."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+
+from decentral.algorithm import Algorithm
+from decentral.algorithm.sketch import Sketch
+from decentral.cluster import Cluster, device
+from decentral.cluster.compute import DeviceTime
+from decentral.cost.step.machine import MEMORY_FRACTION
+from decentral.cost.step.optical import RandomProjection
+from decentral.cost.step.optimizers import OptimizerCost
+from decentral.errors import Conflict
+from decentral.optical.feedback import PRECISION, as_feedback
+from decentral.problem import Problem
+from decentral.problem.workload import parameters_of, product_flops
+from decentral.protocol import Poisson, Protocol, Recorded, Requirements, StepCosts
+from decentral.protocol.cluster_protocol import ClusterProtocol
+from decentral.protocol.service import Service, require_served
+from decentral.simulation.device_costs import (
+    optical_sketch,
+    optimizer_costs,
+)
+from decentral.topology import DirectedTopology, Topology
+
+
+def with_sketches(
+    costs: StepCosts, sketch: Sketch, parameters: float, message_rate: float, cluster: Cluster
+) -> StepCosts:
+    """Add the OPU requests that sketch ``message_rate`` messages per gradient, in the largest blocks that fit."""
+    if message_rate == 0:
+        return costs
+    devices = [unit.hardware for unit in cluster.optical_units]
+    inputs = int(
+        min(parameters, *(min(opu.max_inputs, opu.max_outputs // sketch.fraction) for opu in devices))
+    )
+    every = max(round(1 / message_rate), 1)
+    blocks = math.ceil(round(math.ceil(parameters / inputs) * message_rate * every, 6))
+    task = RandomProjection(inputs, sketch.kept(inputs), blocks, "anchor", bits=PRECISION, signed=True)
+    step = costs.worker_step
+    if step is not None:
+        warning = (
+            "The time and memory for decoding optical sketches are not counted. Each receiver would have to store "
+            f"and apply a matrix of {task.inputs:,} x {task.outputs:,} values."
+        )
+        step = dataclasses.replace(step, uses_opus=True, warnings=(*step.warnings, warning))
+    return dataclasses.replace(
+        costs, service=Service(task, before=1.0, after=0.0, every=every), worker_step=step
+    )
+
+
+def with_compute_costs(
+    protocol: Protocol,
+    topology: Topology | DirectedTopology,
+    algorithm: Algorithm,
+    problem: Problem,
+    requirements: Requirements,
+    costs: StepCosts,
+    cluster: Cluster | None,
+) -> tuple[StepCosts, Cluster | None]:
+    """Adjust explicit compute times for an algorithm whose steps are cheaper or more expensive than usual.
+
+    A cluster's compute time assumes backpropagation and an ordinary optimizer. There are two adjustments:
+
+    * Direct feedback alignment skips the activation gradients, so a gradient takes two thirds of the time. Its random projections
+      may run on optical processing units (OPUs).
+    * A learned optimizer adds the time of its step. This time is added to each gradient if every worker steps its own model, and
+      to each synchronization if the optimizer updates a global model.
+
+    Nothing is adjusted for a recorded trace, or for ideal Poisson clocks without a cluster.
+
+    Returns:
+        Updated versions of the arguments ``costs`` and ``cluster``, which together specify the adjusted times.
+    """
+    if isinstance(protocol, Recorded):
+        return costs, cluster
+    feedback = as_feedback(algorithm.feedback)
+    service = None if feedback is None else feedback.service(feedback.projection(problem))
+    uses_opus = bool(service and service.task and cluster and cluster.optical_units)
+    if cluster is None and isinstance(protocol, Poisson):
+        return costs, cluster
+    machines, staged = cluster or Cluster(), bool({"stages", "feedback"} & set(requirements.patterns))
+    # `own` is added to each gradient, or in a pipeline to each backward pass of a stage. `outer` is added at the end of each
+    # synchronization. It covers an outer optimizer and the optimizer of a single global model.
+    own, outer = (_share_of_gradient(cost, problem, machines, staged) for cost in optimizer_costs(algorithm))
+    if {"gradient", "batches"} & set(requirements.patterns):
+        own, outer = 0.0, own * algorithm.optimizer_steps
+        if "batches" in requirements.patterns:
+            outer /= topology.n  # Each worker updates one shard. Sharing the per-tensor means costs little.
+    own /= algorithm.events_per_update
+    optimizer_s = outer / machines.gradient_rate(topology.n)
+    costs = dataclasses.replace(costs, optimizer_share=own, optimizer_s=optimizer_s)
+    if service is not None and uses_opus:
+        check_optical_units(protocol, topology, machines)
+        service = dataclasses.replace(service, after=service.after + own, stages=len(costs.stages) or 1)
+        return dataclasses.replace(costs, service=service), machines
+    # The times of pipeline stages are specified separately, and are not adjusted for feedback alignment.
+    share = own + (1.0 if service is None else service.share)
+    return costs, cluster if staged or share == 1.0 else machines.faster(1 / share)
+
+
+def needs_opus(protocol: Protocol, algorithm: Algorithm, cluster: Cluster) -> bool:
+    """Return whether an algorithm sends requests to the optical processing units of a cluster."""
+    if getattr(protocol, "feedback_s", 0.0) and not (cluster.hardware or cluster.optical_units):
+        return False  # The pipeline states the time of its own OPU.
+    feedback = as_feedback(algorithm.feedback)
+    has_optical_feedback = feedback is not None and feedback.is_random and feedback.matrix == "optical"
+    return has_optical_feedback or optical_sketch(algorithm) is not None
+
+
+def check_optical_units(protocol: Protocol, topology: Topology | DirectedTopology, cluster: Cluster) -> None:
+    """Check that every worker can send requests to an optical processing unit."""
+    if not cluster.optical_units:
+        raise Conflict(
+            "cluster.optical_units",
+            "The algorithm needs an optical processing unit (OPU), but the cluster has none. Set this key, use "
+            "the cluster opu_rack, or project on the GPUs with the matrix or projector 'gaussian'.",
+        )
+    if not isinstance(protocol, ClusterProtocol):
+        message = f"{type(protocol).__name__} has no queue for OPUs. Derive it from NodeProtocol."
+        raise Conflict("protocol", message)
+    require_served(topology, cluster)
+
+
+def _share_of_gradient(
+    cost: OptimizerCost | None, problem: Problem, cluster: Cluster, is_pipeline: bool
+) -> float:
+    """Return the time of a learned optimizer's step relative to a gradient, or 0 for an ordinary optimizer."""
+    if cost is None:
+        return 0.0
+    parameters = parameters_of(problem)
+    compute = cluster.compute
+    if not isinstance(compute, DeviceTime):
+        return parameters * cost.flops / product_flops(problem)
+    # A DeviceTime with given FLOPs describes no model, but its device still limits the memory bandwidth.
+    hardware = device(compute.name)
+    flops_per_s = hardware.peak_flops(compute.dtype) * compute.efficiency
+    step_s = cost.seconds(parameters, flops_per_s, hardware.memory_bytes_per_s * MEMORY_FRACTION)
+    gradient_s = product_flops(problem) / flops_per_s if is_pipeline else compute.mean_s
+    return step_s / gradient_s
