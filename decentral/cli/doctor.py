@@ -38,7 +38,7 @@ def examine() -> tuple[str, bool]:
     import jax
 
     from decentral.cli.trial_training import training_faults
-    from decentral.results.folder import provenance
+    from decentral.results.provenance import provenance
 
     try:
         jax.devices()

@@ -131,7 +131,8 @@ def sweep(options: argparse.Namespace) -> int:
 
     from decentral.config.grid import parse_axes, read_points
     from decentral.runner.launchers import launcher_from
-    from decentral.runner.sweep import plan_sweep, run_plan
+    from decentral.runner.sweep import run_plan
+    from decentral.runner.sweep_plan import plan_sweep
 
     plan = plan_sweep(
         options.spec,

@@ -17,9 +17,9 @@ from decentral.errors import Conflict, InvalidInput, suggest
 from decentral.plotting.metrics import plot_metric
 from decentral.results import folder as folders
 from decentral.results.result import Result, RunFolder, details_html
+from decentral.results.saving import save_results
 from decentral.results.sweep import Sweep, is_sweep
 from decentral.results.table import own_name, renamed, table
-from decentral.results.writer import save_results
 
 if TYPE_CHECKING:
     from pandas import DataFrame

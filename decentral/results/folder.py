@@ -9,15 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-import importlib.metadata
 import itertools
 import json
 import os
-import platform
 import re
 import shutil
 import string
-import subprocess
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -25,11 +22,9 @@ from typing import Any
 
 import numpy as np
 
-from decentral import files, ranks
+from decentral import files
 from decentral.errors import Conflict, InvalidInput
 from decentral.files import TEMPORARY, replacing
-from decentral.results.arithmetic import arithmetic_settings
-from decentral.version import __version__
 
 WRITTEN = (
     "spec.toml",
@@ -56,7 +51,6 @@ SAVED = "saved"
 """The kind in the manifest of results that were saved from Python, which have no runnable spec."""
 BEFORE_EXTENSION = "checkpoint/before_extension"
 """The folder that holds the finished run until its extension has finished too."""
-PACKAGES = ("jax", "jaxlib", "optax", "networkx", "numpy", "scipy", "numba", "matplotlib")
 
 
 def require_free(out: str | os.PathLike | None, overwrite: bool = False) -> None:
@@ -405,37 +399,6 @@ def require_run(folder: str | os.PathLike) -> Path:
     return folder
 
 
-def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[str, Any]:
-    """Return the provenance of a run: package versions, git commit, command line, host, device and JAX flags.
-
-    Args:
-        command_line: The command that started the run, if there is one.
-        device: Whether to describe JAX's devices. Querying them initializes them, which may reserve GPU memory.
-    """
-    import jax
-
-    versions: dict[str, str | None] = {"python": platform.python_version(), "decentral": __version__}
-    for package in PACKAGES:
-        try:
-            versions[package] = importlib.metadata.version(package)
-        except importlib.metadata.PackageNotFoundError:
-            versions[package] = None
-    known: dict[str, Any] = {
-        "versions": versions,
-        "commit": _commit(),
-        "command_line": command_line,
-        "arithmetic": arithmetic_settings(),
-        "host": {"name": platform.node(), "system": platform.platform(), "cpus": os.cpu_count()},
-    }
-    if device:
-        one = jax.devices()[0]
-        known["device"] = {"platform": one.platform, "kind": one.device_kind, "count": jax.device_count()}
-    if ranks.count() > 1:
-        known["ranks"] = ranks.count()
-    x64 = bool(jax.config.read("jax_enable_x64"))
-    return known | {"flags": {"x64": x64, "XLA_FLAGS": os.environ.get("XLA_FLAGS", "")}}
-
-
 def check_name(key: str, name: Any) -> None:
     """Raise :class:`InvalidInput` for a name that cannot be part of the name of a file or folder."""
     if not isinstance(name, str) or not _NAME.fullmatch(name):
@@ -459,20 +422,6 @@ def file_names(titles: Sequence[str]) -> dict[str, str]:
 def now() -> str:
     """Return the current UTC time in ISO 8601 format."""
     return datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
-
-
-def _commit() -> dict[str, Any] | None:
-    """Return the git commit from which this package runs and whether it has local changes, or None outside a checkout."""
-    here = Path(__file__).resolve().parents[2]
-    if not (here / ".git").exists():
-        return None
-    command = ["git", "-C", str(here), "describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)
-    except (OSError, subprocess.SubprocessError):
-        return None
-    commit, _, dirty = done.stdout.strip().partition("-")
-    return {"hash": commit, "modified": bool(dirty)}
 
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")

@@ -24,7 +24,7 @@ from decentral.plotting.metrics import plot_metric
 from decentral.results import folder as folders
 from decentral.results.checkpoint import read_checkpoint
 from decentral.results.model import FinalModels
-from decentral.results.writer import save_results
+from decentral.results.saving import save_results
 
 if TYPE_CHECKING:
     from pandas import DataFrame

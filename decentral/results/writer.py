@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import os
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,6 +16,7 @@ from decentral.errors import Conflict, RunWarning, described, warning_kind
 from decentral.ranks import watchdog
 from decentral.results import folder as folders
 from decentral.results.checkpoint import write_checkpoint
+from decentral.results.provenance import provenance
 
 NOT_RUNNABLE = "# These results were saved from Python. This file describes them, but it cannot be run.\n"
 """The first line of the ``spec.toml`` of a run whose inputs were Python objects."""
@@ -33,16 +33,13 @@ def new_manifest(
     """
     manifest = {"status": "running", "name": name, "start": folders.now(), "end": None}
     return (
-        manifest
-        | folders.provenance(command_line, device=device)
-        | {"warnings": [], "warning_kinds": {}}
-        | entries
+        manifest | provenance(command_line, device=device) | {"warnings": [], "warning_kinds": {}} | entries
     )
 
 
 def mark_resumed(manifest: dict[str, Any]) -> None:
     """Update a run's manifest in place when the run is resumed: set its status to running, and log the time and the versions."""
-    here = folders.provenance(None)
+    here = provenance(None)
     again = {"start": folders.now(), "versions": here["versions"], "commit": here["commit"]}
     if "ranks" in here:
         again["ranks"] = here["ranks"]
@@ -282,60 +279,3 @@ def summary_of(manifest: Mapping[str, Any], results: Sequence[Any]) -> dict[str,
         "paired": manifest["paired"],
         "algorithms": algorithms,
     }
-
-
-def save_results(results: Sequence[Any], out: str | os.PathLike, *, overwrite: bool = False) -> Path:
-    """Write results to a new run folder and return its path. See :meth:`decentral.Result.save`."""
-    names = folders.file_names([result.name for result in results])
-    results = [dataclasses.replace(result, name=names[result.name]) for result in results]
-    if any(result.place and result.place.run.path.resolve() == Path(out).resolve() for result in results):
-        message = f"One of the results is already stored in {out}, so saving would overwrite it. Choose another folder."
-        raise Conflict("--out", message, str(out))
-    if any(result.seeds != results[0].seeds for result in results):
-        seeds = [result.seeds for result in results]
-        message = f"All results in a run folder must have the same seeds, but these have {seeds}. Save them separately."
-        raise Conflict("seeds", message, seeds)
-    # Values that are computed on demand may fail, and an existing run must not be removed before that is known.
-    infos = {result.name: dict(result.info) for result in results}
-    for result in results:
-        _ = result.final_models
-    first = {tuple(info.get("trace_hash", name)): name for name, info in reversed(infos.items())}
-    trace_names = {name: first[tuple(info.get("trace_hash", name))] for name, info in infos.items()}
-    traces = {result.name: result.trace for result in results if result.name in first.values()}
-    labels = next((trace.replicas[0].labels for trace in traces.values() if trace is not None), ())
-    hashes = {name: infos[name].get("trace_hash", ()) for name in traces}
-    manifest = new_manifest(
-        Path(out).resolve().name,
-        device=False,
-        kind=folders.SAVED,
-        **event_entries(results[0].seeds, trace_names, hashes, labels or ()),
-        warnings=[text for result in results for text in result.warnings],
-        titles={name: title for title, name in names.items()},
-    )
-    with RunWriter.create(out, manifest, overwrite=overwrite) as writer:
-        writer.write_spec(_description(manifest, results))
-        for name, trace in traces.items():
-            if trace is not None:
-                writer.write_trace(name, trace)
-        for result in results:
-            writer.write_result(result, result.session.setup.record.final if result.session else "checkpoint")
-        writer.write_summary(results)
-    return writer.path
-
-
-def _description(manifest: Mapping[str, Any], results: Sequence[Any]) -> bytes:
-    """Return the contents of ``spec.toml`` for a folder that ``Result.save`` or ``Comparison.save`` writes.
-
-    The file only describes the saved results. Unlike the ``spec.toml`` of other run folders, it cannot be used to repeat the run.
-    """
-    import tomli_w
-
-    first = results[0]
-    tables = {
-        "name": manifest["name"],
-        "seeds": len(first.seeds),
-        "topology": {"description": first.topology} | ({"n": n} if (n := first.info.get("workers")) else {}),
-        "problem": {"description": first.problem},
-        "algorithm": [{"name": result.name} for result in results],
-    }
-    return (NOT_RUNNABLE + tomli_w.dumps(tables)).encode()

@@ -19,6 +19,7 @@ from decentral.results import folder as folders
 from decentral.results.arithmetic import warn_of_inexact_resumption
 from decentral.results.checkpoint import read_checkpoint, verify_checkpoint
 from decentral.results.comparison import Comparison
+from decentral.results.provenance import provenance
 from decentral.results.result import Callback, Result, RunFolder
 from decentral.results.sweep import is_sweep
 from decentral.results.writer import RunWriter, keeping_warnings, locked_for_job, mark_resumed, require_shared
@@ -255,7 +256,7 @@ def _unchanged_spec(writer: RunWriter) -> tuple[Spec, dict[str, Any] | None]:
         InvalidInput: The precision, the spec, an input file or the user's code has changed since the run started.
     """
     path, manifest, tuning = writer.path, writer.manifest, None
-    x64, here = manifest.get("flags", {}).get("x64"), folders.provenance(None)["flags"]["x64"]
+    x64, here = manifest.get("flags", {}).get("x64"), provenance(None)["flags"]["x64"]
     if here != x64:
         raise Conflict(
             "jax_enable_x64",

@@ -23,7 +23,8 @@ from decentral.optimizer import LearningRateSchedule, optimizers
 from decentral.optimizer.schedules import SCHEDULES
 from decentral.spec.input_files import hashes_under, input_hashes
 from decentral.spec.registry import REGISTRIES
-from decentral.spec.spec import Spec, default_dtype
+from decentral.spec.spec import Spec
+from decentral.spec.tables import default_dtype
 from decentral.topology import named
 
 

@@ -1,42 +1,31 @@
-"""Loading and validation of specs, the TOML files that describe a run. All problems are reported in one message.
-
-The keys of a table are the arguments of the function or class that its ``kind`` names, so nothing is declared twice. A new
-topology, problem or algorithm can be used in a spec as soon as it is registered.
-"""
+"""Loading and validation of specs, the TOML files that describe a run. All problems are reported in one message."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
-import difflib
 import inspect
 import json
 import os
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from functools import cache, cached_property, partial
+from collections.abc import Hashable, Mapping, Sequence
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar
 
 import jax
 
-from decentral.algorithm import ALGORITHMS, Algorithm
-from decentral.algorithm.base import NAMED_METHODS, OPTIMIZERS, as_algorithm, expand_method, method_name
+from decentral.algorithm import Algorithm
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.file import read_cluster
-from decentral.cluster.keys import KEYS as CLUSTER_KEYS
-from decentral.config import schema as grammar
 from decentral.config.grid import points
-from decentral.config.kinds import made
-from decentral.config.overrides import algorithm_names, algorithm_tables, read_tables, set_in
+from decentral.config.overrides import read_tables, set_in
 from decentral.config.plugins import needed, require_imported
 from decentral.errors import (
     Conflict,
-    InvalidInput,
     InvalidInputs,
     attempt,
     check_choice,
     check_integer,
-    shown,
     suggest,
 )
 from decentral.executor.choice import EXECUTORS
@@ -45,29 +34,21 @@ from decentral.problem import Problem
 from decentral.protocol import AnyStop, Protocol
 from decentral.results.folder import check_name
 from decentral.results.record import Record
-from decentral.simulation.tables import as_cluster, as_problem, as_topology, protocol_for
-from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
+from decentral.simulation.tables import protocol_for
+from decentral.spec.registry import REGISTRIES
+from decentral.spec.tables import (
+    build_cluster,
+    build_object,
+    default_dtype,
+    misspelled_names,
+    read_algorithm_tables,
+    read_table,
+)
 from decentral.spec.tune import Tune
-from decentral.topology import DIRECTED, DirectedTopology, Topology
+from decentral.topology import DirectedTopology, Topology
 
-MORE: dict[str, dict[str, Any]] = {
-    "algorithm": {"name": str, "constants": str, "protocol": Any},
-    "cluster": CLUSTER_KEYS,
-    "topology": {"rates": str},
-}
-"""The keys that a table accepts in addition to the arguments of its kind, with their types."""
-TYPES: dict[str, dict[str, Any]] = {
-    "algorithm": dict.fromkeys(OPTIMIZERS, dict),
-    "cluster": dict.fromkeys([*CLUSTER_KEYS, "workload", "warnings"]),
-    "problem": {"n": None, "seed": int},  # The number of workers comes from the topology.
-    "topology": {"seed": int},
-    "record": {"states": None},  # A run folder does not store intermediate states.
-}
-"""The types that replace the annotations of some arguments in a spec. None marks an argument that a spec cannot set."""
 OPTIONAL = ("protocol", "cluster", "tune", "devices")
 """The tables that are None if a spec omits them."""
-CHEAP_N = 1024
-"""The largest number of workers for which validation builds the graph, to report its errors together with all others."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -167,19 +148,19 @@ class Spec:
 
     def topology_of(self, seed: int) -> Topology | DirectedTopology:
         """Build the communication graph for one seed."""
-        return _object("topology", self.topology, seed)
+        return build_object("topology", self.topology, seed)
 
     def problem_of(self, seed: int, workers: int | None = None) -> Problem:
         """Build the optimization problem for one seed, by default for the workers of the topology."""
-        return _object("problem", self.problem, seed, workers or self.topology.n)
+        return build_object("problem", self.problem, seed, workers or self.topology.n)
 
     @cached_property
     def _built(self) -> dict[str, Any]:
         """The algorithms and other settings objects that the spec describes, built on first use and then cached."""
         categories = ("stop", "record", "tune", "devices")
         tables = dict(zip(self.algorithm_names(), self.algorithm, strict=True))
-        return {category: _object(category, getattr(self, category)) for category in categories} | {
-            "algorithms": {name: _object("algorithm", table) for name, table in tables.items()},
+        return {category: build_object(category, getattr(self, category)) for category in categories} | {
+            "algorithms": {name: build_object("algorithm", table) for name, table in tables.items()},
         }
 
     def algorithms(self) -> dict[str, Algorithm]:
@@ -209,7 +190,7 @@ class Spec:
 
     def _given_protocol(self, table: Any) -> Any:
         """Return the protocol of a validated table, or the table itself if it only changes settings."""
-        return table if isinstance(table, Mapping) else _object("protocol", table)
+        return table if isinstance(table, Mapping) else build_object("protocol", table)
 
     def constants_of(self, name: str) -> str:
         """Return whether the default step sizes of the algorithm ``name`` are based on nominal or on measured rates.
@@ -228,7 +209,7 @@ class Spec:
 
     @cached_property
     def _cluster(self) -> Cluster | None:
-        return _cluster(self.cluster, self.topology)
+        return build_cluster(self.cluster, self.topology)
 
     def stop_object(self) -> AnyStop:
         """Return the stopping criterion that the ``[stop]`` table describes."""
@@ -280,8 +261,8 @@ class Spec:
                     lambda: set_in(plain, key, value, f"tune.algorithm.{name}.{key}"),  # noqa: B023  It is called immediately.
                     problems,
                 )
-            tables[name] = _table(f"algorithm.{name}", plain, "algorithm", problems)
-            problems += _misspelled_names({"algorithm": plain}, list(tables))
+            tables[name] = read_table(f"algorithm.{name}", plain, "algorithm", problems)
+            problems += misspelled_names({"algorithm": plain}, list(tables))
         if problems:
             raise InvalidInputs(self.name, dict.fromkeys(problems))
         return dataclasses.replace(self, algorithm=tuple(tables.values()))
@@ -355,14 +336,14 @@ def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool
         if isinstance(topology, Mapping) and not topology.keys() >= {"kind", "n"}:
             omitted.append("topology")
     values: dict[str, Any] = dict.fromkeys(omitted) | {
-        category: _table(category, tables.get(category, {}), category, problems, seed or 0)
+        category: read_table(category, tables.get(category, {}), category, problems, seed or 0)
         for category in REGISTRIES
         if category not in ("algorithm", *omitted)
     }
     if (
         values.get("cluster") is not None and values["topology"] is not None
     ):  # It depends on the number of workers.
-        attempt(lambda: _cluster(values["cluster"], values["topology"]), problems)
+        attempt(lambda: build_cluster(values["cluster"], values["topology"]), problems)
     elif isinstance(tables.get("cluster"), Mapping | str):  # Report the problems inside its tables too.
         reported, further = {problem.partition(":")[0] for problem in problems}, []
         attempt(lambda: read_cluster(tables["cluster"]), further)
@@ -371,7 +352,7 @@ def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool
         values["executor"] = attempt(
             lambda: check_choice("executor", tables["executor"], EXECUTORS), problems
         )
-    values["algorithm"] = _algorithm_tables(tables.get("algorithm"), problems)
+    values["algorithm"] = read_algorithm_tables(tables.get("algorithm"), problems)
     spec = None if problems else Spec(**values, name=tables["name"], seed=seed or 0, seeds=seeds or 1)
     problems += _conflicts(spec) if spec and not is_partial else []
     if problems or spec is None:
@@ -428,191 +409,6 @@ def _check_point(spec: Spec, name: str, point: Mapping[str, Any]) -> None:
     table = changed.algorithm[spec.algorithm_names().index(name)]
     if isinstance(table.protocol, Mapping):
         changed.protocols()
-
-
-# -- tables ------------------------------------------------------------------------------------------------------------
-
-
-def _algorithm_tables(given: Any, problems: list[str]) -> tuple[Any, ...]:
-    given = [given] if isinstance(given, Mapping) else given
-    if not isinstance(given, list) or not given:
-        kinds = ", ".join(sorted(ALGORITHMS))
-        problems.append(
-            f"algorithm: The spec needs at least one [[algorithm]] table, whose kind is one of {kinds}."
-        )
-        return ()
-    read = []
-    for number, table in enumerate(given):
-        own = table.get("name", table.get("kind")) if isinstance(table, Mapping) else None
-        key = f"algorithm.{own}" if isinstance(own, str) else f"algorithm.{number}"
-        read.append(_table(key, table, "algorithm", problems))
-        if isinstance(own, str):
-            attempt(lambda: check_name("algorithm.name", own), problems)  # noqa: B023  It is called immediately.
-    problems += _misspelled_names({"algorithm": given}, algorithm_names({"algorithm": given}))
-    # The names are used in file names, and some file systems are case-insensitive.
-    names = [name.lower() for name in algorithm_names({"algorithm": given})]
-    problems += [
-        f"algorithm.{name}: {names.count(name)} algorithms have this name (ignoring case). "
-        "Give each a distinct name with the key 'name'."
-        for name in dict.fromkeys(names)
-        if names.count(name) > 1
-    ]
-    return tuple(read)
-
-
-def _misspelled_names(tables: Mapping[str, Any], names: Sequence[str]) -> Iterator[str]:
-    """Yield an error message for each override that seems to misspell the name of an algorithm.
-
-    For example, ``algorithm.gosip.X=1`` was probably meant for the algorithm ``gossip``. Since no algorithm is named ``gosip``,
-    the override has instead added a sub-table ``gosip`` to the algorithms' tables. This function looks for such sub-tables.
-
-    Args:
-        tables: The run's configuration as nested dictionaries, with the overrides applied.
-        names: The names of its algorithms.
-    """
-    for table in algorithm_tables(tables):
-        kind = table.get("kind")
-        if not isinstance(kind, str) or kind not in ALGORITHMS:
-            continue
-        known = {field.name for field in dataclasses.fields(table_type("algorithm", kind, ALGORITHMS[kind]))}
-        for key, value in table.items():
-            if key not in known and isinstance(value, Mapping) and difflib.get_close_matches(str(key), names):
-                yield (
-                    f"algorithm.{key}: No algorithm is named {key!r}, so {shown(value)} cannot be applied. Write algorithm.X "
-                    f"to set a key of all algorithms, or algorithm.NAME.X for one. {suggest(str(key), names)}"
-                )
-
-
-@cache
-def table_type(category: str, kind: str, build: Callable) -> type:
-    """Create the schema of one TOML table in a run's configuration, as a frozen dataclass with one field per allowed key.
-
-    For example, a ``[topology]`` table with ``kind = "ring"`` is built by the function ``ring``. Its allowed keys therefore
-    include ``kind`` and the arguments of ``ring``, such as ``n``.
-
-    Args:
-        category: The name of the table, such as ``"topology"``.
-        kind: The value of the table's key ``kind``, such as ``"ring"``.
-        build: The class or function that builds the object, such as ``ring``.
-    """
-    more = {"kind": Literal[kind]} | MORE.get(category, {})
-    if kind in DIRECTED:  # Edge rates apply only to undirected graphs.
-        more.pop("rates", None)
-    return grammar.table_type(f"{kind}_{category}", build, more, types=TYPES.get(category))
-
-
-def _table(key: str, table: Any, category: str, problems: list[str], seed: int = 0) -> Any:
-    """Validate one TOML table of a spec, such as ``[topology]``, and return it as a frozen dataclass.
-
-    If the table is invalid, the error messages are appended to the list ``problems``, and the result is None.
-    """
-    if category == "cluster" and isinstance(table, str | os.PathLike):
-        table = {"file": os.fspath(table)}
-    if not isinstance(table, Mapping):
-        problems.append(
-            str(
-                InvalidInput(
-                    key, table, 'a TOML table, such as { kind = "NAME", ... }, not a single value or a list'
-                )
-            )
-        )
-        return None
-    if category == "protocol" and "kind" not in table:
-        return dict(table)  # These settings are checked once the protocol that they change is known.
-    if category == "algorithm" and method_name(table):
-        table = {"name": table["kind"]} | expand_method(table)
-    kinds, kind = REGISTRIES[category], table.get("kind", DEFAULT_KINDS.get(category))
-    if not isinstance(kind, str) or kind not in kinds:
-        got = "This key is missing" if kind is None else f"got {kind!r}, which is not a known kind"
-        names = [*kinds, *NAMED_METHODS] if category == "algorithm" else kinds
-        problems.append(f"{key}.kind: {got}. {suggest('' if kind is None else str(kind), names)}")
-        return None
-
-    def check_nested(read: Any) -> Any:
-        """Finish validating the TOML table ``read``, whose own keys and types have already been checked.
-
-        First, the tables nested in it are validated, such as the protocol inside an algorithm's table. Then the object that it
-        describes is built once, so that invalid arguments are reported early.
-
-        Returns:
-            The table with its nested tables converted to dataclasses, or None if one of them is invalid.
-        """
-        inner = {"inner": category, "protocol": "protocol"} if category in ("algorithm", "problem") else {}
-        for part, inner_category in inner.items():
-            given = getattr(read, part, None)
-            if given is not None:
-                given = {"kind": given} if isinstance(given, str) else given
-                given = _table(f"{key}.{part}", given, inner_category, problems)
-                if given is None:
-                    return None
-                read = dataclasses.replace(read, **{part: given})
-        # Problems, clusters and large graphs are not built here.
-        if category not in ("problem", "cluster") and (category != "topology" or read.n <= CHEAP_N):
-            _object(category, read, seed)
-        return read
-
-    def called(name: str) -> str:
-        name = name.removeprefix(f"{category}.")
-        return key if name in (category, "graph") else f"{key}.{name}"
-
-    checked = table_type(category, kind, kinds[kind])
-    return grammar.read(key, {**table, "kind": kind}, checked, check_nested, problems, called)
-
-
-def _object(category: str, table: Any, seed: int = 0, n: int = 0) -> Any:
-    """Build a component of a run, such as its graph or an algorithm, from its table in the run's configuration.
-
-    Args:
-        category: The type of the component, such as ``"topology"`` or ``"algorithm"``.
-        table: The validated table, as a dataclass. If it is None, the result is None too.
-        seed: The random seed for the component, unless the table sets one.
-        n: The number of workers. It is used only to build a problem.
-    """
-    if table is None:
-        return None
-    given = _arguments(category, table)
-    if category == "topology":
-        return as_topology(given, seed)
-    if category == "problem":
-        return as_problem(given, seed, n)
-    if category == "algorithm":
-        return as_algorithm(given)
-    if hasattr(table, "seed"):
-        given.setdefault("seed", seed)
-    return made(category, given, REGISTRIES[category], ())
-
-
-def _cluster(table: Any, topology: Any) -> Cluster | None:
-    """Build the cluster from a spec's validated ``[cluster]`` table, or return None if there is no such table.
-
-    ``topology`` is the spec's ``[topology]`` table, which gives the number of workers.
-    """
-    if table is None:
-        return None
-    return as_cluster(grammar.arguments(table), topology.n, graph_used=topology.kind == "network")
-
-
-def _arguments(category: str, table: Any) -> dict[str, Any]:
-    """Convert a validated TOML table of a spec to a dictionary of arguments for the object that the table describes.
-
-    For an algorithm, the keys ``name``, ``constants`` and ``protocol`` are left out, because they configure the run and are not
-    arguments of the algorithm's class.
-    """
-    given = grammar.arguments(table)
-    if category in ("algorithm", "problem") and "inner" in given:
-        given["inner"] = _arguments(category, given["inner"])
-    if category == "problem" and (dtype := default_dtype(REGISTRIES["problem"][table.kind])):
-        given.setdefault("dtype", dtype)
-    return {
-        key: value for key, value in given.items() if category != "algorithm" or key not in MORE[category]
-    }
-
-
-def default_dtype(build: Callable) -> str | None:
-    """Return ``"float64"`` for a built-in problem whose dtype follows JAX's x64 mode, on which a spec must not depend."""
-    parameter = inspect.signature(build).parameters.get("dtype")
-    is_built_in = getattr(build, "__module__", "").startswith("decentral.")
-    return "float64" if is_built_in and parameter is not None and parameter.default is None else None
 
 
 def _plain(value: Any) -> Any:

@@ -59,21 +59,21 @@ NESTED = {
 
 def write_spec_page(app: Sphinx) -> None:
     """Write the page from the signatures against which the loader validates specs."""
-    from decentral.spec import spec
+    from decentral.spec import registry, tables
 
     folder = Path(app.srcdir) / "generated"
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()
     text = heading("Spec keys", "=") + INTRODUCTION
-    for package, kinds in spec.REGISTRIES.items():
+    for package, kinds in registry.REGISTRIES.items():
         text += heading(f"``[{package}]``" if package != "algorithm" else "``[[algorithm]]``", "-")
-        default = spec.DEFAULT_KINDS.get(package)
+        default = registry.DEFAULT_KINDS.get(package)
         if default and len(kinds) > 1:
             text += f"The default ``kind`` is ``{default}``.\n\n"
         if package == "protocol":
             text += "Without ``kind``, the other keys change the settings of each algorithm's default protocol.\n\n"
         keys = {
-            kind: [field.name for field in dataclasses.fields(spec.table_type(package, kind, build))]
+            kind: [field.name for field in dataclasses.fields(tables.table_type(package, kind, build))]
             for kind, build in kinds.items()
         }
         shared = [

@@ -23,7 +23,7 @@ from matplotlib.figure import Figure
 from decentral.cli import doctor, trial_training
 from decentral.cli.listing import LISTED
 from decentral.cli.main import main, parser
-from decentral.results.folder import provenance
+from decentral.results.provenance import provenance
 from decentral.runner import run as running
 from decentral.topology import TOPOLOGIES, named
 from decentral.trace.trace import Trace
@@ -636,7 +636,7 @@ def test_doctor_reports_a_gpu_that_jax_does_not_use(decentral, monkeypatch, with
 def test_doctor_of_a_faulty_jaxlib(version, decentral, monkeypatch, without_training):
     real = provenance(None)
     real["versions"] |= {"jaxlib": version}
-    monkeypatch.setattr("decentral.results.folder.provenance", lambda command: real)
+    monkeypatch.setattr("decentral.results.provenance.provenance", lambda command: real)
     output = decentral("doctor")
     assert output.status == 1
     assert f"FAULT: {version} {doctor.FAULTY[version]}" in output.out

@@ -20,7 +20,7 @@ from decentral.config.grid import parse_axes, points_of, read_points
 from decentral.errors import InvalidInput, InvalidInputs, RunWarning
 from decentral.results.folder import exclusive, write_json
 from decentral.runner import batch as merging
-from decentral.runner import sweep as sweeps
+from decentral.runner import sweep_plan
 from decentral.runner.launchers import TaskResult
 from decentral.simulation.simulation import Simulation
 from decentral.spec.hashing import source_hash
@@ -67,7 +67,7 @@ class Workers:
         return future
 
 
-def groups_of(source: Path | sweeps.SweepPlan) -> dict[int, list[dict]]:
+def groups_of(source: Path | sweep_plan.SweepPlan) -> dict[int, list[dict]]:
     """Return the runs of each group, as listed in ``sweep.json``."""
     record = json.loads((source / "sweep.json").read_text()) if isinstance(source, Path) else source.record
     groups: dict[int, list[dict]] = {}
@@ -143,7 +143,7 @@ def test_what_is_wrong_is_reported_before_anything_is_written(arguments, words, 
 @pytest.mark.slow
 def test_all_problems_at_once_with_the_messages_of_a_single_run():
     with pytest.raises(InvalidInputs) as caught:
-        sweeps.plan_sweep(BASE, {"topology.n": [4, 0], "protocol.kind": ["poisson", "all_reduce"]})
+        sweep_plan.plan_sweep(BASE, {"topology.n": [4, 0], "protocol.kind": ["poisson", "all_reduce"]})
     # One is in the tables, and one appears when the graph and the problem are built.
     assert len(caught.value.problems) == 2
     tables = BASE | {"record": {"count": 4, "target_metric": "sub_optimality"}}
@@ -166,7 +166,7 @@ def test_a_run_is_named_by_its_spec_and_points_that_are_one_run_are_folded():
         {"algorithm.name": "gossip"},
     ]
     same += [{"algorithm.optimizer.nesterov": False}, {"algorithm.alpha": 0.5}, {"record.evaluate": True}]
-    plan = sweeps.plan_sweep(
+    plan = sweep_plan.plan_sweep(
         BASE, points=[{"topology.n": 8}, *same, {RATE: 1}, {RATE: 1.0}, {"stop.time_s": 16}]
     )
     assert len(plan.specs) == 3
@@ -179,20 +179,20 @@ def test_a_run_is_named_by_its_spec_and_points_that_are_one_run_are_folded():
 
 def test_runs_of_one_shape_are_computed_together(monkeypatch):
     axes = {"topology.n": [4, 8], RATE: [0.1, 0.2], "topology.kind": ["ring", "star"]}
-    assert [len(runs) for runs in groups_of(sweeps.plan_sweep(BASE, axes)).values()] == [4, 4]
+    assert [len(runs) for runs in groups_of(sweep_plan.plan_sweep(BASE, axes)).values()] == [4, 4]
     for unlike in (
         {"stop.time_s": [16.0, 32.0]}, {"record.count": [4, 5]}, {"problem.d": [3, 4]}, {"record.events": [[1], [2]]},
         {"algorithm.optimizer.kind": ["sgd", "adam"]}, {"protocol.kind": ["poisson", "rendezvous"]},
     ):  # fmt: skip
-        assert len(groups_of(sweeps.plan_sweep(BASE, unlike))) == 2, unlike
+        assert len(groups_of(sweep_plan.plan_sweep(BASE, unlike))) == 2, unlike
     events = 2 * 4 * 16 * 1.5  # seeds, workers, seconds, events per gradient
     for limit, value, sizes in (
         ("GROUP_RUNS", 3, [3, 1]),
         ("GROUP_EVENTS", 2.5 * events, [2, 2]),
         ("GROUP_BYTES", 1, [1] * 4),
     ):
-        monkeypatch.setattr(sweeps, limit, value)
-        plan = sweeps.plan_sweep(BASE, {RATE: [0.1, 0.2, 0.3, 0.4]})
+        monkeypatch.setattr(sweep_plan, limit, value)
+        plan = sweep_plan.plan_sweep(BASE, {RATE: [0.1, 0.2, 0.3, 0.4]})
         assert [len(runs) for runs in groups_of(plan).values()] == sizes, limit
 
 
@@ -446,7 +446,7 @@ def test_runs_computed_together_report_their_own_message_sizes():
 
 def test_a_long_run_that_keeps_no_trace_is_sized_as_a_stream():
     spec = BASE | {"stop": {"kind": "time", "time_s": 1e8}, "record": {"count": 4, "trace": False}}
-    (sizes,) = sweeps.plan_sweep(spec).sizes.values()
+    (sizes,) = sweep_plan.plan_sweep(spec).sizes.values()
     assert sizes["gossip"].memory_bytes < 2**30
 
 

@@ -38,7 +38,8 @@ from decentral.results import folder as folders
 from decentral.results.result import RunFolder
 from decentral.results.sweep import SweepRun
 from decentral.runner.launchers import Launcher
-from decentral.runner.sweep import plan_sweep, run_plan
+from decentral.runner.sweep import run_plan
+from decentral.runner.sweep_plan import plan_sweep
 from decentral.spec.hashing import source_hash
 from decentral.spec.spec import validate
 
