@@ -74,21 +74,15 @@ class Transfers:
     def until(
         self, border_ns: int, sent_ns: np.ndarray, rows: np.ndarray, numbers: np.ndarray
     ) -> TransferEnds:
-        """Send messages and advance to ``border_ns``.
+        """Send messages, advance to ``border_ns`` inclusive, and return the newly known ends.
 
-        Args:
-            border_ns: The time up to which the network is simulated, inclusive.
-            sent_ns: The ascending send times of all messages since the previous call.
-            rows: The row of each message's link in the link table.
-            numbers: The serial number of each message.
-
-        Returns:
-            The ends that have become known, including all up to ``border_ns`` that no earlier call returned.
+        Each message has a send time (ascending), a row of the link table and a serial number.
         """
         messages = np.stack([sent_ns, rows, numbers])
         ends: list[int] = []
         first = 0
-        while (sample_ns := self.saturation.next_sample_ns) <= border_ns:
+        while self.saturation.next_sample_ns <= border_ns:
+            sample_ns = self.saturation.next_sample_ns
             last = np.searchsorted(sent_ns, sample_ns, side="right")
             ends += self._advance(messages[:, first:last], sample_ns)
             first = last
@@ -98,7 +92,7 @@ class Transfers:
         return TransferEnds(*np.array(ends, np.int64).reshape(-1, len(TransferEnds._fields)).T)
 
     def _advance(self, messages: np.ndarray, until_ns: int) -> list[int]:
-        """Send messages, and return the fields of each new end in one flat list, which NumPy converts fastest."""
+        """Send messages, and return the new ends as one flat list, which NumPy converts fastest."""
         rows = messages[1]
         used_rows, counts = np.unique(rows, return_counts=True)
         links = {row: self._transport.link_at(row) for row in used_rows.tolist()}
@@ -109,7 +103,7 @@ class Transfers:
         return queued_ends + self._share(links, messages[:, can_contend], until_ns)
 
     def _enqueue(self, links: dict[int, Link], messages: np.ndarray) -> list[int]:
-        """Send messages that wait only for earlier ones on their own link, so that their ends are known at once."""
+        """Send messages that wait only on their own link, so that their ends are known at once."""
         ends: list[int] = []
         for sent_ns, row, number in zip(*messages.tolist(), strict=True):
             link = links[row]

@@ -113,6 +113,11 @@ class Cluster:
     warnings: tuple[str, ...] = dataclasses.field(default=(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
+        self._convert_parts()
+        self._check_ranges()
+
+    def _convert_parts(self) -> None:
+        """Check the types of the arguments, and convert numbers, dicts and lists to frozen objects."""
         for name, kind in (("hardware", Hardware), ("optical_units", OpticalUnitNode)):
             parts = getattr(self, name)
             if not isinstance(parts, tuple) or not all(isinstance(part, kind) for part in parts):
@@ -134,6 +139,8 @@ class Cluster:
             )
             raise InvalidInput("cluster.speeds", self.speeds, "a list of at least one speed", advice)
         object.__setattr__(self, "speeds", tuple(self.speeds))
+
+    def _check_ranges(self) -> None:
         for speed in self.speeds:
             check_number("cluster.speeds", speed, 0, math.inf, above=True)
         if not self.compute.needs_problem and not NANOSECOND_S <= self.compute.mean_s <= LONGEST_NS / 1e9:
@@ -196,10 +203,14 @@ class Cluster:
         """
         check_integer("cluster.slow_workers", self.slow_workers, 0, n)
         speeds = np.resize(np.array(self.speeds, np.float64), n)
-        workers, two = np.arange(n), np.full(n, 2)
-        drawn = uniform_runs(seed, int(Purpose.SPEED), workers, workers, 0 * workers, two).reshape(n, 2)
-        speeds *= log_normal(drawn[:, 0], self.speed_sigma)
-        speeds[np.argsort(drawn[:, 1], kind="stable")[: self.slow_workers]] /= self.slow_factor
+        workers = np.arange(n)
+        draws = uniform_runs(
+            seed, Purpose.SPEED, workers, workers, first=np.zeros(n, int), draws=np.full(n, 2)
+        )
+        speed_draws, straggler_draws = draws.reshape(n, 2).T
+        speeds *= log_normal(speed_draws, self.speed_sigma)
+        stragglers = np.argsort(straggler_draws, kind="stable")[: self.slow_workers]
+        speeds[stragglers] /= self.slow_factor
         return speeds
 
     def gradient_s(self, n: int, seed: int) -> np.ndarray:
@@ -223,19 +234,13 @@ class Cluster:
             InvalidInput: The number of stragglers, ``slow_workers``, is larger than ``n``.
         """
         check_integer("cluster.slow_workers", self.slow_workers, 0, n)
-        slow = self.slow_workers / n
+        slow_share = self.slow_workers / n
         mean_speed = float(np.resize(np.array(self.speeds, np.float64), n).mean())
-        return mean_speed * (1 - slow + slow / self.slow_factor) / self.compute.mean_s
+        return mean_speed * (1 - slow_share + slow_share / self.slow_factor) / self.compute.mean_s
 
 
 def linked(cluster: Cluster | None, topology: Topology | DirectedTopology) -> Cluster | None:
-    """Return a copy of a cluster that takes its latencies and bandwidths from the edges of a topology.
-
-    The cluster is returned unchanged in two cases:
-
-    - The edges have neither latencies nor bandwidths.
-    - The cluster already specifies its own links. A warning then says that the values on the edges are ignored.
-    """
+    """Give a cluster the latencies and bandwidths of a topology's edges, unless it has its own."""
     if topology.links is None:
         return cluster
     cluster = cluster or Cluster()
@@ -250,7 +255,7 @@ def linked(cluster: Cluster | None, topology: Topology | DirectedTopology) -> Cl
 
 @lru_cache(maxsize=4)  # All seeds and algorithms of a run use the same graph.
 def _links_of_graph(topology: Topology | DirectedTopology) -> LinkModel:
-    """Return the link model (latencies and bandwidths) that the edge attributes of a topology's graph specify."""
+    """Return the link model that the attributes of a topology's edges specify."""
     assert topology.links is not None
     table = _hashable(topology.links)
     if table.pop("kind") != "sites":
@@ -261,11 +266,7 @@ def _links_of_graph(topology: Topology | DirectedTopology) -> LinkModel:
 
 
 def links_from(table: Mapping[str, Any]) -> LinkModel:
-    """Create a link model (latencies and bandwidths) from the ``[links]`` section of a cluster file.
-
-    ``table`` is that section as a dict. If the file specifies the links by CSV files or by
-    distances, these must already have been converted to matrices.
-    """
+    """Create a link model from the table ``[links]``, whose files and distances are resolved."""
     table = _hashable(table)
     if table["kind"] == "sites":
         table["kind"] = "table"

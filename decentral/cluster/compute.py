@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, fields, replace
+from dataclasses import MISSING, Field, dataclass, fields, is_dataclass, replace
 from functools import cached_property
 from typing import ClassVar
 
@@ -37,12 +37,12 @@ _COMPUTE = int(Purpose.COMPUTE)
 
 
 def standard_normal(uniform: np.ndarray) -> np.ndarray:
-    """Convert uniform draws on [0, 1) to standard normal ones. A draw of 0 gives about -8.3 instead of minus infinity."""
+    """Convert uniform draws on [0, 1) to standard normal ones. A draw of 0 gives about -8.3."""
     return ndtri(np.maximum(uniform, 2.0**-54))
 
 
 def log_normal(uniform: np.ndarray, sigma: float) -> np.ndarray:
-    """Convert uniform draws on [0, 1) to log-normal factors of mean 1, whose logarithm has the standard deviation ``sigma``."""
+    """Convert uniform draws on [0, 1) to log-normal factors of mean 1."""
     return np.exp(sigma * standard_normal(uniform) - sigma**2 / 2)
 
 
@@ -50,6 +50,7 @@ def log_normal(uniform: np.ndarray, sigma: float) -> np.ndarray:
 
 
 def _runs(workers, first, draws) -> list[np.ndarray]:
+    """Broadcast the arguments of ``draw`` to int64 arrays with one entry per worker."""
     arrays = np.broadcast_arrays(np.atleast_1d(workers), first, draws)
     return [np.ascontiguousarray(array, np.int64) for array in arrays]
 
@@ -108,7 +109,8 @@ class ComputeModel:
         Returns:
             The durations in seconds, concatenated worker by worker, as float64 of shape ``(sum of draws,)``.
         """
-        return np.full(_runs(workers, first, draws)[2].sum(), float(self.mean_s))
+        _, _, draws = _runs(workers, first, draws)
+        return np.full(draws.sum(), float(self.mean_s))
 
 
 class IndependentTimes(ComputeModel):
@@ -190,9 +192,9 @@ class ShiftedExponential(IndependentTimes):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.mean_s <= self.shift_s:
-            allowed, advice = (
-                f"more than shift_s = {self.shift_s:g}",
-                "mean_s is the mean of the total compute time, which includes the fixed minimum time shift_s.",
+            allowed = f"more than shift_s = {self.shift_s:g}"
+            advice = (
+                "mean_s is the mean of the total compute time, which includes the fixed minimum time shift_s."
             )
             raise InvalidInput("cluster.compute.mean_s", self.mean_s, allowed, advice)
 
@@ -360,13 +362,7 @@ class Markov(ComputeModel):
 
     @cached_property
     def _chains(self) -> dict[tuple[int, int], tuple[np.ndarray, np.ndarray]]:
-        """A cache of the current state of the workers' Markov chains, which switch each worker between fast and slow.
-
-        A run requests compute times in consecutive blocks. With this cache, each chain continues where the previous block ended.
-
-        The key is ``(seed, number of workers)``. The value is a pair of arrays with one entry per worker. They hold the number of
-        steps taken so far, and whether the worker is slow.
-        """
+        """Each worker's number of steps and whether it is slow, by (seed, number of workers)."""
         return {}
 
     def draw(self, seed: int, workers, first, draws, n: int) -> np.ndarray:
@@ -388,24 +384,27 @@ class Markov(ComputeModel):
         workers, first, draws = _runs(workers, first, draws)
         if (seed, n) not in self._chains:
             self._chains[seed, n] = np.zeros(n, np.int64), np.zeros(n, np.bool_)
-        stepped, slow = self._chains[seed, n]
-        begin, end = np.where(stepped[workers] <= first, stepped[workers], 0), first + draws
-        uniform = uniform_runs(seed, _COMPUTE, workers, workers, begin, end - begin)
-        stepped[workers] = end
-        steps, is_slow = iter(uniform.tolist()), []
-        for worker, stepped_from, wanted_from, until in zip(
-            *np.stack([workers, begin, first, end]).tolist(), strict=True
-        ):
-            state = bool(slow[worker])
-            for count, draw in zip(range(stepped_from, until), steps, strict=False):
-                if count == 0:
-                    state = draw < self.to_slow / (self.to_slow + self.to_fast)
+        steps_taken, is_slow_now = self._chains[seed, n]
+        # A chain continues where it stopped, unless earlier gradients are requested again.
+        begin = np.where(steps_taken[workers] <= first, steps_taken[workers], 0)
+        end = first + draws
+        uniforms = iter(uniform_runs(seed, _COMPUTE, workers, workers, begin, end - begin).tolist())
+        steps_taken[workers] = end
+
+        states = []
+        for worker, first_step, first_wanted, end_step in np.stack([workers, begin, first, end], 1).tolist():
+            is_slow = bool(is_slow_now[worker])
+            for step, uniform in zip(range(first_step, end_step), uniforms, strict=False):
+                if step == 0:
+                    is_slow = uniform < self.to_slow / (self.to_slow + self.to_fast)
+                elif is_slow:
+                    is_slow = uniform >= self.to_fast
                 else:
-                    state = draw >= self.to_fast if state else draw < self.to_slow
-                if count >= wanted_from:
-                    is_slow.append(state)
-            slow[worker] = state
-        return np.where(np.array(is_slow, bool), float(self.slow_s), float(self.fast_s))
+                    is_slow = uniform < self.to_slow
+                if step >= first_wanted:
+                    states.append(is_slow)
+            is_slow_now[worker] = is_slow
+        return np.where(np.array(states, bool), float(self.slow_s), float(self.fast_s))
 
 
 @dataclass(frozen=True)
@@ -432,20 +431,16 @@ class RecordedTimes(ComputeModel):
     values: tuple[float, ...] | None = None
 
     def __post_init__(self) -> None:
-        if (self.path is None) == (self.values is None):
-            given = (
-                "Neither path nor values is given"
-                if self.path is None
-                else f"Both path ({self.path}) and values are given"
-            )
-            message = (
-                f"{given}. Give the recorded compute times either as a file (path) or as a list (values)."
-            )
+        advice = "Give the recorded compute times either as a file (path) or as a list (values)."
+        if self.path is None and self.values is None:
+            raise Conflict("cluster.compute.path", f"Neither path nor values is given. {advice}", self.path)
+        if self.path is not None and self.values is not None:
+            message = f"Both path ({self.path}) and values are given. {advice}"
             raise Conflict("cluster.compute.path", message, self.path)
         if not isinstance(self.path, str | os.PathLike | None):
             raise InvalidInput("cluster.compute.path", self.path, "the path of a file")
         object.__setattr__(self, "values", as_tuples(self.values))
-        _ = self.log
+        _ = self.log  # Report an invalid log now.
 
     @cached_property
     def log(self) -> np.ndarray:
@@ -502,10 +497,10 @@ class RecordedTimes(ComputeModel):
                 "single column that all workers share."
             )
             raise Conflict("cluster.compute.path", message, columns)
-        count = np.arange(draws.sum()) - np.repeat(draws.cumsum() - draws - first, draws)
+        gradient_index = np.arange(draws.sum()) - np.repeat(draws.cumsum() - draws - first, draws)
         if columns > 1:
-            return self.log[count % rows, np.repeat(workers, draws)]
-        return self.log[(count + np.repeat(workers * rows // n, draws)) % rows, 0]
+            return self.log[gradient_index % rows, np.repeat(workers, draws)]
+        return self.log[(gradient_index + np.repeat(workers * rows // n, draws)) % rows, 0]
 
 
 @dataclass(frozen=True)
@@ -608,29 +603,40 @@ COMPUTE: dict[str, Callable[..., ComputeModel]] = {
 """The kinds of ``cluster.compute`` in a spec."""
 
 
+def _distribution_fields() -> dict[str, tuple[Field, ...]]:
+    return {
+        kind: fields(model)
+        for kind, model in COMPUTE.items()
+        if isinstance(model, type) and issubclass(model, IndependentTimes) and is_dataclass(model)
+    }
+
+
+def shape_keys() -> set[str]:
+    """Return the dimensionless parameters of all distributions, such as ``sigma``."""
+    names = {field.name for parameters in _distribution_fields().values() for field in parameters}
+    return {name for name in names if not name.endswith("_s")}
+
+
+def kinds_scaled_by_mean() -> list[str]:
+    """List the distributions whose only parameter in seconds is a required ``mean_s``."""
+    kinds = []
+    for kind, parameters in _distribution_fields().items():
+        time_defaults = {field.name: field.default for field in parameters if field.name.endswith("_s")}
+        if time_defaults == {"mean_s": MISSING}:
+            kinds.append(kind)
+    return kinds
+
+
 # -- integer nanoseconds ------------------------------------------------------------------------------------------------
 
 
 def duration_ns(seconds: np.ndarray, speed: np.ndarray | float, factor: float = 1.0) -> np.ndarray:
-    """Convert compute times in seconds to integer nanoseconds on a worker with the relative speed ``speed``.
-
-    The result is ``factor * seconds / speed`` as int64, clipped to the range from 1 ns to the simulator's limit ``LONGEST_NS``.
-    """
+    """Return ``factor * seconds / speed`` in int64 nanoseconds, from 1 to ``LONGEST_NS``."""
     return np.clip(np.rint(factor * (seconds / speed * 1e9)), 1, LONGEST_NS).astype(np.int64)
 
 
 def check_surprise(compute: ComputeModel, speeds: np.ndarray, gradients: float, horizon_s: float) -> None:
-    """Raise ``InvalidInput`` if the workers have computed far more gradients than their mean compute time predicts.
-
-    This happens with very heavy-tailed distributions, in which most compute times are far below the mean. Call the function
-    periodically while the events of a run are generated.
-
-    Args:
-        compute: The compute-time model.
-        speeds: The relative speed of each worker.
-        gradients: The number of gradients that all workers have computed so far.
-        horizon_s: The length of the whole run in simulated seconds.
-    """
+    """Stop a run whose heavy-tailed times have given far more gradients than their mean predicts."""
     expected = horizon_s * speeds.sum() / compute.mean_s
     if gradients > max(MOST_SURPRISING, 2 * expected):
         message = (

@@ -14,11 +14,7 @@ _MISSING = ("", "-", "na", "n/a", "nan", "null", "none")
 
 
 def read_rows(file: str | os.PathLike, key: str) -> list[list[str]]:
-    """Return the rows of a CSV file as lists of stripped strings, skipping empty lines and lines that start with ``#``.
-
-    Raises:
-        InvalidInput: The file cannot be read or is empty. The error refers to the setting ``key``, which gave the file.
-    """
+    """Return the stripped cells of the setting ``key``'s file, without empty lines and comments."""
     text = files.read_text(file, key, "a CSV file").removeprefix("\ufeff")
     lines = [line for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#")]
     delimiter = next((mark for mark in ";\t," if lines and mark in lines[0]), None)
@@ -37,7 +33,7 @@ def read_rows(file: str | os.PathLike, key: str) -> list[list[str]]:
 
 
 def number_in(cell: str) -> float | None:
-    """Parse a CSV cell. Return its number, NaN if it is empty or marks a missing value, or None if it holds any other text."""
+    """Return the number in a cell, NaN for a missing value, or None for any other text."""
     if cell.lower() in _MISSING:
         return math.nan
     try:

@@ -110,10 +110,13 @@ _FIELDS = {
 _RINGS = ("busbw_allreduce_8gpu_ring_GBps", "busbw_allreduce_8gpu_GBps")
 
 
+def _in_base_units(entry: Mapping[str, Any], fields: Mapping[str, tuple[str, float]]) -> dict[str, Any]:
+    """Convert the numbers of a catalog entry, given the attribute and the unit of each key."""
+    return {name: None if entry[key] is None else entry[key] * unit for key, (name, unit) in fields.items()}
+
+
 def _read(entry: dict[str, Any]) -> Device:
-    numbers: dict[str, Any] = {
-        field: None if entry[key] is None else entry[key] * unit for key, (field, unit) in _FIELDS.items()
-    }
+    numbers = _in_base_units(entry, _FIELDS)
     if numbers["scaleup_bytes_per_s"] is None and "ici_axes" in entry:  # a torus: two links on every axis
         numbers["scaleup_bytes_per_s"] = 2e9 * entry["ici_axes"] * entry["ici_link_GBps_oneway"]
     return Device(
@@ -163,18 +166,18 @@ def device(name: str) -> Device:
     return _find("device.name", name, DEVICES, "the name of a known device")
 
 
-def _find(setting: str, name: str, known: Mapping[str, _T], allowed: str) -> _T:
-    """Look up ``name`` in the hardware catalog ``known``, ignoring case. A unique prefix of a key is accepted too."""
+def _find(setting: str, name: str, catalog: Mapping[str, _T], allowed: str) -> _T:
+    """Look up a name or a unique prefix of one, ignoring case."""
     wanted = str(name).lower()
     # "H20" and "L40" are other products than "H200" and "L40S", so the first word must be whole.
     prefix = re.compile(re.escape(wanted) + (r"\b" if wanted.isalnum() else ""))
-    matches = [key for key in known if key.lower() == wanted]
-    matches = matches or [key for key in known if wanted and prefix.match(key.lower())]
+    matches = [key for key in catalog if key.lower() == wanted]
+    matches = matches or [key for key in catalog if wanted and prefix.match(key.lower())]
     if len(matches) == 1:
-        return known[matches[0]]
+        return catalog[matches[0]]
     if matches:
         raise InvalidInput(setting, name, "an unambiguous name", f"This prefix matches {', '.join(matches)}.")
-    raise InvalidInput(setting, name, allowed, suggest(str(name), known))
+    raise InvalidInput(setting, name, allowed, suggest(str(name), catalog))
 
 
 # -- CPUs and storage ----------------------------------------------------------------------------------------------------
@@ -299,18 +302,9 @@ _STORAGE_FIELDS = {
 }
 
 
-def _known(entry: Mapping[str, Any], fields: Mapping[str, tuple[str, float]]) -> dict[str, Any]:
-    """Convert a record of the hardware catalog into keyword arguments for :class:`Cpu` or :class:`Storage`.
-
-    Args:
-        entry: The record, as read from ``devices.json``.
-        fields: A mapping from each numeric key of the record to a pair ``(argument name, factor)``. The value is multiplied by
-            the factor to convert its unit, for example from GB to bytes.
-    """
-    numbers = {
-        name: None if entry[key] is None else entry[key] * unit for key, (name, unit) in fields.items()
-    }
-    return numbers | {
+def _shared_arguments(entry: Mapping[str, Any], fields: Mapping[str, tuple[str, float]]) -> dict[str, Any]:
+    """Return the numbers and the provenance of the catalog entry of a CPU or a storage system."""
+    return _in_base_units(entry, fields) | {
         "name": entry["name"],
         "sources": tuple(entry["sources"]),
         "tag": _TAGS.get(entry["verified"], "not checked"),
@@ -320,12 +314,14 @@ def _known(entry: Mapping[str, Any], fields: Mapping[str, tuple[str, float]]) ->
 
 
 CPUS: dict[str, Cpu] = {
-    entry["name"]: Cpu(vendor=entry["vendor"], isa=entry["isa"], **_known(entry, _CPU_FIELDS))
+    entry["name"]: Cpu(vendor=entry["vendor"], isa=entry["isa"], **_shared_arguments(entry, _CPU_FIELDS))
     for entry in HARDWARE["cpus"]
 }
 """The CPUs of the catalog, by name."""
 STORAGES: dict[str, Storage] = {
-    entry["name"]: Storage(kind=entry["kind"], scope=entry["scope"], **_known(entry, _STORAGE_FIELDS))
+    entry["name"]: Storage(
+        kind=entry["kind"], scope=entry["scope"], **_shared_arguments(entry, _STORAGE_FIELDS)
+    )
     for entry in HARDWARE["storage"]
 }
 """The storage systems of the catalog, by name."""

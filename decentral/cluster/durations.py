@@ -11,27 +11,19 @@ import numpy as np
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.compute import duration_ns
 
-_FIRST_BLOCK, _LARGEST_BLOCK = 16, 1024
+_FIRST_BLOCK = 16
+_LARGEST_BLOCK = 1024
 BUFFERED_DRAWS = 2**17
 """The number of compute times that are drawn in advance for all workers together, but at least ``_FIRST_BLOCK`` per worker."""
 
 
 class ComputeTimes:
-    """A source of the compute times of every worker's successive gradients in one run.
-
-    The times are drawn in blocks, because one NumPy call per gradient would be slow.
-
-    Args:
-        cluster: The cluster, which gives the compute-time model and the workers' speeds.
-        n: The number of workers.
-        seed: The seed of the random streams.
-
-    Attributes:
-        speeds: The relative speed of each worker, shape ``(n,)``.
-    """
+    """The compute times of every worker's successive gradients, drawn in blocks for speed."""
 
     def __init__(self, cluster: Cluster, n: int, seed: int) -> None:
-        self._compute, self._n, self._seed = cluster.compute, n, seed
+        self._compute = cluster.compute
+        self._n = n
+        self._seed = seed
         self.speeds = cluster.speed_of(n, seed)
 
     @cached_property
@@ -41,12 +33,10 @@ class ComputeTimes:
         )
 
     def draws_s(self, worker: int) -> Iterator[np.ndarray]:
-        """Yield a worker's successive compute times in seconds, as an endless sequence of arrays.
-
-        The times have not yet been divided by the worker's relative speed.
-        """
+        """Yield a worker's compute times at speed 1, as an endless sequence of arrays."""
         yield self._first_blocks[worker]
-        drawn, largest = _FIRST_BLOCK, min(max(BUFFERED_DRAWS // self._n, _FIRST_BLOCK), _LARGEST_BLOCK)
+        drawn = _FIRST_BLOCK
+        largest = min(max(BUFFERED_DRAWS // self._n, _FIRST_BLOCK), _LARGEST_BLOCK)
         while True:
             size = min(4 * drawn, largest)
             yield self._compute.draw(self._seed, worker, drawn, size, self._n)
@@ -57,12 +47,6 @@ class ComputeTimes:
         return self.scaled_ns(worker, self.draws_s(worker), 1.0)
 
     def scaled_ns(self, worker: int, draws_s: Iterator[np.ndarray], factor: float) -> Iterator[int]:
-        """Return an iterator over the durations, in nanoseconds, of a worker's successive computations.
-
-        Args:
-            worker: The index of the worker. Each time is divided by this worker's relative speed.
-            draws_s: An iterator over arrays of gradient times in seconds, at a relative speed of 1.
-            factor: The cost of one computation, such as the pass of a pipeline stage, as a multiple of one gradient.
-        """
+        """Convert times at speed 1 to a worker's durations for ``factor`` gradients of work."""
         speed = self.speeds[worker]
         return itertools.chain.from_iterable(duration_ns(block, speed, factor).tolist() for block in draws_s)

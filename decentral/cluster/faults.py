@@ -21,17 +21,15 @@ ON_RETURN = ("keep", "reset", "copy")
 
 
 def _crashes(seed: int, worker: int, up_s: float, down_s: float, horizon_ns: int) -> np.ndarray:
-    """Draw the random crashes of one worker that begin before the time ``horizon_ns``.
+    """Draw a worker's outages that begin before the horizon, as rows (from_ns, until_ns).
 
-    ``up_s`` and ``down_s`` are the mean lengths in seconds of the periods in which the worker is up and down. The result holds
-    the start and the end of each outage in nanoseconds, as int64 of shape ``(outages, 2)``.
+    ``up_s`` and ``down_s`` are the mean lengths of its periods up and down.
     """
     pairs = int(1.2 * horizon_ns / 1e9 / (up_s + down_s)) + 8
     while True:
         # Draws 2 k and 2 k + 1 give the time up and the time down of outage k.
-        waits_s = -np.log1p(-uniforms(seed, Purpose.OUTAGE, (worker, worker), 0, 2 * pairs)).reshape(
-            -1, 2
-        ) * (up_s, down_s)
+        draws = uniforms(seed, Purpose.OUTAGE, (worker, worker), 0, 2 * pairs)
+        waits_s = -np.log1p(-draws).reshape(-1, 2) * (up_s, down_s)
         waits_ns = np.clip(np.rint(waits_s * 1e9), 1, LONGEST_NS).astype(np.int64).ravel()
         # The sum is exact until it first reaches the limit, and may overflow later.
         times_ns = np.cumsum(waits_ns)
@@ -50,9 +48,15 @@ def _merged(intervals: np.ndarray) -> np.ndarray:
     """Sort an array of ``(start, end)`` intervals, and merge those that overlap or touch."""
     intervals = intervals[np.lexsort(intervals.T[::-1])]
     ends = np.maximum.accumulate(intervals[:, 1])
-    new = np.concatenate([[True], intervals[1:, 0] > ends[:-1]])
-    last = np.append(np.flatnonzero(new)[1:] - 1, len(intervals) - 1)
-    return np.stack([intervals[new, 0], ends[last]], axis=1)
+    follows_gap = np.concatenate([[True], intervals[1:, 0] > ends[:-1]])
+    last = np.append(np.flatnonzero(follows_gap)[1:] - 1, len(intervals) - 1)
+    return np.stack([intervals[follows_gap, 0], ends[last]], axis=1)
+
+
+def _check_interval(name: str, entry: tuple, from_s: float, until_s: float) -> None:
+    check_number(name, from_s, 0, math.inf)
+    if until_s != math.inf and check_number(name, until_s, 0, math.inf) <= from_s:
+        raise InvalidInput(name, entry, "an interval whose end (until_s) is later than its start (from_s)")
 
 
 @dataclass(frozen=True)
@@ -148,24 +152,25 @@ class Faults:
                 )
                 raise InvalidInput("cluster.faults.down_s", self.down_s, "a finite number", advice)
         check_number("cluster.faults.down_s", self.down_s, 0, math.inf)
-        for field, place, layout in (
-            ("down", 0, "(worker, from_s, until_s)"),
-            ("partitions", 2, "(from_s, until_s, k)"),
-        ):
-            name, value = f"cluster.faults.{field}", as_tuples(getattr(self, field))
-            object.__setattr__(self, field, value)
-            if not isinstance(value, tuple) or any(not isinstance(v, tuple) or len(v) != 3 for v in value):
-                raise InvalidInput(name, value, f"a list of tuples {layout}")
-            for one in value:
-                check_integer(name, one[place], place // 2)
-                from_s, until_s = one[:place] + one[place + 1 :]
-                check_number(name, from_s, 0, math.inf)
-                if until_s != math.inf and check_number(name, until_s, 0, math.inf) <= from_s:
-                    raise InvalidInput(
-                        name, one, "an interval whose end (until_s) is later than its start (from_s)"
-                    )
+
+        for outage in self._as_triples("down", "(worker, from_s, until_s)"):
+            worker, from_s, until_s = outage
+            check_integer("cluster.faults.down", worker, 0)
+            _check_interval("cluster.faults.down", outage, from_s, until_s)
+        for partition in self._as_triples("partitions", "(from_s, until_s, k)"):
+            from_s, until_s, boundary = partition
+            check_integer("cluster.faults.partitions", boundary, 1)
+            _check_interval("cluster.faults.partitions", partition, from_s, until_s)
         if self.on_return is not None:
             check_choice("cluster.faults.on_return", self.on_return, ON_RETURN)
+
+    def _as_triples(self, field: str, layout: str) -> tuple[tuple, ...]:
+        """Convert a field to a tuple of triples, and return it."""
+        rows = as_tuples(getattr(self, field))
+        if not isinstance(rows, tuple) or not all(isinstance(row, tuple) and len(row) == 3 for row in rows):
+            raise InvalidInput(f"cluster.faults.{field}", rows, f"a list of tuples {layout}")
+        object.__setattr__(self, field, rows)
+        return rows
 
     def step_losses(self, draws, is_first, in_burst):
         """Decide whether the next message on a link is lost, and update whether the link is in a burst of losses.
@@ -182,6 +187,7 @@ class Faults:
         Returns:
             A pair ``(lost, in_burst)`` that tells whether the message is lost, and whether the link is now in a burst.
         """
+        # Arithmetic replaces branches, so that the same code is fast on scalars and works on arrays.
         stationary = self.burst_start / (self.burst_start + self.burst_end)
         starts = draws[0] < is_first * stationary + (1 - is_first) * self.burst_start
         in_burst = (in_burst & (draws[0] >= self.burst_end)) | ((in_burst ^ True) & starts)
@@ -195,22 +201,20 @@ class Faults:
     @property
     def mean_loss(self) -> float:
         """The long-run fraction of messages that are lost, counting both isolated losses and bursts of losses."""
-        bad = self.burst_start / (self.burst_start + self.burst_end)
-        return bad * self.burst_loss + (1 - bad) * self.loss
+        burst_share = self.burst_start / (self.burst_start + self.burst_end)
+        return burst_share * self.burst_loss + (1 - burst_share) * self.loss
 
-    def _given(self, n: int, horizon_ns: int) -> list[np.ndarray]:
-        """Return each worker's scheduled outages (the setting ``down``) that start before the time ``horizon_ns``.
-
-        Each worker gets an array of start and end times in nanoseconds, shape ``(outages, 2)``.
-        """
-        given = [[] for _ in range(n)]
+    def _scheduled_ns(self, n: int, horizon_ns: int) -> list[np.ndarray]:
+        """Return each worker's merged outages in ``down`` that start before the horizon."""
+        by_worker = [[] for _ in range(n)]
         for worker, from_s, until_s in self.down:
             check_integer("cluster.faults.down", worker, 0, n - 1)
-            if (begin := _ns(from_s)) < horizon_ns:
-                given[worker].append((begin, max(_ns(until_s), begin + 1)))
+            from_ns = _ns(from_s)
+            if from_ns < horizon_ns:
+                by_worker[worker].append((from_ns, max(_ns(until_s), from_ns + 1)))
         return [
             _merged(np.array(intervals, np.int64)) if intervals else np.empty((0, 2), np.int64)
-            for intervals in given
+            for intervals in by_worker
         ]
 
     def all_down_s(self, n: int) -> np.ndarray:
@@ -223,7 +227,7 @@ class Faults:
         """
         if len({worker for worker, _, _ in self.down}) < n:
             return np.empty((0, 2))
-        starts_ns, ends_ns = np.sort(np.concatenate(self._given(n, LONGEST_NS)), axis=0).T
+        starts_ns, ends_ns = np.sort(np.concatenate(self._scheduled_ns(n, LONGEST_NS)), axis=0).T
         # The outages of one worker are disjoint, so all are down from the (k + n)-th start until the (k + 1)-th end.
         starts_ns = starts_ns[n - 1 :]
         intervals_ns = np.stack([starts_ns, ends_ns[: len(starts_ns)]], axis=1)
@@ -254,45 +258,39 @@ class Faults:
                 too many random crashes to generate.
         """
         horizon_ns = to_ns("stop", horizon_s) + at_end
-        given = self._given(n, horizon_ns)
+        by_worker = self._scheduled_ns(n, horizon_ns)
         if self.crash_every_s != math.inf:
             expected = n * horizon_s / (self.crash_every_s + self.down_s)
             check_draws("cluster.faults.crash_every_s", self.crash_every_s, expected)
             for worker in range(n):
                 crashes = _crashes(seed, worker, self.crash_every_s, self.down_s, horizon_ns)
                 if crashes.size:
-                    given[worker] = _merged(np.concatenate([given[worker], crashes]))
-        start = np.concatenate([[0], np.cumsum([len(intervals) for intervals in given])])
-        every = np.concatenate(given)
-        return start, np.ascontiguousarray(every[:, 0]), np.ascontiguousarray(every[:, 1])
+                    by_worker[worker] = _merged(np.concatenate([by_worker[worker], crashes]))
+        start = np.concatenate([[0], np.cumsum([len(intervals) for intervals in by_worker])])
+        outages_ns = np.concatenate(by_worker)
+        return start, np.ascontiguousarray(outages_ns[:, 0]), np.ascontiguousarray(outages_ns[:, 1])
 
 
 class Partitions:
-    """The periods of a run in which the network is split into two groups of workers that cannot communicate.
-
-    Args:
-        faults: The faults of the cluster, whose setting ``partitions`` lists the periods.
-        n: The number of workers.
+    """The periods in which the network is split into two groups of workers.
 
     Attributes:
-        intervals: One tuple ``(from_ns, until_ns, k)`` per partition. From ``from_ns`` until just before ``until_ns``, workers 0
-            to ``k - 1`` cannot reach the others.
-
-    Raises:
-        InvalidInput: A partition leaves one side without a worker.
+        intervals: Tuples ``(from_ns, until_ns, boundary)``, with the end excluded. The workers below
+            ``boundary`` cannot reach the others.
     """
 
     def __init__(self, faults: Faults, n: int) -> None:
         self.intervals = [
-            (_ns(from_s), _ns(until_s), check_integer("cluster.faults.partitions", k, 1, n - 1))
-            for from_s, until_s, k in faults.partitions
+            (_ns(from_s), _ns(until_s), check_integer("cluster.faults.partitions", boundary, 1, n - 1))
+            for from_s, until_s, boundary in faults.partitions
         ]
 
     def healed_ns(self, time_ns: int, *workers: int) -> int:
-        """Return the earliest time, at or after ``time_ns``, at which no network partition separates any two of ``workers``."""
+        """Return the first time from ``time_ns`` on at which no partition separates the workers."""
         if self.intervals:
-            low, high = min(workers), max(workers)
-            for from_ns, until_ns, k in sorted(self.intervals):
-                if from_ns <= time_ns < until_ns and low < k <= high:
+            low = min(workers)
+            high = max(workers)
+            for from_ns, until_ns, boundary in sorted(self.intervals):
+                if from_ns <= time_ns < until_ns and low < boundary <= high:
                     time_ns = until_ns
         return time_ns

@@ -1,4 +1,7 @@
-"""Read and validate cluster files. docs/clusters.md describes the format."""
+"""Read and validate cluster files. docs/clusters.md describes the format.
+
+The helpers append errors to a list ``problems`` and go on, so that one message reports them all.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,14 @@ import networkx as nx
 import numpy as np
 
 from decentral.cluster.cluster import CLUSTERS, Cluster, links_from
-from decentral.cluster.compute import ComputeModel, DeviceTime, LogNormal, MeasuredTime
+from decentral.cluster.compute import (
+    ComputeModel,
+    DeviceTime,
+    LogNormal,
+    MeasuredTime,
+    kinds_scaled_by_mean,
+    shape_keys,
+)
 from decentral.cluster.devices import storage
 from decentral.cluster.faults import Faults
 from decentral.cluster.graph import GraphSpec
@@ -51,6 +61,12 @@ Source = str | os.PathLike | Mapping[str, Any]
 _SPEEDS = ("speeds", "slow_workers", "slow_factor", "speed_sigma")
 _SERVER = ("server_site", "server_nic_bytes_per_s")
 _GRAPH = ("kind", "n", "sites", "coordinates", "edges")
+_UNITS_OF_BARE_PATH: dict[str, Table] = {
+    "latency_s": {"unit": "s", "round_trip": False},
+    "bandwidth_bytes_per_s": {"unit": "B/s"},
+    "trace": {},
+}
+"""The settings that a path alone implies, and that a table with the key ``file`` must state."""
 
 
 def cluster_names() -> dict[str, Path]:
@@ -122,32 +138,40 @@ def read_cluster(source: Source, **settings: Any) -> ClusterSpec:
         allowed = "a Cluster, the name or path of a cluster file, or a table of cluster settings"
         raise InvalidInput("cluster", source, allowed)
     top = source if isinstance(source, Mapping) else {"file": source}
-    merged, given, paths = with_bases(read_tables(overridden(top, settings)), ())
-    check_choice("cluster.kind", merged.pop("kind", "uniform"), CLUSTERS)
+    merged = with_bases(read_tables(overridden(top, settings)))
+    check_choice("cluster.kind", merged.tables.pop("kind", "uniform"), CLUSTERS)
+
     problems: list[str] = []
-    spec = _spec(_check_tables(merged, problems), tuple(dict.fromkeys(given)), paths, problems)
-    if spec is not None and any(key.startswith("graph.") for key in given):
-        n = spec.graph_spec.n or len(spec.sites) or spec.workers or 0
-        if 2 <= n <= LARGEST_CHECKED:
-            attempt(
-                lambda: spec.graph(n), problems, lambda key: f"cluster.{key.replace('topology.', 'graph.')}"
-            )
+    tables = _check_tables(merged.tables, problems)
+    user_keys = tuple(dict.fromkeys(merged.user_keys))
+    spec = _spec(tables, user_keys, merged.user_paths, problems)
+    if spec is not None and any(key.startswith("graph.") for key in user_keys):
+        _try_graph(spec, problems)
     if spec is None or problems:
         raise InvalidInputs(str(top.get("file", "cluster")), dict.fromkeys(problems))
     return spec
 
 
+def _try_graph(spec: ClusterSpec, problems: list[str]) -> None:
+    """Build a small graph once, so that its errors are reported with those of the file."""
+    n = spec.graph_spec.n or len(spec.sites) or spec.workers or 0
+    if 2 <= n <= LARGEST_CHECKED:
+        attempt(lambda: spec.graph(n), problems, lambda key: f"cluster.{key.replace('topology.', 'graph.')}")
+
+
 # -- typed parts ---------------------------------------------------------------------------------------------------------
 
 
-def _spec(tables: Table, given: tuple[str, ...], paths: list[str], problems: list[str]) -> ClusterSpec | None:
-    """Convert checked tables to a spec, or append all their errors to ``problems`` and return None."""
+def _spec(
+    tables: Table, user_keys: tuple[str, ...], paths: list[str], problems: list[str]
+) -> ClusterSpec | None:
+    """Convert checked tables to a spec, or return None if there are problems."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        resolved = attempt(lambda: sites_and_links(tables, given), problems, in_cluster)
-    names, link_table = resolved or (tuple(tables["sites"]), {"kind": "uniform"})
+        resolved = attempt(lambda: sites_and_links(tables, user_keys), problems, in_cluster)
+    site_names, link_table = resolved or (tuple(tables["sites"]), {"kind": "uniform"})
     default_site = _site("", tables, problems)
-    sites = tuple(_site(name, tables, problems) for name in names)
+    sites = tuple(_site(name, tables, problems) for name in site_names)
     has_hardware = any(site.hardware for site in (default_site, *sites))
     derives_times = has_hardware and ("model" in tables or not _gives_mean_time(tables))
     links = attempt(lambda: _links(link_table, default_site, sites, problems), problems)
@@ -159,57 +183,66 @@ def _spec(tables: Table, given: tuple[str, ...], paths: list[str], problems: lis
         return None
     messages = [f"cluster.{warning.message}" for warning in caught]
     if isinstance(link_table, dict):
-        messages += _doubtful_links(
-            link_table, given, has_hardware or bool(tables["graph"]), "model" in tables
-        )
+        if has_hardware or tables["graph"]:
+            messages += _doubtful_rate_limits(link_table, user_keys)
+        if "model" in tables:  # A small problem may run on links of any scale.
+            messages += _doubtful_units(link_table)
     prices = Prices(**subtable(tables["prices"], "opu_hour", "kg_co2_per_kwh", "pue", "load_power_w"))
-    graph = tables["graph"]
-    model = tables.get("model")
-    named_files = [model.get("name") if isinstance(model, dict) else model, getattr(compute, "path", None)]
+    base = dataclasses.replace(
+        base, compute=compute, links=links, faults=faults, prices=prices, warnings=tuple(messages)
+    )
     return ClusterSpec(
-        dataclasses.replace(
-            base, compute=compute, links=links, faults=faults, prices=prices, warnings=tuple(messages)
-        ),
+        base,
         job,
         default_site,
         sites,
-        GraphSpec(
-            graph.get("kind", "nodes" if getattr(links, "node_size", None) else "sites"),
-            edges=edge_indices(graph, names).tolist(),
-            arguments={key: value for key, value in graph.items() if key not in _GRAPH},
-            **subtable(graph, "n", "coordinates"),
-        ),
+        _graph_spec(tables["graph"], site_names, links),
         derives_times=derives_times,
         outage_trace=tables["faults"].get("trace") if isinstance(tables.get("faults"), dict) else None,
-        given=given,
-        paths=(
-            *paths,
-            *(table["file"] for table in file_tables(tables)),
-            *(path for path in named_files if path and os.path.exists(path)),
-        ),
+        given=user_keys,
+        paths=(*paths, *_data_paths(tables, compute)),
         **subtable(tables, "name", "description", "sources", "workers", "devices", "optical_units"),
         **subtable(tables, "flops_per_gradient", "latency_factor", "bandwidth_factor"),
     )
 
 
+def _graph_spec(graph: Table, site_names: Sequence[str], links: LinkModel) -> GraphSpec:
+    default_kind = "nodes" if getattr(links, "node_size", None) else "sites"
+    return GraphSpec(
+        graph.get("kind", default_kind),
+        edges=edge_indices(graph, site_names).tolist(),
+        arguments={key: value for key, value in graph.items() if key not in _GRAPH},
+        **subtable(graph, "n", "coordinates"),
+    )
+
+
+def _data_paths(tables: Table, compute: ComputeModel) -> list[str]:
+    """List the files of measurements, outages, model dimensions and recorded times."""
+    paths = [table["file"] for table in file_tables(tables)]
+    model = tables.get("model")
+    model_name = model.get("name") if isinstance(model, dict) else model
+    candidates = (model_name, getattr(compute, "path", None))
+    return paths + [path for path in candidates if path and os.path.exists(path)]
+
+
 def _site(name: str, tables: Table, problems: list[str]) -> Site:
     """Return a site whose own settings override those of the whole cluster."""
-    own = tables["sites"].get(name, {})
-    settings = merge_tables(tables["hardware"], own)
-    key = f"cluster.sites.{name}" if own.keys() - {"workers", "prices"} else "cluster.hardware"
+    overrides = tables["sites"].get(name, {})
+    settings = merge_tables(tables["hardware"], overrides)
+    key = f"cluster.sites.{name}" if overrides.keys() - {"workers", "prices"} else "cluster.hardware"
     was_rejected = any(problem.startswith(key) for problem in problems)
     return Site(
         name,
         hardware=None if was_rejected else attempt(lambda: hardware_from(key, settings), problems),
         **subtable(settings, "workers", "devices_per_worker"),
-        **subtable(tables["prices"] | own.get("prices", {}), "device_hour", "traffic_gb"),
+        **subtable(tables["prices"] | overrides.get("prices", {}), "device_hour", "traffic_gb"),
     )
 
 
 def _gives_mean_time(tables: Table) -> bool:
     """Return whether the tables state the mean time of a gradient, rather than at most its distribution."""
     compute = tables.get("compute", {})
-    is_shape = isinstance(compute, dict) and compute.keys() <= {"kind", "sigma", "shape", "alpha"}
+    is_shape = isinstance(compute, dict) and compute.keys() <= {"kind", *shape_keys()}
     return "flops_per_gradient" in tables or not is_shape or compute.get("kind") == "measured"
 
 
@@ -218,7 +251,7 @@ def _compute(tables: Table, derives_times: bool) -> ComputeModel:
         message = "Both cluster.compute and cluster.flops_per_gradient set the time of a gradient. Remove one of them."
         raise Conflict("cluster.compute", message)
     compute = tables.get("compute", LogNormal(sigma=STEP_SIGMA) if derives_times else 1.0)
-    if derives_times and isinstance(compute, dict) and compute.get("kind") in ("gamma", "pareto"):
+    if derives_times and isinstance(compute, dict) and compute.get("kind") in kinds_scaled_by_mean():
         compute = {"mean_s": 1.0} | compute
     model = Cluster(compute).compute  # type: ignore[arg-type]
     if derives_times and isinstance(model, DeviceTime | MeasuredTime):
@@ -248,7 +281,8 @@ def _links(
             'replace a spec\'s whole cluster, use --set \'cluster={file="NAME", model="1b"}\'.'
         )
         raise Conflict("cluster.links.latency_s", message)
-    links = links_from(_known_keys("links", table, LINKS.get(table["kind"], TableLinks), problems, "km"))
+    link_class = LINKS.get(table["kind"], TableLinks)
+    links = links_from(_known_keys("links", table, link_class, problems, "km"))
     if any(site.workers for site in sites):
         counts = [site.workers or 1 for site in sites]
         check_integer("cluster.workers", sum(counts), 1, MOST_WORKERS)
@@ -265,36 +299,40 @@ def _links(
     return links
 
 
-def _doubtful_links(table: Table, given: Sequence[str], is_real: bool, has_model: bool) -> Iterator[str]:
-    """Yield warnings about the settings of links that are probably mistakes."""
-    for single, shared, what in (
+def _doubtful_rate_limits(table: Table, user_keys: Sequence[str]) -> Iterator[str]:
+    """Warn of a rate per link that was probably meant as the rate of a NIC or a port."""
+    for link_key, shared_key, resource in (
         ("inter_bytes_per_s", "nic_bytes_per_s", "a node's NICs together"),
         ("intra_bytes_per_s", "port_bytes_per_s", "a worker's port within its node"),
     ):
-        if not is_real or single not in table or table.get("node_size") == 1:
+        if link_key not in table or table.get("node_size") == 1:
             continue
-        if shared not in table:
+        if shared_key not in table:
             yield (
-                f"cluster.links.{single} limits each link between two workers separately, and nothing limits "
-                f"their sum. The rate of {what} is links.{shared}. Set it to inf if there is no such limit."
+                f"cluster.links.{link_key} limits each link between two workers separately, and nothing limits "
+                f"their sum. The rate of {resource} is links.{shared_key}. Set it to inf if there is no such limit."
             )
-        elif f"links.{single}" in given and math.inf > table[single] > table[shared]:
-            yield f"cluster.links.{single} is not used: links.{shared} is lower."
+        elif f"links.{link_key}" in user_keys and math.inf > table[link_key] > table[shared_key]:
+            yield f"cluster.links.{link_key} is not used: links.{shared_key} is lower."
+
+
+def _doubtful_units(table: Table) -> Iterator[str]:
+    """Warn of latencies and bandwidths that are probably in the wrong unit."""
     for key, value in table.items():
-        # A small problem may run on links of any scale, and matrices were checked when they were read.
-        if not has_model or (table["kind"] == "sites" and key in ("latency_s", "bandwidth_bytes_per_s")):
-            continue
+        if table["kind"] == "sites" and key in ("latency_s", "bandwidth_bytes_per_s"):
+            continue  # Matrices were checked when they were read.
         if key.endswith("latency_s") and np.max(value) > PLAUSIBLE_LATENCY_S[1]:
             yield f"cluster.links.{key}: {np.max(value):.3g} s is implausible. Are these milliseconds?"
         if key.endswith("bytes_per_s") and 0 < np.min(value) < PLAUSIBLE_BYTES_PER_S[0]:
             yield f"cluster.links.{key}: {np.min(value):.3g} bytes/s is implausible. Are these Mb/s or Gb/s?"
 
 
-def _faults(table: Any, problems: list[str]) -> Faults:
-    """Convert the table ``[faults]`` without its file of outages, which depends on the number of workers."""
+def _faults(table: Table | Faults, problems: list[str]) -> Faults:
+    """Convert ``[faults]`` without its file of outages, which needs the number of workers."""
     if isinstance(table, dict):
         table = _known_keys("faults", table, Faults, problems, "trace")
-        if not isinstance(trace := table.pop("trace", {}), dict):
+        trace = table.pop("trace", {})
+        if not isinstance(trace, dict):
             allowed = "the path of a file of outages, or a table whose key 'file' is that path"
             raise InvalidInput("cluster.faults.trace", trace, allowed)
     return made("cluster.faults", table, {"uniform": Faults}, Faults, "uniform")
@@ -324,31 +362,27 @@ def _with_storage(key: str, table: Table) -> Table:
         return table
     system = storage(table.pop("storage"), f"cluster.{key}.storage")
     if key == "data":
-        rates = {"read_bytes_per_s" if system.shared else "node_read_bytes_per_s": system.read_bytes_per_s}
+        rate_key = "read_bytes_per_s" if system.shared else "node_read_bytes_per_s"
+        bytes_per_s = system.read_bytes_per_s
     else:
-        rates = {
-            "storage_bytes_per_s" if system.shared else "node_write_bytes_per_s": system.write_bytes_per_s
-        }
-    if None in rates.values():
-        advice = f"Set cluster.{key}.{next(iter(rates))} instead."
+        rate_key = "storage_bytes_per_s" if system.shared else "node_write_bytes_per_s"
+        bytes_per_s = system.write_bytes_per_s
+    if bytes_per_s is None:
+        advice = f"Set cluster.{key}.{rate_key} instead."
         raise InvalidInput(f"cluster.{key}.storage", system.name, "a storage with a known bandwidth", advice)
-    return rates | table
+    return {rate_key: bytes_per_s} | table
 
 
 def in_cluster(key: str) -> str:
-    """Add the prefix ``cluster.`` to the name of a setting in a cluster file, so that ``links.km`` becomes ``cluster.links.km``.
-
-    The result is the name that the setting has in a run's configuration. Names that already start with ``cluster``,
-    ``parallelism`` or ``topology`` are returned unchanged.
-    """
+    """Return the name that a key of a cluster file has in a spec, such as ``cluster.links.km``."""
     return key if key.partition(".")[0] in ("cluster", "parallelism", "topology") else f"cluster.{key}"
 
 
 # -- keys and types ------------------------------------------------------------------------------------------------------
 
 
-def _check(key: str, table: Any, name: str, problems: list[str]) -> Table:
-    """Return the valid entries of the table ``key`` of the type ``name``, and append its errors to ``problems``."""
+def _check(key: str, table: object, name: str, problems: list[str]) -> Table:
+    """Return the valid entries of the table ``key``, whose type is called ``name``."""
     if table == {}:
         return {}
     from decentral.cluster.keys import valid_entries  # A plain run does not wait for pydantic's import.
@@ -357,6 +391,7 @@ def _check(key: str, table: Any, name: str, problems: list[str]) -> Table:
 
 
 def _check_tables(merged: Table, problems: list[str]) -> Table:
+    """Return the entries whose keys and types are valid, with empty tables for missing ones."""
     # The parts may be objects, or hold infinite values, and are checked by their own classes.
     keys = ("compute", "links", "faults", "optical_units", "model", *_SPEEDS, *_SERVER)
     parts = {key: merged.pop(key) for key in keys if key in merged}
@@ -373,36 +408,41 @@ def _check_tables(merged: Table, problems: list[str]) -> Table:
         )
     tables["graph"] = _check_graph(tables.get("graph", {}), problems)
     tables["sources"] = dict(_sources(tables.get("sources", {}), "", problems))
-    for parent, key in PATH_KEYS:
-        if isinstance(table := tables.get(parent), dict) and isinstance(table.get(key), dict):
-            before, name = len(problems), f"cluster.{parent}.{key}"
-            if table[key].pop("is_bare_path", False):  # The name of the key gives the unit.
-                units = {"latency_s": {"unit": "s", "round_trip": False}, "trace": {}}
-                table[key] = units.get(key, {"unit": "B/s"}) | table[key]
-            needed = {"trace": (), "latency_s": ("unit", "round_trip")}.get(key, ("unit",))
-            problems += [f"{name}.{one}: missing." for one in ("file", *needed) if one not in table[key]]
-            table[key] = _check(name, table[key], key, problems)
-            if (
-                len(problems) > before
-            ):  # The file cannot be read, so nothing that depends on it can be checked.
-                tables[parent] = {}
-                tables["sites"] = {} if parent == "links" else tables["sites"]
+    _check_file_tables(tables, problems)
     return tables
 
 
-def _check_graph(graph: Table, problems: list[str]) -> Table:
-    """Validate the ``[graph]`` section of a cluster file, return its valid entries, and append errors to the list ``problems``.
+def _check_file_tables(tables: Table, problems: list[str]) -> None:
+    """Check the tables that name a data file, in place, and drop what depends on invalid ones."""
+    for parent, key in PATH_KEYS:
+        section = tables.get(parent)
+        if not isinstance(section, dict) or not isinstance(section.get(key), dict):
+            continue
+        name = f"cluster.{parent}.{key}"
+        earlier_problems = len(problems)
+        if section[key].pop("is_bare_path", False):
+            section[key] = _UNITS_OF_BARE_PATH[key] | section[key]
+        required = ("file", *_UNITS_OF_BARE_PATH[key])
+        problems += [f"{name}.{setting}: missing." for setting in required if setting not in section[key]]
+        section[key] = _check(name, section[key], key, problems)
+        if len(problems) > earlier_problems:
+            tables[parent] = {}
+            if parent == "links":
+                tables["sites"] = {}
 
-    Arguments that are specific to a graph family, such as ``degree``, are kept unchecked until the graph is built.
-    """
+
+def _check_graph(graph: Table, problems: list[str]) -> Table:
+    """Return the valid entries of ``[graph]``. A family's arguments are checked when it is built."""
     kinds = ["nodes", "sites", *TOPOLOGIES]
     kind = graph.get("kind", "sites")
     if attempt(lambda: check_choice("cluster.graph.kind", kind, kinds), problems) is None:
         return {}
-    is_named = kind in TOPOLOGIES
-    own = {key: value for key, value in graph.items() if key == "kind" or (is_named and key not in _GRAPH)}
-    common = {key: value for key, value in graph.items() if key not in own}
-    return _check("cluster.graph", common, "graph", problems) | own
+    is_family = kind in TOPOLOGIES
+    family_settings = {
+        key: value for key, value in graph.items() if key == "kind" or (is_family and key not in _GRAPH)
+    }
+    common = {key: value for key, value in graph.items() if key not in family_settings}
+    return _check("cluster.graph", common, "graph", problems) | family_settings
 
 
 def _sources(table: Mapping[str, Any], prefix: str, problems: list[str]) -> Iterator[tuple[str, str]]:

@@ -56,18 +56,18 @@ class GraphSpec:
         return graph
 
 
-def _ring_of_nodes(n: int, size: int | None) -> nx.Graph:
-    if size is None:
+def _ring_of_nodes(n: int, node_size: int | None) -> nx.Graph:
+    if node_size is None:
         raise Conflict(
             "graph.kind",
             "graph.kind = 'nodes' groups the workers into nodes (machines), but links.node_size, the number of "
             "workers per node, is not given. Set links.node_size, or choose another graph.kind.",
             "nodes",
         )
-    if n % size:
-        raise InvalidInput("topology.n", n, f"a multiple of {size}, the number of workers per node")
-    check_edge_count("ring of nodes", n, n * (size + 1) / 2)
-    built = nx.disjoint_union_all([nx.complete_graph(size)] * (n // size))
-    if n > size:
-        built.add_edges_from((i, (i + size) % n) for i in range(n))
-    return built
+    if n % node_size:
+        raise InvalidInput("topology.n", n, f"a multiple of {node_size}, the number of workers per node")
+    check_edge_count("ring of nodes", n, n * (node_size + 1) / 2)
+    graph = nx.disjoint_union_all([nx.complete_graph(node_size)] * (n // node_size))
+    if n > node_size:
+        graph.add_edges_from((i, (i + node_size) % n) for i in range(n))
+    return graph

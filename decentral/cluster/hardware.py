@@ -71,9 +71,8 @@ class Hardware:
     @property
     def port_bytes_per_s(self) -> float:
         """The achieved bandwidth from one device to the others in its node, or infinity if it is not known."""
-        return self.device.ring_bytes_per_s or SCALEUP_FRACTION * (
-            self.device.scaleup_bytes_per_s or math.inf
-        )
+        specified_bytes_per_s = self.device.scaleup_bytes_per_s or math.inf
+        return self.device.ring_bytes_per_s or SCALEUP_FRACTION * specified_bytes_per_s
 
 
 def hardware_from(key: str, table: Mapping[str, Any]) -> Hardware | None:
@@ -87,12 +86,18 @@ def hardware_from(key: str, table: Mapping[str, Any]) -> Hardware | None:
 
 
 def _device(key: str, table: Mapping[str, Any]) -> Device:
-    """Return the specifications of the accelerator that a hardware table of a cluster file describes.
+    """Return the accelerator of a hardware table, whose values override those of the catalog."""
+    _check_units_and_dtypes(key, table)
+    peaks = _stated_peaks(key, table)
+    base = _base_device(key, table.get("device", ""), _peak_16_bit(peaks))
+    return _with_overrides(key, base, table, peaks)
 
-    If the table names a device of the hardware catalog, the table's values override those of the catalog. Otherwise, the table's
-    values define a new device.
-    """
-    name, peaks = table.get("device", ""), dict(table.get("peaks", {}))
+
+def _peak_16_bit(peaks: Mapping[str, float]) -> float | None:
+    return peaks.get("bf16", peaks.get("fp16"))
+
+
+def _check_units_and_dtypes(key: str, table: Mapping[str, Any]) -> None:
     for number, example in _UNIT_EXAMPLES.items():
         if table.get(number, math.inf) < 1e6:
             raise InvalidInput(
@@ -104,12 +109,21 @@ def _device(key: str, table: Mapping[str, Any]) -> Device:
     for part in ("peaks", "ceilings"):
         for dtype in table.get(part, ()):
             check_choice(f"{key}.{part}", dtype, _DTYPES)
+
+
+def _stated_peaks(key: str, table: Mapping[str, Any]) -> dict[str, float]:
+    """Return the peak FLOP/s that a hardware table states, by dtype."""
+    peaks = dict(table.get("peaks", {}))
     if "peak_flops_per_s" in table:
         if peaks.keys() & {"bf16", "fp16"}:
             message = f"Both peaks = {peaks} and peak_flops_per_s set the 16-bit peak. Remove one of the two values."
             raise Conflict(f"{key}.peaks", message, got=peaks)
         peaks |= dict.fromkeys(("bf16", "fp16"), table["peak_flops_per_s"])
-    peak, base = peaks.get("bf16", peaks.get("fp16")), None
+    return peaks
+
+
+def _base_device(key: str, name: str, peak: float | None) -> Device:
+    """Return the catalog's device of this name, or else a generic one for the 16-bit ``peak``."""
     try:
         base = device(name)
     except InvalidInput as error:
@@ -121,29 +135,38 @@ def _device(key: str, table: Mapping[str, Any]) -> Device:
                     f"No device is given. Set this key to the name of a device in the hardware catalog. {advice}",
                 ) from None
             raise InvalidInput(f"{key}.device", name, error.allowed, advice) from None
+        return _generic_device(name, peak)
     # With its own peak, "L4" is another device than the "L40S" whose name starts like it.
-    if base is None or (peak is not None and base.name[len(name) : len(name) + 1].isalnum()):
-        assert peak is not None
-        base = Device(
-            name or "device",
-            "",
-            {},
-            math.nan,
-            peak / FLOPS_PER_MEMORY_BYTE,
-            PCIE_BYTES_PER_S,
-            None,
-            None,
-            (),
-            "",
-        )
+    if peak is not None and base.name[len(name) : len(name) + 1].isalnum():
+        return _generic_device(name, peak)
+    return base
+
+
+def _generic_device(name: str, peak: float) -> Device:
+    return Device(
+        name=name or "device",
+        vendor="",
+        peaks={},
+        memory_bytes=math.nan,
+        memory_bytes_per_s=peak / FLOPS_PER_MEMORY_BYTE,
+        scaleup_bytes_per_s=PCIE_BYTES_PER_S,
+        peer_bytes_per_s=None,
+        power_w=None,
+        sources=(),
+        tag="",
+    )
+
+
+def _with_overrides(key: str, base: Device, table: Mapping[str, Any], peaks: dict[str, float]) -> Device:
+    """Replace the specifications of a device by those of a hardware table."""
     numbers = ("memory_bytes", "memory_bytes_per_s", "scaleup_bytes_per_s", "power_w", "compute_units")
     changes = {number: table[number] for number in numbers if number in table}
     if not (changes or peaks or "ceilings" in table):
         return base
-    if "peak_flops_per_s" in table and (listed := base.peaks.get("bf16", base.peaks.get("fp16"))):
-        peaks = {
-            dtype: rate * table["peak_flops_per_s"] / listed for dtype, rate in base.peaks.items()
-        } | peaks
+    listed_peak = _peak_16_bit(base.peaks)
+    if "peak_flops_per_s" in table and listed_peak:
+        scaled = {dtype: rate * table["peak_flops_per_s"] / listed_peak for dtype, rate in base.peaks.items()}
+        peaks = scaled | peaks
     peaks = base.peaks | peaks
     # The largest matrix product reaches the same share of a changed peak.
     ceilings = {dtype: rate * peaks[dtype] / base.peaks[dtype] for dtype, rate in base.ceilings.items()}
@@ -156,9 +179,9 @@ def _device(key: str, table: Mapping[str, Any]) -> Device:
             )
     if "scaleup_bytes_per_s" in changes:  # The measured rate belongs to the listed links.
         changes["ring_bytes_per_s"] = None
-    suffix = CHANGED + (
-        " memory" if "memory_bytes" in changes else ""
-    )  # A given capacity is taken literally.
+    suffix = CHANGED
+    if "memory_bytes" in changes:  # The cost model then takes the capacity literally.
+        suffix += " memory"
     return dataclasses.replace(
         base,
         **changes,

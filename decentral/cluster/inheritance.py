@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from decentral import files
 from decentral.cluster.devices import HARDWARE, WIRE_FRACTION
@@ -25,73 +25,95 @@ def subtable(table: Table, *keys: str) -> Table:
     return {key: table[key] for key in keys if key in table}
 
 
-def with_bases(tables: Table, seen: Sequence[str]) -> tuple[Table, list[str], list[str]]:
-    """Merge a dict of cluster settings with the settings of the cluster file from which it inherits.
+class MergedSettings(NamedTuple):
+    """A cluster's settings, with the dotted keys and the files that are not built in."""
 
-    The dict ``tables`` names that file under its optional key ``file``. The dict's other settings override those of the file. The
-    file may in turn inherit from another file. ``seen`` lists the files that are already being loaded, to detect cycles.
+    tables: Table
+    user_keys: list[str]
+    user_paths: list[str]
 
-    Returns:
-        A tuple ``(settings, given, paths)``. ``settings`` is the merged dict. ``given`` lists the names of the settings that the
-        user wrote, and ``paths`` lists the user's files that were read. Built-in clusters add nothing to these two lists.
-    """
+
+def with_bases(tables: Table, loading: Sequence[str] = ()) -> MergedSettings:
+    """Merge settings with all that they inherit. ``loading`` lists the files that inherit them."""
     name = tables.pop("file", None)
-    for parent, key in PATH_KEYS:
-        if isinstance(table := tables.get(parent), dict) and isinstance(table.get(key), str | os.PathLike):
-            table[key] = {"file": os.fspath(table[key]), "is_bare_path": True}
-    given = list(_dotted_keys(tables))
+    for section, key in _sections(tables, PATH_KEYS):
+        if isinstance(section.get(key), str | os.PathLike):
+            section[key] = {"file": os.fspath(section[key]), "is_bare_path": True}
+    user_keys = list(_dotted_keys(tables))
     if name is None:
-        return tables, given, []
+        return MergedSettings(tables, user_keys, [])
     if not isinstance(name, str | os.PathLike):
         raise InvalidInput("cluster.file", name, "the name or path of a cluster file")
-    name, known = os.fspath(name), packaged("topologies")
+    base = _read_base(os.fspath(name), loading)
+    return MergedSettings(merge_tables(base.tables, tables), base.user_keys + user_keys, base.user_paths)
+
+
+def _read_base(name: str, loading: Sequence[str]) -> MergedSettings:
+    """Read the built-in cluster or the file that the key ``file`` names."""
+    packaged_paths = packaged("topologies")
     if name.startswith("topohub:"):
-        return merge_tables(topohub_tables(name.removeprefix("topohub:")), tables), given, []
-    if name in KNOWN_CLUSTERS:
-        return merge_tables(_catalog_tables(KNOWN_CLUSTERS[name]), tables), given, []
-    if name in known:
-        return merge_tables(files.read_toml(known[name], "cluster.file"), tables), given, []
-    if not os.path.isfile(name):
+        tables = topohub_tables(name.removeprefix("topohub:"))
+    elif name in KNOWN_CLUSTERS:
+        tables = _catalog_tables(KNOWN_CLUSTERS[name])
+    elif name in packaged_paths:
+        tables = files.read_toml(packaged_paths[name], "cluster.file")
+    elif os.path.isfile(name):
+        return _read_user_file(name, loading)
+    else:
         allowed = "the path of an existing TOML file, the name of a built-in cluster, or topohub:GROUP/NAME"
-        raise InvalidInput("cluster.file", name, allowed, suggest(name, [*known, *KNOWN_CLUSTERS]))
-    if os.path.realpath(name) in seen:
-        message = f"{name} includes itself through the key 'file', directly or through other files. Remove this cycle."
-        raise Conflict("cluster.file", message, name)
-    inner, folder = files.read_toml(name, "cluster.file"), os.path.dirname(name)
-    if isinstance(inner.get("cluster"), dict):
+        raise InvalidInput("cluster.file", name, allowed, suggest(name, [*packaged_paths, *KNOWN_CLUSTERS]))
+    return MergedSettings(tables, [], [])
+
+
+def _read_user_file(path: str, loading: Sequence[str]) -> MergedSettings:
+    if os.path.realpath(path) in loading:
+        message = f"{path} includes itself through the key 'file', directly or through other files. Remove this cycle."
+        raise Conflict("cluster.file", message, path)
+    tables = files.read_toml(path, "cluster.file")
+    if isinstance(tables.get("cluster"), dict):
         message = (
-            f"{name} has a section [cluster], which belongs in an experiment spec but not in a cluster file. Move the keys of "
-            "that section to the top level of the file."
+            f"{path} has a section [cluster], which belongs in an experiment spec but not in a cluster file. "
+            "Move the keys of that section to the top level of the file."
         )
-        raise Conflict("cluster.file", message, name)
-    _move_paths(inner, folder)
-    base, inherited, paths = with_bases(inner, [*seen, os.path.realpath(name)])
-    base["name"] = inner.get("name", Path(name).stem)
-    return merge_tables(base, tables), inherited + given, [name, *paths]
+        raise Conflict("cluster.file", message, path)
+    _move_paths(tables, os.path.dirname(path))
+    merged = with_bases(tables, [*loading, os.path.realpath(path)])
+    merged.tables["name"] = tables.get("name", Path(path).stem)
+    return merged._replace(user_paths=[path, *merged.user_paths])
+
+
+def _sections(tables: Table, keys: Sequence[tuple[str, str]]) -> Iterator[tuple[Table, str]]:
+    """Look up the section of each pair (section name, key), skipping those that are not tables."""
+    for name, key in keys:
+        if isinstance(tables.get(name), dict):
+            yield tables[name], key
 
 
 def _move_paths(tables: Table, folder: str) -> None:
-    """Make the relative paths in a cluster file's settings usable from the working directory.
+    """Prefix the relative paths of a cluster file with the file's folder, in place."""
 
-    Each such path in the dict ``tables`` is prefixed, in place, with the ``folder`` that holds the cluster file.
-    """
-    for parent, key in (*PATH_KEYS, ("compute", "path"), ("model", "name")):
-        if isinstance(table := tables.get(parent), dict):
-            if key == "name" and not str(table.get(key)).endswith(".json"):
-                continue
-            table, key = (table[key], "file") if isinstance(table.get(key), dict) else (table, key)
-            if isinstance(table.get(key), str):
-                table[key] = os.path.join(folder, table[key])
-    for key in ("file", "model"):  # These may also be names.
-        if isinstance(name := tables.get(key), str) and name.endswith((".toml", ".json")):
-            tables[key] = os.path.join(folder, name)
+    def move(table: Table, key: str, suffixes: str | tuple[str, ...] = "") -> None:
+        path = table.get(key)
+        if isinstance(path, str) and path.endswith(suffixes):
+            table[key] = os.path.join(folder, path)
+
+    for section, key in _sections(tables, (*PATH_KEYS, ("compute", "path"))):
+        if isinstance(section.get(key), dict):
+            move(section[key], "file")
+        else:
+            move(section, key)
+    # Without such a suffix, the following keys hold built-in names.
+    if isinstance(tables.get("model"), dict):
+        move(tables["model"], "name", ".json")
+    for key in ("file", "model"):
+        move(tables, key, (".toml", ".json"))
 
 
 def file_tables(tables: Table) -> Iterator[Table]:
     """Yield the tables that name a file of measurements or outages."""
-    for parent, key in PATH_KEYS:
-        if isinstance(table := tables.get(parent), dict) and isinstance(table.get(key), dict):
-            yield table[key]
+    for section, key in _sections(tables, PATH_KEYS):
+        if isinstance(section.get(key), dict):
+            yield section[key]
 
 
 def _dotted_keys(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
@@ -103,18 +125,13 @@ def _dotted_keys(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
 
 
 def merge_tables(base: Table, changes: Table) -> Table:
-    """Merge two nested dicts of cluster settings key by key, so that the values in ``changes`` override those in ``base``.
+    """Merge nested tables key by key, so that ``changes`` overrides ``base``.
 
-    There are three exceptions to this rule:
-
-    - A key such as ``global_batch`` replaces its alternatives, such as ``batch``.
-    - If ``changes`` gives a section another ``kind`` (type of model), the section in ``base`` is discarded entirely.
-    - If ``changes`` names another ``device``, the specifications of the old device, such as its peak FLOP/s, are discarded.
+    Another ``kind`` discards the old table, another ``device`` discards the old specifications, and a key such
+    as ``global_batch`` replaces its alternatives.
     """
-    if (
-        base.get("kind", changes.get("kind")) != changes.get("kind", base.get("kind"))
-        or "is_bare_path" in changes
-    ):
+    has_other_kind = base.get("kind", changes.get("kind")) != changes.get("kind", base.get("kind"))
+    if has_other_kind or "is_bare_path" in changes:
         return changes
     if changes.get("device", base.get("device")) != base.get("device"):
         kept = ("devices_per_worker", "node_size", "node_bytes_per_s", "efficiency", "workers", "prices")
@@ -124,8 +141,10 @@ def merge_tables(base: Table, changes: Table) -> Table:
         if changes.keys() & alternatives:
             merged = {key: value for key, value in merged.items() if key not in alternatives}
     for key, value in changes.items():
-        both = isinstance(value, dict) and isinstance(base.get(key), dict) and key != "model"
-        merged[key] = merge_tables(base[key], value) if both else value
+        if isinstance(value, dict) and isinstance(base.get(key), dict) and key != "model":
+            merged[key] = merge_tables(base[key], value)
+        else:
+            merged[key] = value
     return merged
 
 
@@ -133,8 +152,8 @@ def _catalog_tables(entry: Mapping[str, Any]) -> Table:
     links: Table = {"kind": "nodes", "node_size": entry["gpus_per_node"]}
     if "measured_Gbps_per_node" in entry:
         links["nic_bytes_per_s"] = entry["measured_Gbps_per_node"] * 1e9 / 8
-    elif isinstance(rate := entry["inter_node_Gbps_per_node"], int | float):
-        links["nic_bytes_per_s"] = rate * 1e9 / 8 * WIRE_FRACTION
+    elif isinstance(entry["inter_node_Gbps_per_node"], int | float):
+        links["nic_bytes_per_s"] = entry["inter_node_Gbps_per_node"] * 1e9 / 8 * WIRE_FRACTION
     tag = "read" if entry.get("verified") else "not checked"
     return {
         "name": entry["name"],

@@ -17,25 +17,14 @@ More would not fit in the memory of most machines. The durations take 4 GB, and 
 
 
 def to_ns(name: str, seconds: float) -> int:
-    """Convert a simulated time from seconds to integer nanoseconds.
-
-    Raises:
-        InvalidInput: The time is negative or above the limit of 146 years. The error refers to the setting ``name``.
-    """
+    """Check the simulated time of the setting ``name``, and convert it to nanoseconds."""
     if not 0 <= seconds * 1e9 <= LONGEST_NS:
         raise InvalidInput(name, seconds, f"0 to {LONGEST_NS // 10**9:,} simulated seconds")
     return round(seconds * 1e9)
 
 
 def check_draws(name: str, got: object, draws: float, further: str = "") -> None:
-    """Raise ``InvalidInput`` if a run needs more than ``MAX_DRAWS`` random numbers, because they would not fit in memory.
-
-    Args:
-        name: The setting that the error reports as the cause.
-        got: The value of that setting.
-        draws: The number of random numbers that the run needs.
-        further: An optional sentence of advice for the end of the message.
-    """
+    """Reject the setting ``name`` if its draws would not fit in memory, with ``further`` advice."""
     if draws > MAX_DRAWS:
         message = (
             f"With the value {got}, the run needs {draws:,.0f} random draws, but the limit is {MAX_DRAWS:,}. Stop earlier, or "

@@ -31,30 +31,16 @@ JITTERS = ("none", "exponential", "log_normal")
 """The distributions of the factor on a message's transmission time."""
 
 
-def _each(value: float | tuple[float, ...], workers: np.ndarray) -> np.ndarray:
-    """Return the value of a per-worker setting, such as a NIC capacity, for each worker index in ``workers``.
-
-    ``value`` is either one number for all workers, or a tuple. With a tuple, worker w gets ``value[w % len(value)]``.
-    """
+def _repeated(value: float | tuple[float, ...], workers: np.ndarray) -> np.ndarray:
+    """Return each worker's entry of a number or of a tuple, which is repeated if it is too short."""
     values = np.atleast_1d(np.asarray(value, np.float64))
     return values[workers % len(values)]
 
 
-def _is_set(endings: str | tuple[str, ...], default: float) -> Callable[[LinkModel, Any], bool]:
-    """Build a test for whether a network model uses a feature, such as latency or a bandwidth limit.
+def _is_set(endings: str | tuple[str, ...], default: float) -> Callable[[LinkModel, object], bool]:
+    """Return a test for ``needs``: whether a setting with such an ending differs from ``default``."""
 
-    Such tests detect options that have no effect. For example, ``latency_sigma`` matters only if some latency is nonzero, which
-    ``_is_set("latency_s", 0)`` tests.
-
-    Args:
-        endings: The suffix or suffixes of the names of the settings to inspect.
-        default: The value that these settings have if the feature is unused.
-
-    Returns:
-        A function ``test(link_model, _)`` that is true if any of these settings differs from ``default``.
-    """
-
-    def needed(self: LinkModel, _: Any) -> bool:
+    def needed(self: LinkModel, _: object) -> bool:
         values = [value for name, value in vars(self).items() if name.endswith(endings)]
         return any(bool((np.asarray(value) != default).any()) for value in values)
 
@@ -148,8 +134,11 @@ class LinkModel:
         for setting in fields(self):
             if setting.name.endswith(("latency_s", "bytes_per_s")):
                 value = getattr(self, setting.name)
-                several = isinstance(value, tuple) and "tuple" in str(setting.type)
-                link_numbers(f"cluster.links.{setting.name}", value, *([] if several else [()]))
+                name = f"cluster.links.{setting.name}"
+                if isinstance(value, tuple) and "tuple" in str(setting.type):
+                    link_numbers(name, value)
+                else:
+                    link_numbers(name, value, ())
 
     def jitter_factor(self, uniforms):
         """Return the random factor (jitter), of mean 1, by which the transmission time of a message is multiplied.
@@ -282,8 +271,10 @@ class LinkModel:
     def _draw(self, sources: np.ndarray, targets: np.ndarray, seed: int) -> tuple[np.ndarray, np.ndarray]:
         latency_s, bytes_per_s = self.base(sources, targets)
         if self.latency_sigma:
-            nil = np.zeros(len(sources), np.int64)
-            uniform = uniform_runs(seed, int(Purpose.LINK_LATENCY), sources, targets, nil, nil + 1)
+            first = np.zeros(len(sources), np.int64)
+            uniform = uniform_runs(
+                seed, int(Purpose.LINK_LATENCY), sources, targets, first, np.ones_like(first)
+            )
             latency_s = latency_s * log_normal(uniform, self.latency_sigma)
         return latency_s, bytes_per_s
 
@@ -355,8 +346,9 @@ class Links(LinkModel):
         Returns:
             The outgoing and the incoming capacities in bytes per second, as two arrays of shape ``(workers,)``.
         """
-        both = _each(self.nic_bytes_per_s, workers)
-        up, down = _each(self.up_bytes_per_s, workers), _each(self.down_bytes_per_s, workers)
+        both = _repeated(self.nic_bytes_per_s, workers)
+        up = _repeated(self.up_bytes_per_s, workers)
+        down = _repeated(self.down_bytes_per_s, workers)
         return np.minimum(both, up), np.minimum(both, down)
 
 
@@ -443,12 +435,11 @@ class NodeLinks(_SitedLinks):
     def __post_init__(self) -> None:
         super().__post_init__()
         if (self.node_size is None) == (self.placement is None):
-            given = (
-                "Neither node_size nor placement is given"
-                if self.node_size is None
-                else f"Both node_size = {self.node_size} and placement are given"
-            )
-            message = f"{given}. Give exactly one of them to assign the workers to nodes."
+            if self.node_size is None:
+                problem = "Neither node_size nor placement is given"
+            else:
+                problem = f"Both node_size = {self.node_size} and placement are given"
+            message = f"{problem}. Give exactly one of them to assign the workers to nodes."
             raise Conflict("cluster.links.node_size", message, self.node_size)
         if self.node_size is not None:
             check_integer("cluster.links.node_size", self.node_size, 1)
@@ -505,7 +496,7 @@ class NodeLinks(_SitedLinks):
         Returns:
             The outgoing and the incoming capacities in bytes per second, as two arrays of shape ``(workers,)``.
         """
-        rates = _each(self.nic_bytes_per_s, workers)
+        rates = _repeated(self.nic_bytes_per_s, workers)
         return rates, rates
 
     def nic_of(self, ranks: np.ndarray, places: np.ndarray) -> np.ndarray:
@@ -610,7 +601,7 @@ class TableLinks(_SitedLinks):
 
     @cached_property
     def _tables(self) -> tuple[np.ndarray, np.ndarray]:
-        """The latencies in seconds and the bandwidths in bytes per second between sites, both of shape ``(sites, sites)``."""
+        """The latencies and the bandwidths between sites, both of shape ``(sites, sites)``."""
         latency = np.array(self.latency_s, np.float64)
         bandwidth = np.array(self.bandwidth_bytes_per_s, np.float64)
         allowed = "a square table with one row and one column per site"
@@ -653,8 +644,8 @@ class TableLinks(_SitedLinks):
         Returns:
             The outgoing and the incoming capacities in bytes per second, as two arrays of shape ``(workers,)``.
         """
-        of_site = _each(self.site_nic_bytes_per_s, self.site_of(workers))
-        rates = np.minimum(_each(self.nic_bytes_per_s, workers), of_site)
+        of_site = _repeated(self.site_nic_bytes_per_s, self.site_of(workers))
+        rates = np.minimum(_repeated(self.nic_bytes_per_s, workers), of_site)
         return rates, rates
 
 
@@ -700,29 +691,15 @@ LINKS: dict[str, Callable[..., LinkModel]] = {"uniform": Links, "nodes": NodeLin
 """The kinds of ``cluster.links`` in a spec."""
 
 
-def check_rate(name: str, rate: Any) -> float:
-    """Check that a bandwidth in bytes per second is positive, and return it as a float. Infinity is allowed.
-
-    Raises:
-        InvalidInput: ``rate`` is not a positive number. The error refers to the setting ``name``.
-    """
+def check_rate(name: str, rate: float) -> float:
+    """Check that a bandwidth is positive or infinite, and return it as a float."""
     return math.inf if rate == math.inf else check_number(name, rate, 0, math.inf, above=True)
 
 
 def link_numbers(name: str, value: Any, *shapes: tuple[int, ...]) -> np.ndarray:
-    """Validate the latencies, lengths or bandwidths of links, and return them as a float64 array.
+    """Check the latencies, lengths or bandwidths of the setting ``name``, and return them as float64.
 
-    Latencies and lengths must be finite and at least 0. Bandwidths must be positive. The diagonal of a square table is not
-    checked.
-
-    Args:
-        name: The name of the setting. A name that ends with ``latency_s`` or ``km`` marks latencies or lengths. Any other name
-            marks bandwidths.
-        value: A number, or a list or table of numbers.
-        *shapes: The allowed shapes. If none is given, any shape is allowed.
-
-    Raises:
-        InvalidInput: The value is empty, not numeric or out of range, or its shape is not allowed.
+    Without ``shapes``, any shape is allowed. The diagonal of a square table is not checked.
     """
     try:
         values = np.array(value)
@@ -735,7 +712,8 @@ def link_numbers(name: str, value: Any, *shapes: tuple[int, ...]) -> np.ndarray:
         raise Conflict(name, f"The value has shape {values.shape}. Expected {expected}.", value)
     square = values.ndim == 2 and len(set(values.shape)) == 1
     used = values[~np.eye(len(values), dtype=bool)] if square else values
-    for extreme in (used.min(), used.max()) if used.size else ():
+    extremes = (used.min(), used.max()) if used.size else ()
+    for extreme in extremes:
         if name.endswith(("latency_s", "km")):
             check_number(name, float(extreme), 0, math.inf)
         else:

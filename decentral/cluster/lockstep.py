@@ -24,11 +24,6 @@ class LockstepMonitor:
 
     A little noise ends the exact ties long before it spreads the clients out. Such a run is compared with a queueing
     model of clients that have drifted apart.
-
-    Args:
-        transport: The links of the run.
-        cluster: The cluster of the run.
-        n_workers: The number of workers.
     """
 
     def __init__(self, transport: Transport, cluster: Cluster, n_workers: int) -> None:
@@ -41,7 +36,7 @@ class LockstepMonitor:
         self._tied_delay_ns = 0.0
 
     def record(self, link: Link, took_ns: int, is_tied: bool) -> None:
-        """Record a transmission that took ``took_ns``, and whether it ended at the same instant as another one."""
+        """Record a transmission, and whether it ended at the same instant as another one."""
         delay_ns = took_ns - link.transmission_ns
         self._messages += 1
         self._delay_ns += delay_ns
@@ -50,7 +45,7 @@ class LockstepMonitor:
             self._tied_delay_ns += delay_ns
 
     def warning(self, end_ns: int) -> str | None:
-        """Return the text of a warning if lockstep has slowed a run that ended at ``end_ns``, and otherwise None."""
+        """Return a warning if lockstep has slowed the finished run, or None."""
         fewest_messages = 2 * _LOCKSTEP_CYCLES * self._n_workers
         if self._messages < fewest_messages or end_ns == 0:
             return None
@@ -75,7 +70,7 @@ class LockstepMonitor:
         )
 
     def _is_slower_than_spread_clients(self, loads: np.ndarray, end_ns: int) -> bool:
-        """Return whether Schweitzer's mean value analysis of the shared NICs beats the run by more than the tolerance."""
+        """Return whether Schweitzer's mean value analysis beats the run by more than the tolerance."""
         n = self._n_workers
         table = self._transport.table
         speedup = 1 / (1 - _LOCKSTEP_TOLERANCE)

@@ -111,7 +111,7 @@ class Network(NamedTuple):
 
 
 def idle_network(limits: np.ndarray, nics_of_links: np.ndarray, capacities: np.ndarray) -> Network:
-    """Create a network from each link's limit and the indices in ``capacities`` of its two NICs (negative for none)."""
+    """Create a network from each link's limit and its two NICs (negative for none)."""
     flows = np.zeros(len(limits), _FLOW)
     flows["link"] = np.arange(len(flows))
     flows["limit"] = limits
@@ -183,7 +183,7 @@ def next_finish_ns(network):
 
 @subroutine
 def finish(network, now_ns):
-    """End the transmissions that are due, and return the first of their messages, which ``next_finished`` chains."""
+    """End the due transmissions, and return the first message of the chain ``next_finished``."""
     network.status[0].now_ns = now_ns
     first = last = NONE
     while heaps.length(network.ends) and network.ends[1].key <= now_ns:
@@ -335,7 +335,7 @@ def _detach(network, flow):
 
 @subroutine
 def _touch(status, nics, nic):
-    """Account for the bytes that a NIC has served at its old level, and queue it for the computation of a new one."""
+    """Account for the bytes served at a NIC's old level, and queue it for a new level."""
     if nic.is_outdated:
         return
     nic.is_outdated = True
@@ -379,7 +379,7 @@ def _update_rates(network):
 
 @subroutine
 def _balance(network, nic):
-    """Recompute a NIC's level, queue the other NICs that this affects, and schedule the end of its first follower."""
+    """Recompute a NIC's level, queue the NICs that this affects, and schedule its next end."""
     status = network.status[0]
     for k in range(nic.n_coupled):
         flow = network.flows[network.coupled[nic.start + k]]
@@ -407,7 +407,7 @@ def _balance(network, nic):
 
 @subroutine
 def _divide_members(network, nic):
-    """Move the boundary between a NIC's limited members and its followers to the fair level, and return that level."""
+    """Divide a NIC's members into limited ones and followers, and return the fair level."""
     level = _fair_level(nic, network.limits)
     while nic.n_limited:
         flow = network.flows[network.members[nic.start + nic.n_limited - 1]]
@@ -436,7 +436,7 @@ def _divide_members(network, nic):
 
 @subroutine
 def _fair_level(nic, coupled_limits):
-    """Return the level at which a NIC is exactly full, or infinity, given the sorted limits of its coupled flows."""
+    """Return the level that fills a NIC exactly, or infinity. The limits must be sorted."""
     spare = nic.capacity - nic.limited_rate
     sharers = nic.n_followers + nic.n_coupled
     for k in range(nic.n_coupled):

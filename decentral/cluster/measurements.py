@@ -30,14 +30,18 @@ PLAUSIBLE_LATENCY_S = (1e-7, 1.0)
 Light travels 30 m in the lower limit, and a geostationary satellite link takes about a third of the upper limit.
 """
 PLAUSIBLE_BYTES_PER_S = (1e4, 2e12)
-WIDE_AREA_LATENCY_S, WIDE_AREA_BYTES_PER_S = 5e-3, 5e9
-"""The latency above which a link counts as wide-area (1,000 km), and its highest plausible bandwidth (40 Gb/s, assumed)."""
-_SOURCES, _TARGETS = (
-    {"src", "source", "from", "sender"},
-    {"dst", "dest", "destination", "target", "to", "receiver"},
-)
+WIDE_AREA_LATENCY_S = 5e-3
+"""The latency above which a link counts as wide-area (1,000 km)."""
+WIDE_AREA_BYTES_PER_S = 5e9
+"""The highest plausible bandwidth of a wide-area link (40 Gb/s, assumed)."""
+_SOURCES = {"src", "source", "from", "sender"}
+_TARGETS = {"dst", "dest", "destination", "target", "to", "receiver"}
 _LATENCY_WORDS = {"rtt", "latency", "ping", "delay"}
 _BANDWIDTH_WORDS = {"bandwidth", "throughput", "bw", "rate", "bps", "mbps", "gbps"}
+
+
+_Entry = tuple[str, str, str]
+"""One measurement: the sending site, the receiving site and the text of the cell."""
 
 
 class SiteMatrix(NamedTuple):
@@ -109,12 +113,13 @@ def read_latencies(
         values = np.where(missing, shortest_path(graph, method="D"), values)
         if np.isinf(values).any():
             message = (
-                f"The measurements in {file} do not connect all sites. There is no path from {_pairs(names, np.isinf(values))}. "
+                f"The measurements in {file} do not connect all sites. "
+                f"There is no path from {_describe_pairs(names, np.isinf(values))}. "
                 "Add a measurement, or select connected sites with graph.sites."
             )
             raise Conflict(key, message, str(file))
         warnings.warn(
-            f"{key}: {file} has no value for {_pairs(names, missing)}. The shortest path over other sites is used.",
+            f"{key}: {file} has no value for {_describe_pairs(names, missing)}. The shortest path over other sites is used.",
             stacklevel=2,
         )
     return SiteMatrix(names, values)
@@ -160,18 +165,21 @@ def read_bandwidths(
     _warn_of_other_unit(
         key, unit, header, {f"{size.upper().replace('K', 'k')}{bit}/s" for size, bit in stated}
     )
-    values, between = values * factor, ~np.eye(len(names), dtype=bool)
-    if (blocked := (values == 0) & between).any():
+    values = values * factor
+    between = ~np.eye(len(names), dtype=bool)
+    blocked = (values == 0) & between
+    if blocked.any():
         message = (
-            f"{file} has a bandwidth of 0 for {_pairs(names, blocked)}. Bandwidths must be positive. Leave the cell empty if a "
-            "value is unknown."
+            f"{file} has a bandwidth of 0 for {_describe_pairs(names, blocked)}. Bandwidths must be positive. "
+            "Leave the cell empty if a value is unknown."
         )
         raise Conflict(key, message, str(file))
     values[values == 0] = math.nan
-    if (missing := np.isnan(values) & between).any():
+    missing = np.isnan(values) & between
+    if missing.any():
         values[missing] = np.nanmin(values[between])
         warnings.warn(
-            f"{key}: {file} has no value for {_pairs(names, missing)}. The lowest measured bandwidth is used.",
+            f"{key}: {file} has no value for {_describe_pairs(names, missing)}. The lowest measured bandwidth is used.",
             stacklevel=2,
         )
     return SiteMatrix(names, values)
@@ -186,37 +194,37 @@ def _warn_of_other_unit(key: str, unit: str, header: str, stated: set[str]) -> N
 
 
 def warn_if_implausible(latency_s: np.ndarray, bytes_per_s: np.ndarray) -> None:
-    """Warn if latencies or bandwidths are so large or so small that they were probably given in the wrong unit.
-
-    The arguments are matrices of one-way latencies and of bandwidths between all pairs of sites (locations).
-    """
+    """Warn if the matrices of latencies or bandwidths between sites seem to be in another unit."""
     between = ~np.eye(len(latency_s), dtype=bool)
-    latency_s, bytes_per_s = latency_s[between], bytes_per_s[between]
-    (shortest_s, longest_s), (slowest, fastest) = PLAUSIBLE_LATENCY_S, PLAUSIBLE_BYTES_PER_S
-    found = []
+    latency_s = latency_s[between]
+    bytes_per_s = bytes_per_s[between]
+    shortest_s, longest_s = PLAUSIBLE_LATENCY_S
+    slowest, fastest = PLAUSIBLE_BYTES_PER_S
+    messages = []
     if latency_s.max() > longest_s:
-        found.append(
+        messages.append(
             f"latency_s: A one-way latency of {latency_s.max():.3g} s is implausible. Are these milliseconds?"
         )
     elif 0 < latency_s.max() < shortest_s:
-        found.append(
+        messages.append(
             f"latency_s: One-way latencies of at most {latency_s.max():.3g} s are implausible. Check the unit."
         )
     limit = np.where(latency_s > WIDE_AREA_LATENCY_S, WIDE_AREA_BYTES_PER_S, fastest)
-    if (high := np.isfinite(bytes_per_s) & (bytes_per_s > limit)).any():
-        gigabits = bytes_per_s[high].max() * 8e-9
-        found.append(
+    is_too_fast = np.isfinite(bytes_per_s) & (bytes_per_s > limit)
+    if is_too_fast.any():
+        gigabits = bytes_per_s[is_too_fast].max() * 8e-9
+        messages.append(
             f"bandwidth_bytes_per_s: {gigabits:.3g} Gb/s over this distance is implausible. Are these bits, not bytes?"
         )
     elif bytes_per_s.min() < slowest:
-        found.append(
+        messages.append(
             f"bandwidth_bytes_per_s: {bytes_per_s.min():.3g} bytes/s is implausible. Are these Mb/s or Gb/s?"
         )
-    for message in found:
+    for message in messages:
         warnings.warn(f"links.{message}", stacklevel=2)
 
 
-def _pairs(names: Sequence[str], chosen: np.ndarray) -> str:
+def _describe_pairs(names: Sequence[str], chosen: np.ndarray) -> str:
     pairs = np.argwhere(np.triu(chosen | chosen.T))
     more = f" and {len(pairs) - 3} more pairs" if len(pairs) > 3 else ""
     return ", ".join(f"{names[i]} to {names[j]}" for i, j in pairs[:3]) + more
@@ -233,14 +241,13 @@ def _read_matrix(
     *,
     zero_is_missing: bool = False,
 ) -> tuple[tuple[str, ...], np.ndarray, str]:
-    """Read a CSV file of latencies or bandwidths between sites (locations) into a square matrix.
+    """Return a file's sites, its matrix of values, and the header of the values if there is one.
 
-    Returns:
-        A tuple of the names of the sites, the matrix, and the name of the column that held the values (``""`` if it has none).
-        The values keep the file's unit. Pairs of sites that were measured in neither direction are NaN.
+    The values keep the file's unit, and are NaN for pairs that were measured in neither direction.
     """
     rows = read_rows(file, key)
-    if uneven := [row for row in rows[1:] if len(row) != len(rows[-1])]:
+    uneven = [row for row in rows[1:] if len(row) != len(rows[-1])]
+    if uneven:
         message = (
             f"The row {uneven[0]} in {file} has {len(uneven[0])} cells, but the last row has {len(rows[-1])}. Give all rows the "
             "same number of cells."
@@ -250,15 +257,37 @@ def _read_matrix(
     header = ""
     if entries is None:
         entries, header = _pair_entries(key, rows, keywords, column, source, target)
-    found = list(dict.fromkeys(name for side in (0, 1) for entry in entries for name in [entry[side]]))
-    names = tuple(found if sites is None else sites)
+    names = _site_names(key, file, entries, sites)
+    values, is_zero = _median_matrix(key, file, entries, names, zero_is_missing)
+
+    is_unmeasured = (np.isnan(values) | np.eye(len(names), dtype=bool)).all(axis=0)
+    has_only_zeros = is_unmeasured & (is_zero | is_zero.T).any(axis=0)
+    if sites is None and has_only_zeros.any():
+        left_out = ", ".join(names[site] for site in np.flatnonzero(has_only_zeros))
+        warnings.warn(
+            f"{key}: These sites have only zeros in {file} and are left out: {left_out}.", stacklevel=3
+        )
+        kept = np.flatnonzero(~has_only_zeros)
+        names = tuple(names[site] for site in kept)
+        values = values[np.ix_(kept, kept)]
+    return names, values, header
+
+
+def _site_names(
+    key: str, file: str | os.PathLike, entries: list[_Entry], sites: Sequence[str] | None
+) -> tuple[str, ...]:
+    """Return the requested sites, which must occur in the file, or by default all of its sites."""
+    senders = [sender for sender, _, _ in entries]
+    receivers = [receiver for _, receiver, _ in entries]
+    in_file = list(dict.fromkeys(senders + receivers))
+    names = tuple(in_file if sites is None else sites)
     for name in names:
-        if name not in found:
+        if name not in in_file:
             raise InvalidInput(
                 "graph.sites",
                 name,
                 f"the name of a site (location) that occurs in {file}",
-                suggest(name, found),
+                suggest(name, in_file),
             )
     if not 2 <= len(names) <= MOST_SITES:
         message = (
@@ -266,6 +295,13 @@ def _read_matrix(
             "Use another file, or select sites with graph.sites."
         )
         raise Conflict(key, message, str(file))
+    return names
+
+
+def _median_matrix(
+    key: str, file: str | os.PathLike, entries: list[_Entry], names: Sequence[str], zero_is_missing: bool
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return each pair's median, or that of the opposite direction, and a mask of ignored zeros."""
     index = {name: k for k, name in enumerate(names)}
     samples: dict[tuple[int, int], list[float]] = {}
     zeros = np.zeros((len(names), len(names)), bool)
@@ -281,7 +317,8 @@ def _read_matrix(
                 samples.setdefault((index[sender], index[receiver]), []).append(value)
     if zeros.any():
         warnings.warn(
-            f"{key}: {file} has 0 for {_pairs(names, zeros)}, which is read as not measured.", stacklevel=3
+            f"{key}: {file} has 0 for {_describe_pairs(names, zeros)}, which is read as not measured.",
+            stacklevel=4,
         )
     if all(i == j for i, j in samples):
         message = (
@@ -292,61 +329,58 @@ def _read_matrix(
     values = np.full((len(names), len(names)), math.nan)
     for pair, repeated in samples.items():
         values[pair] = repeated[0] if len(repeated) == 1 else np.median(repeated)
-    values = np.where(np.isnan(values), values.T, values)
-    is_unmeasured = (np.isnan(values) | np.eye(len(names), dtype=bool)).all(axis=0) & (zeros | zeros.T).any(
-        axis=0
-    )
-    if sites is None and is_unmeasured.any():
-        left_out = ", ".join(names[site] for site in np.flatnonzero(is_unmeasured))
-        warnings.warn(
-            f"{key}: These sites have only zeros in {file} and are left out: {left_out}.", stacklevel=3
-        )
-        names = tuple(names[site] for site in np.flatnonzero(~is_unmeasured))
-        values = values[np.ix_(~is_unmeasured, ~is_unmeasured)]
-    return names, values, header
+    return np.where(np.isnan(values), values.T, values), zeros
 
 
-def _matrix_entries(rows: list[list[str]], sites: Sequence[str] | None) -> list[tuple[str, str, str]] | None:
-    """Interpret the rows of a CSV file as a matrix of measurements between sites (locations), with or without site names.
-
-    Returns:
-        A tuple ``(sending site, receiving site, text of the cell)`` for each cell, or None if the rows do not form a matrix.
-    """
-
-    def is_numeric(cells: Sequence[str]) -> bool:
-        return all(number_in(cell) is not None for cell in cells)
-
-    first, width, labels = rows[0], len(rows[-1]), [row[0] for row in rows[1:]]
-    columns = first[len(first) - width + 1 :]  # The corner cell may be left out.
-    # A list of pairs names sites in its second column, or has a header that names a column of targets.
-    has_targets = any(header_words(cell) & _TARGETS for cell in columns)
-    has_only_names = all(number_in(name) is None for name in (*columns, *labels))
-    is_labeled = has_only_names and not has_targets and all(is_numeric(row[1:]) for row in rows[1:])
-    is_labeled |= set(columns) <= set(labels) or set(labels) <= set(columns)
-    if is_numeric(first):  # Without its diagonal, a symmetric matrix looks like one whose labels are numbers.
-        is_labeled &= not first[0] and any(
-            labels == [str(k + base) for k in range(len(labels))] for base in (0, 1)
-        )
-    if labels and is_labeled and len(set(labels)) == len(labels):
-        senders, receivers, body = labels, columns, [row[1:] for row in rows[1:]]
-    elif len(rows) == width == len(first) and all(map(is_numeric, rows)):
-        named = sites is not None and len(sites) == width
-        senders = receivers = list(sites or ()) if named else [str(k) for k in range(width)]
-        body = rows
-    elif len(rows) - 1 == width == len(first) and all(map(is_numeric, rows[1:])):
-        if any(header_words(cell) & _SOURCES for cell in first):
-            return None
-        senders, receivers, body = first, first, rows[1:]
-    elif len(rows) + 1 == width == len(first) and all(is_numeric(row[1:]) for row in rows):
-        senders = receivers = [row[0] for row in rows]
-        body = [row[1:] for row in rows]
-    else:
+def _matrix_entries(rows: list[list[str]], sites: Sequence[str] | None) -> list[_Entry] | None:
+    """Read rows as a matrix with or without labels, or return None if they are not one."""
+    header = rows[0]
+    width = len(rows[-1])
+    row_labels = [row[0] for row in rows[1:]]
+    column_labels = header[len(header) - width + 1 :]  # The corner cell may be left out.
+    if _has_both_labels(rows, row_labels, column_labels):
+        return _cells(row_labels, column_labels, [row[1:] for row in rows[1:]])
+    if len(header) != width:
         return None
-    if len(receivers) != len(body[0]):
+    if len(rows) == width and all(map(_is_numeric, rows)):  # No labels.
+        if sites is None or len(sites) != width:
+            sites = [str(index) for index in range(width)]
+        return _cells(sites, sites, rows)
+    if len(rows) == width + 1 and all(map(_is_numeric, rows[1:])):  # Only the columns have labels.
+        is_list_of_pairs = any(header_words(cell) & _SOURCES for cell in header)
+        return None if is_list_of_pairs else _cells(header, header, rows[1:])
+    if len(rows) == width - 1 and all(_is_numeric(row[1:]) for row in rows):  # Only the rows have labels.
+        names = [row[0] for row in rows]
+        return _cells(names, names, [row[1:] for row in rows])
+    return None
+
+
+def _has_both_labels(rows: list[list[str]], row_labels: list[str], column_labels: list[str]) -> bool:
+    """Return whether the first column and the first row of a file hold the names of sites."""
+    if not row_labels or len(set(row_labels)) < len(row_labels):
+        return False
+    if _is_numeric(rows[0]):  # Without its diagonal, a symmetric matrix looks like one labeled by numbers.
+        numbers = [str(number) for number in range(len(row_labels) + 1)]
+        if rows[0][0] or row_labels not in (numbers[:-1], numbers[1:]):
+            return False
+    if set(column_labels) <= set(row_labels) or set(row_labels) <= set(column_labels):
+        return True
+    # A list of pairs names sites in its second column, or has a header that names a column of targets.
+    has_targets = any(header_words(cell) & _TARGETS for cell in column_labels)
+    has_only_names = all(number_in(name) is None for name in (*column_labels, *row_labels))
+    return has_only_names and not has_targets and all(_is_numeric(row[1:]) for row in rows[1:])
+
+
+def _is_numeric(cells: Sequence[str]) -> bool:
+    return all(number_in(cell) is not None for cell in cells)
+
+
+def _cells(senders: Sequence[str], receivers: Sequence[str], matrix: list[list[str]]) -> list[_Entry] | None:
+    if len(receivers) != len(matrix[0]):
         return None
     return [
         (sender, receiver, cell)
-        for sender, row in zip(senders, body, strict=True)
+        for sender, row in zip(senders, matrix, strict=True)
         for receiver, cell in zip(receivers, row, strict=True)
     ]
 
@@ -358,22 +392,9 @@ def _pair_entries(
     column: str | None,
     source: str | None,
     target: str | None,
-) -> tuple[list[tuple[str, str, str]], str]:
-    """Extract latency or bandwidth measurements from a CSV file that has one row for each pair of sites (locations).
-
-    Args:
-        key: The name of the setting that gave the file, for error messages.
-        rows: The cells of the file, row by row.
-        keywords: Words that identify the column of measurements if they occur in its header.
-        column: The header of the column of measurements, or None to detect it.
-        source: The header of the column of sending sites, or None to detect it.
-        target: The header of the column of receiving sites, or None to detect it.
-
-    Returns:
-        A pair ``(entries, header)``. Each entry is a tuple of three strings: the sending site, the receiving site and the
-        measurement. ``header`` is the header of the column of measurements, or ``""`` if the file has no header row.
-    """
-    header, body = rows[0], rows[1:]
+) -> tuple[list[_Entry], str]:
+    """Read one measurement per row, and also return the header of the values if there is one."""
+    header, *body = rows
     if (
         len(header) == len(rows[-1]) == 3
         and number_in(header[2]) is not None
@@ -387,18 +408,35 @@ def _pair_entries(
         )
         raise Conflict(key, message, header[:5])
 
-    def having(wanted: set[str], among: Sequence[int]) -> list[int]:
-        return [k for k in among if header_words(header[k]) & wanted]
+    sender, receiver, value = _pair_columns(key, rows, keywords, column, source, target)
+    return [(row[sender], row[receiver], row[value]) for row in body], header[value]
 
-    def chosen(name: str, given: str | None, default: int) -> int:
-        return default if given is None else header.index(check_choice(f"{key}.{name}", given, header))
 
-    every = range(len(header))
-    numeric = [k for k in every if any(row[k] for row in body) and number_in(body[0][k]) is not None]
-    texts = [k for k in every if k not in numeric]
+def _pair_columns(
+    key: str,
+    rows: list[list[str]],
+    keywords: set[str],
+    column: str | None,
+    source: str | None,
+    target: str | None,
+) -> tuple[int, int, int]:
+    """Return the columns of senders, receivers and values, guessing those that are not named."""
+    header, *body = rows
+
+    def having(words: set[str], among: Sequence[int]) -> list[int]:
+        return [k for k in among if header_words(header[k]) & words]
+
+    def choose(setting: str, name: str | None, guesses: list[int]) -> int:
+        if name is None:
+            return guesses[0]
+        return header.index(check_choice(f"{key}.{setting}", name, header))
+
+    columns = range(len(header))
+    numeric = [k for k in columns if any(row[k] for row in body) and number_in(body[0][k]) is not None]
+    texts = [k for k in columns if k not in numeric]
     fallback = texts if len(texts) >= 2 else [0, 1]
-    sender = chosen("source", source, [*having(_SOURCES, every), fallback[0]][0])
-    receiver = chosen("target", target, [*having(_TARGETS, every), fallback[1]][0])
+    sender = choose("source", source, having(_SOURCES, columns) or fallback)
+    receiver = choose("target", target, having(_TARGETS, columns) or fallback[1:])
     candidates = [k for k in numeric if k not in (sender, receiver)]
     for wanted in (keywords, {"avg", "average", "mean", "median", "p50"}):
         candidates = having(wanted, candidates) or candidates
@@ -408,5 +446,4 @@ def _pair_entries(
             f"{', '.join(sorted(header))}."
         )
         raise Conflict(f"{key}.column", message)
-    value = chosen("column", column, [*candidates, 0][0])
-    return [(row[sender], row[receiver], row[value]) for row in body], header[value]
+    return sender, receiver, choose("column", column, candidates)

@@ -48,7 +48,8 @@ class OpticalUnitNode:
                 self.device,
                 "a string that names an optical processing unit in decentral.cluster.OPTICAL_UNITS",
             )
-        device, rate = optical_unit(self.device), self.bandwidth_bytes_per_s
+        device = optical_unit(self.device)
+        rate = self.bandwidth_bytes_per_s
         serves = sorted(check_integer("cluster.optical_units.serves", worker, 0) for worker in self.serves)
         if not serves or len(set(serves)) < len(serves):
             message = (
@@ -97,7 +98,8 @@ def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[Optica
     """
     devices = [1] * devices if isinstance(devices, int) else devices
     units: list[OpticalUnitNode] = []
-    for entry in given if isinstance(given, list | tuple) else [given]:
+    entries = given if isinstance(given, list | tuple) else [given]
+    for entry in entries:
         if isinstance(entry, OpticalUnitNode):
             units.append(entry)
         elif isinstance(entry, Mapping):
@@ -123,8 +125,8 @@ def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[Optica
 
 
 def _several(
-    ends: np.ndarray,
-    first: int,
+    device_ends: np.ndarray,
+    first_number: int,
     /,
     device: str,
     name: str | None = None,
@@ -134,7 +136,7 @@ def _several(
     latency_s: float = 0.0,
     bandwidth_bytes_per_s: float | None = None,
 ) -> list[OpticalUnitNode]:
-    """Create the OPUs of one table, numbered from ``first``, given the workers' cumulative numbers of devices."""
+    """Create the OPUs of one table, given the workers' cumulative numbers of devices."""
     if [serves, count, devices_per_unit].count(None) < 2:
         message = (
             "An entry sets more than one of the keys serves, count and devices_per_unit, which are alternative ways to assign "
@@ -146,23 +148,34 @@ def _several(
             raise InvalidInput("cluster.optical_units.serves", serves, "a list of worker indices")
         blocks = [serves]
     else:
-        total = int(ends[-1])
-        if devices_per_unit is not None:
-            size = check_integer("cluster.optical_units.devices_per_unit", devices_per_unit, 1)
-            count = math.ceil(total / size)
-        count = check_integer("cluster.optical_units.count", 1 if count is None else count, 1, MOST_UNITS)
-        size, larger = (devices_per_unit, 0) if devices_per_unit else divmod(total, count)
-        numbers = np.arange(count + 1)
-        # With more OPUs than devices, consecutive OPUs start at the same device.
-        starts = numbers * size + np.minimum(numbers, larger) if size else numbers * total // count
-        first_workers = np.searchsorted(ends, starts[:-1], side="right")
-        last_workers = np.searchsorted(ends, np.clip(starts[1:], starts[:-1] + 1, total))
-        blocks = [range(low, high + 1) for low, high in zip(first_workers, last_workers, strict=True)]
+        blocks = _served_workers(device_ends, count, devices_per_unit)
     if name is None:
-        names = [f"unit {first + k}" for k in range(len(blocks))]
+        names = [f"unit {first_number + k}" for k in range(len(blocks))]
+    elif len(blocks) > 1:
+        names = [f"{name} {k}" for k in range(len(blocks))]
     else:
-        names = [f"{name} {k}" for k in range(len(blocks))] if len(blocks) > 1 else [name]
+        names = [name]
     return [
         OpticalUnitNode(name, device, tuple(block), latency_s, bandwidth_bytes_per_s)
         for name, block in zip(names, blocks, strict=True)
     ]
+
+
+def _served_workers(device_ends: np.ndarray, count: int | None, devices_per_unit: int | None) -> list[range]:
+    """Divide the devices among the OPUs, and return the workers that own each OPU's devices."""
+    n_devices = int(device_ends[-1])
+    if devices_per_unit is not None:
+        devices_per_unit = check_integer("cluster.optical_units.devices_per_unit", devices_per_unit, 1)
+        count = math.ceil(n_devices / devices_per_unit)
+    count = check_integer("cluster.optical_units.count", 1 if count is None else count, 1, MOST_UNITS)
+    units = np.arange(count + 1)
+    if devices_per_unit:
+        starts = units * devices_per_unit
+    elif count <= n_devices:
+        size, remainder = divmod(n_devices, count)
+        starts = units * size + np.minimum(units, remainder)
+    else:  # Consecutive OPUs start at the same device.
+        starts = units * n_devices // count
+    first_workers = np.searchsorted(device_ends, starts[:-1], side="right")
+    last_workers = np.searchsorted(device_ends, np.clip(starts[1:], starts[:-1] + 1, n_devices))
+    return [range(first, last + 1) for first, last in zip(first_workers, last_workers, strict=True)]

@@ -7,7 +7,7 @@ import os
 import warnings
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import NamedTuple
 
 from decentral import files
 from decentral.cluster.csv_cells import header_words, number_in, read_rows
@@ -17,12 +17,19 @@ __all__ = ["read_outages"]
 
 TIME_UNITS = {"ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 _KEY = "faults.trace"
-_SPOT_EVENTS, _FAULT_EVENTS = ("add", "remove"), ("fault_start", "fault_end")
+_SPOT_EVENTS = ("add", "remove")
+_FAULT_EVENTS = ("fault_start", "fault_end")
 _COLUMNS = ({"worker", "node", "machine", "site", "host"}, {"from", "start", "begin"}, {"until", "end", "to"})
 
 Intervals = list[tuple[float, float]]
-Event = tuple[float, str, str]
-"""An entry of an outage trace, as a tuple of the time, the kind of event and the name of the machine."""
+
+
+class Event(NamedTuple):
+    """An entry of an outage trace, with the time in the file's unit."""
+
+    time: float
+    kind: str
+    machine: str
 
 
 def read_outages(
@@ -87,19 +94,19 @@ def read_outages(
         )
         raise Conflict(f"{_KEY}.unit", message, unit)
     factor = TIME_UNITS[check_choice(f"{_KEY}.unit", unit or header_unit, TIME_UNITS)] * time_scale
-    if events and events[0][1] in _SPOT_EVENTS:
+    if events and events[0].kind in _SPOT_EVENTS:
         if machines is not None:
             message = (
                 f"machines = {machines} cannot be used with {file}, because that file lists additions and removals of spot "
                 "instances, which determine the number of machines. Remove the setting machines."
             )
             raise Conflict(f"{_KEY}.machines", message, machines)
-        places = _empty_places(events)
-        if len(places) < workers:
+        by_machine = _spot_outages(events)
+        if len(by_machine) < workers:
             _warn(
-                f"{file} has at most {len(places)} instances at once, so some of the {workers} workers fail together."
+                f"{file} has at most {len(by_machine)} instances at once, so some of the {workers} workers fail together."
             )
-        by_worker = [places[worker * len(places) // workers] for worker in range(workers)]
+        by_worker = [by_machine[worker * len(by_machine) // workers] for worker in range(workers)]
     else:
         by_worker = _assign(outages | _fault_intervals(events), workers, machines, sites, file)
     down = sorted(
@@ -117,8 +124,8 @@ def _warn(message: str) -> None:
     warnings.warn(f"{_KEY}: {message}", stacklevel=3)
 
 
-def _time(value: Any, row: Any) -> float:
-    time = number_in(str(value))
+def _time(cell: str, row: list[str]) -> float:
+    time = number_in(cell)
     if time is None or not 0 <= time < 1e20:
         raise InvalidInput(
             _KEY, row, "a row whose times are numbers of at least 0", "Correct this row of the outage file."
@@ -127,35 +134,46 @@ def _time(value: Any, row: Any) -> float:
 
 
 def _read(file: str | os.PathLike) -> tuple[list[Event], dict[str, Intervals], str | None]:
-    """Parse a file of recorded outages, which lists either events (such as the start of a fault) or whole outages.
+    """Return a file's sorted events or else its outages by machine, and its header's unit of time."""
+    header, rows = _header_and_rows(file)
+    unit = _header_unit(header)
+    for kinds in (_SPOT_EVENTS, _FAULT_EVENTS):
+        if rows and rows[0][1] in kinds:
+            events = [Event(_time(row[0], row), check_choice(_KEY, row[1], kinds), row[2]) for row in rows]
+            return sorted(events, key=lambda event: event.time), {}, unit
+    return [], _listed_outages(header, rows), unit
 
-    Returns:
-        A tuple ``(events, outages, unit)``. ``events`` holds tuples ``(time, event type, machine)`` in order of time, and
-        ``outages`` maps each machine to its ``(start, end)`` intervals. Only the one that matches the file's format is filled.
-        ``unit`` is the unit of time in the file's header, or None.
-    """
-    header: list[str] = []
+
+def _json_rows(file: str | os.PathLike) -> list[list[str]]:
+    records = files.read_json(file, _KEY, "a JSON file")
+    keys = ("event_time", "event_type", "node_id")
+    if not isinstance(records, list) or not all(
+        isinstance(record, dict) and record.keys() >= set(keys) for record in records
+    ):
+        allowed = f"a JSON file that holds a list of objects, each with the keys {', '.join(keys)}"
+        raise InvalidInput(_KEY, str(file), allowed, "The contents of this file have a different structure.")
+    return [[str(record[key]) for key in keys] for record in records]
+
+
+def _header_and_rows(file: str | os.PathLike) -> tuple[list[str], list[list[str]]]:
+    """Return the header, which may be empty, and rows of at least three cells."""
     if str(file).lower().endswith(".json"):
-        records, keys = files.read_json(file, _KEY, "a JSON file"), ("event_time", "event_type", "node_id")
-        if not isinstance(records, list) or not all(
-            isinstance(one, dict) and one.keys() >= set(keys) for one in records
-        ):
-            allowed = f"a JSON file that holds a list of objects, each with the keys {', '.join(keys)}"
-            raise InvalidInput(
-                _KEY, str(file), allowed, "The contents of this file have a different structure."
-            )
-        rows = [[str(record[key]) for key in keys] for record in records]
-    else:
-        rows = read_rows(file, _KEY)
-        if all(cell and number_in(cell) is None for cell in rows[0]):
-            header, rows = rows[0], rows[1:]
-    if short := [row for row in rows if len(row) < max(len(header), 3)]:
+        return [], _json_rows(file)
+    rows = read_rows(file, _KEY)
+    has_header = all(cell and number_in(cell) is None for cell in rows[0])
+    header = rows.pop(0) if has_header else []
+    short = [row for row in rows if len(row) < max(len(header), 3)]
+    if short:
         raise InvalidInput(
             _KEY,
             short[0],
             "complete rows with the columns (worker, from, until) or (time, event, machine)",
             "This row of the outage file has too few cells.",
         )
+    return header, rows
+
+
+def _header_unit(header: list[str]) -> str | None:
     units = {word for cell in header for word in header_words(cell) if word in TIME_UNITS}
     if len(units) > 1:
         raise InvalidInput(
@@ -164,42 +182,42 @@ def _read(file: str | os.PathLike) -> tuple[list[Event], dict[str, Intervals], s
             "a CSV header whose columns all use the same unit of time",
             "The header of the outage file names several units.",
         )
-    unit = min(units, default=None)
-    for kinds in (_SPOT_EVENTS, _FAULT_EVENTS):
-        if rows and rows[0][1] in kinds:
-            events = [(_time(row[0], row), check_choice(_KEY, row[1], kinds), row[2]) for row in rows]
-            return sorted(events, key=lambda event: event[0]), {}, unit
-    columns = [
-        next((k for k, cell in enumerate(header) if header_words(cell) & keywords), None)
-        for keywords in _COLUMNS
-    ]
-    if header and None in columns:
-        raise InvalidInput(
-            _KEY,
-            header,
-            "a CSV header with the columns worker, from and until",
-            "At least one of these columns is missing in the outage file.",
-        )
+    return min(units, default=None)
+
+
+def _find_column(header: list[str], keywords: set[str]) -> int:
+    for index, cell in enumerate(header):
+        if header_words(cell) & keywords:
+            return index
+    raise InvalidInput(
+        _KEY,
+        header,
+        "a CSV header with the columns worker, from and until",
+        "At least one of these columns is missing in the outage file.",
+    )
+
+
+def _listed_outages(header: list[str], rows: list[list[str]]) -> dict[str, Intervals]:
+    """Group the rows (worker, from, until) by machine."""
+    columns = [_find_column(header, keywords) for keywords in _COLUMNS] if header else range(3)
     outages: dict[str, Intervals] = {}
     for row in rows:
-        name, begin, until = (row[k or 0] for k in columns) if header else row[:3]
-        interval = _time(begin, row), math.inf if until in ("", "inf") else _time(until, row)
-        if interval[1] < interval[0]:
+        name, from_cell, until_cell = (row[column] for column in columns)
+        begin = _time(from_cell, row)
+        until = math.inf if until_cell in ("", "inf") else _time(until_cell, row)
+        if until < begin:
             raise InvalidInput(
                 _KEY,
                 row,
                 "an outage that ends after it starts",
                 "Correct the times in this row of the outage file.",
             )
-        outages.setdefault(name, []).append(interval)
-    return [], outages, unit
+        outages.setdefault(name, []).append((begin, until))
+    return outages
 
 
 def _fault_intervals(events: Iterable[Event]) -> dict[str, Intervals]:
-    """Convert recorded starts and ends of faults to a dict from each machine's name to its ``(start, end)`` outages.
-
-    Faults may overlap. A machine is down while at least one of its faults lasts.
-    """
+    """Return each machine's outages. It is down while at least one of its faults lasts."""
     outages: dict[str, Intervals] = {}
     active: Counter[str] = Counter()
     for time, kind, name in events:
@@ -217,23 +235,13 @@ def _fault_intervals(events: Iterable[Event]) -> dict[str, Intervals]:
     return outages
 
 
-def _empty_places(events: Iterable[Event]) -> list[Intervals]:
-    """Convert a log of cloud spot instances that come and go to the outages of a fixed number of machines.
-
-    A simulation needs a fixed set of workers, so each added instance is assigned to a vacant machine. A machine is down while it
-    has no instance. The number of machines is the peak number of simultaneous instances.
-
-    Args:
-        events: Tuples ``(time, "add" or "remove", name of the instance)``, in order of time.
-
-    Returns:
-        For each machine, a list of the ``(start, end)`` intervals in which it is down.
-    """
-    places: list[Intervals] = []
-    empty: deque[int] = deque()
-    taken: dict[str, int] = {}
+def _spot_outages(events: Iterable[Event]) -> list[Intervals]:
+    """Place each spot instance on the longest vacant machine, and return each machine's vacancies."""
+    outages: list[Intervals] = []
+    vacant: deque[int] = deque()
+    machine_of: dict[str, int] = {}
     for time, kind, name in events:
-        if (kind == "add") == (name in taken):
+        if (kind == "add") == (name in machine_of):
             raise InvalidInput(
                 _KEY,
                 f"{time:g},{kind},{name}",
@@ -241,63 +249,51 @@ def _empty_places(events: Iterable[Event]) -> list[Intervals]:
                 "This row of the outage file adds an instance that is already running, or removes one that is not.",
             )
         if kind == "remove":
-            empty.append(taken.pop(name))
-            places[empty[-1]].append((time, math.inf))
+            vacant.append(machine_of.pop(name))
+            outages[vacant[-1]].append((time, math.inf))
             continue
-        if not empty:
-            empty.append(len(places))
-            places.append([(0.0, math.inf)])
-        place = taken[name] = empty.popleft()
-        places[place][-1] = (places[place][-1][0], time)
-    return places
+        if not vacant:
+            vacant.append(len(outages))
+            outages.append([(0.0, math.inf)])
+        machine = machine_of[name] = vacant.popleft()
+        outages[machine][-1] = (outages[machine][-1][0], time)
+    return outages
 
 
 def _assign(
-    outages: Mapping[str, Intervals], workers: int, machines: int | None, sites: Sequence[str], file: Any
+    outages: Mapping[str, Intervals],
+    workers: int,
+    machines: int | None,
+    sites: Sequence[str],
+    file: str | os.PathLike,
 ) -> list[Intervals]:
-    """Decide which of the machines in a file of recorded outages each simulated worker replays.
-
-    The mapping depends on the machines' names:
-
-    1. If all names are integers, they are the workers' indices.
-    2. Otherwise, if some names are locations of workers, each worker gets the outages of its location.
-    3. Otherwise, the workers get an evenly spaced sample of the machines, sorted by name.
-
-    Args:
-        outages: The ``(start, end)`` intervals in which each named machine was down.
-        workers: The number of workers.
-        machines: The number of observed machines, including those that never failed, or None. Giving it forces rule 3.
-        sites: The name of each worker's location.
-        file: The file, which is named in warnings.
-
-    Returns:
-        For each worker, the list of the ``(start, end)`` intervals in which it is down.
-    """
+    """Return each worker's outages, matching machines by index, by site, or else evenly by name."""
     if machines is None and all(name.isdecimal() for name in outages):
         numbered = {name.lstrip("0") or "0": intervals for name, intervals in outages.items()}
-        found = [numbered.pop(str(worker), []) for worker in range(workers)]
+        by_worker = [numbered.pop(str(worker), []) for worker in range(workers)]
         if numbered:
             _warn(
                 f"The run has workers 0 to {workers - 1}, so the outages of {len(numbered)} other workers in {file} are not used."
             )
-        return found
+        return by_worker
     if machines is None and outages.keys() & set(sites):
-        if others := sorted(outages.keys() - set(sites)):
+        others = sorted(outages.keys() - set(sites))
+        if others:
             _warn(
                 f"No worker is at {', '.join(others[:5])}, so the outages that {file} lists there are not used."
             )
         return [outages.get(site, []) for site in sites]
     # The order of the file would favor the machines that fail first.
     names = sorted(outages)
-    total = (
-        len(names) if machines is None else check_integer(f"{_KEY}.machines", machines, max(len(names), 1))
-    )
+    total = len(names)
+    if machines is not None:
+        total = check_integer(f"{_KEY}.machines", machines, max(len(names), 1))
     if total < workers:
         _warn(f"{file} has {total} machines, so {workers - total} of the {workers} workers never fail.")
         total = workers
     # The workers get the same share of machines that never failed as the whole trace has.
     failing = round(workers * len(names) / total)
-    found = [[] for _ in range(workers)]
+    by_worker = [[] for _ in range(workers)]
     for k in range(failing):
-        found[k * workers // failing] = outages[names[k * len(names) // failing]]
-    return found
+        by_worker[k * workers // failing] = outages[names[k * len(names) // failing]]
+    return by_worker

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -35,13 +35,13 @@ class Prices:
 
     def of_devices(self, seconds: float) -> float | None:
         """Return the price of renting all devices for ``seconds``, or None if it is not known. Outages are paid for too."""
-        return (
-            None
-            if self.device_hour is None
-            else float(np.dot(self.devices, self.device_hour)) * seconds / 3600
-        )
+        if self.device_hour is None:
+            return None
+        return float(np.dot(self.devices, self.device_hour)) * seconds / 3600
 
-    def of_traffic(self, sent_bytes: float, routes: Any = None, server_site: int = 0) -> float | None:
+    def of_traffic(
+        self, sent_bytes: float, routes: Sequence[np.ndarray] | None = None, server_site: int = 0
+    ) -> float | None:
         """Return the price of the traffic between sites (such as data centers), or None if it is not known.
 
         Args:
@@ -54,15 +54,15 @@ class Prices:
         """
         if self.traffic_gb is None:
             return None
-        n, sites = len(self.sites), np.array([*self.sites, server_site])
+        n = len(self.sites)
+        sites = np.array([*self.sites, server_site])
         if routes is None:
             order = np.argsort(self.sites, kind="stable")
             routes = order, np.roll(order, -1), np.ones(n)
-        source, target = np.minimum(routes[0], n), np.minimum(routes[1], n)
-        at_server = (
-            self.traffic_gb[self.sites.index(server_site)]
-            if server_site in self.sites
-            else max(self.traffic_gb)
-        )
+        source = np.minimum(routes[0], n)
+        target = np.minimum(routes[1], n)
+        at_server = max(self.traffic_gb)
+        if server_site in self.sites:
+            at_server = self.traffic_gb[self.sites.index(server_site)]
         price = np.array([*self.traffic_gb, at_server])[source] * (sites[source] != sites[target])
         return float(np.average(price, weights=routes[2])) * sent_bytes / 1e9

@@ -54,24 +54,27 @@ _WEYL_1 = np.uint64(0xBB67AE8584CAA73B)
 
 @njit
 def _high_word(a, b):
-    """Return the upper 64 bits of the 128-bit product of two ``uint64`` values.
-
-    This function is needed because Numba has no 128-bit integers.
-    """
-    a_low, a_high = a & _MASK32, a >> _32
-    b_low, b_high = b & _MASK32, b >> _32
+    """Return the upper 64 bits of the product of two uint64 values, as numba has no uint128."""
+    a_low = a & _MASK32
+    a_high = a >> _32
+    b_low = b & _MASK32
+    b_high = b >> _32
     carry = ((a_low * b_low) >> _32) + ((a_high * b_low) & _MASK32) + a_low * b_high
     return a_high * b_high + ((a_high * b_low) >> _32) + (carry >> _32)
 
 
 @njit
 def philox(key_0, key_1, counter_0, counter_1, counter_2, counter_3):
-    """Return one block (four ``uint64`` values) of the Philox4x64-10 generator for a 128-bit key and a 256-bit counter."""
+    """Return one block of Philox4x64-10, which is four uint64 values."""
     for _ in range(10):
-        high_0, low_0 = _high_word(_MULTIPLIER_0, counter_0), _MULTIPLIER_0 * counter_0
-        high_1, low_1 = _high_word(_MULTIPLIER_1, counter_2), _MULTIPLIER_1 * counter_2
-        counter_0, counter_1 = high_1 ^ counter_1 ^ key_0, low_1
-        counter_2, counter_3 = high_0 ^ counter_3 ^ key_1, low_0
+        high_0 = _high_word(_MULTIPLIER_0, counter_0)
+        low_0 = _MULTIPLIER_0 * counter_0
+        high_1 = _high_word(_MULTIPLIER_1, counter_2)
+        low_1 = _MULTIPLIER_1 * counter_2
+        counter_0 = high_1 ^ counter_1 ^ key_0
+        counter_1 = low_1
+        counter_2 = high_0 ^ counter_3 ^ key_1
+        counter_3 = low_0
         key_0 += _WEYL_0
         key_1 += _WEYL_1
     return counter_0, counter_1, counter_2, counter_3
@@ -84,11 +87,7 @@ def _uniform(word):
 
 @njit
 def four_uniforms(seed, purpose, entity_0, entity_1, block):
-    """Return four consecutive uniform numbers in [0, 1) from one random stream, starting at the index ``4 * block``.
-
-    The stream is identified by the run's seed, its purpose (such as message losses), and two integers ``entity_0`` and
-    ``entity_1`` that name a worker or the ends of a link.
-    """
+    """Return the four uniform draws of a stream from the index ``4 * block`` on."""
     words = philox(
         np.uint64(seed),
         np.uint64(purpose),
@@ -101,19 +100,7 @@ def four_uniforms(seed, purpose, entity_0, entity_1, block):
 
 
 def uniform_runs(seed, purpose, entity_0, entity_1, first, draws):
-    """Return consecutive uniform draws from each of R random streams, concatenated stream by stream.
-
-    Args:
-        seed: The seed of the run, with ``0 <= seed < 2**63``.
-        purpose: The :class:`Purpose` of the streams, which says what the numbers are used for, such as compute times.
-        entity_0: The first of the two integers that identify each stream, such as a worker or one end of an edge, shape ``(R,)``.
-        entity_1: The second of these integers, shape ``(R,)``.
-        first: The index of the first draw from each stream, shape ``(R,)``.
-        draws: The number of draws from each stream, shape ``(R,)``.
-
-    Returns:
-        Values in [0, 1), as float64 of shape ``(sum of draws,)``.
-    """
+    """Concatenate :func:`uniforms` for several streams. The last four arguments are arrays."""
     runs = np.stack([entity_0, entity_1, first, draws], axis=1).astype(np.int64, copy=False)
     out = np.empty(runs[:, 3].sum())
     _draw(seed, int(purpose), runs, out)
@@ -122,13 +109,15 @@ def uniform_runs(seed, purpose, entity_0, entity_1, first, draws):
 
 @njit
 def _draw(seed, purpose, runs, out):
+    """Fill ``out`` with the draws of each row (entity_0, entity_1, first, draws) of ``runs``."""
     written = 0
-    for r in range(runs.shape[0]):
+    for run in range(runs.shape[0]):
+        first = runs[run, 2]
         block = (0.0, 0.0, 0.0, 0.0)
-        for count in range(runs[r, 2], runs[r, 2] + runs[r, 3]):
-            if count % 4 == 0 or count == runs[r, 2]:
-                block = four_uniforms(seed, purpose, runs[r, 0], runs[r, 1], count // 4)
-            out[written] = block[count % 4]
+        for index in range(first, first + runs[run, 3]):
+            if index % 4 == 0 or index == first:
+                block = four_uniforms(seed, purpose, runs[run, 0], runs[run, 1], index // 4)
+            out[written] = block[index % 4]
             written += 1
 
 
@@ -196,17 +185,11 @@ def _too_long(horizon_s: float) -> InvalidInput:
 
 
 class _Clocks(NamedTuple):
-    """The parameters and the current state of a set of Poisson clocks.
+    """The arguments of :class:`PoissonClocks`, and the state of each clock.
 
     Attributes:
-        seed: The seed of the random streams.
-        purpose: The :class:`Purpose` of the random streams, which says what the clocks trigger, such as gradients or exchanges.
-        first: The first integer that identifies each clock's stream, int64 of shape ``(clocks,)``.
-        second: The second such integer, int64 of shape ``(clocks,)``.
-        rates_per_s: The ticks per second of each clock, float64 of shape ``(clocks,)``.
-        horizon_s: The latest time of a tick, in seconds.
-        pending_s: The time of each clock's next tick, float64 of shape ``(clocks,)``.
-        drawn: The number of waiting times drawn so far, int64 of shape ``(clocks,)``. If it is 0, ``pending_s`` is not yet valid.
+        pending_s: The time of the next tick, which is valid once ``drawn`` is positive.
+        drawn: The number of waiting times drawn so far.
     """
 
     seed: int
@@ -221,34 +204,37 @@ class _Clocks(NamedTuple):
 
 @njit
 def _ticks(clocks, border_ns, ticks_ns, indices):
-    """Advance a set of Poisson clocks to the time ``border_ns``, and return the number of ticks that were generated.
+    """Write the times and the clocks of the ticks up to ``border_ns``, and return their number.
 
-    The time of each tick is written to the array ``ticks_ns``, and the index of its clock to the array ``indices``.
-
-    If the arrays fill up, the function returns early, and the next call continues where it stopped.
+    If the arrays fill up, the next call continues where this one stopped.
     """
     written = 0
     for clock in range(clocks.drawn.size):
         rate = clocks.rates_per_s[clock]
         if rate <= 0.0:
             continue
-        now, count = clocks.pending_s[clock], clocks.drawn[clock]
-        block, fresh = (0.0, 0.0, 0.0, 0.0), False
-        while count == 0 or (now <= clocks.horizon_s and np.rint(now * 1e9) <= border_ns):
-            if count:
+        now_s = clocks.pending_s[clock]
+        drawn = clocks.drawn[clock]
+        block = (0.0, 0.0, 0.0, 0.0)
+        has_block = False
+        while drawn == 0 or (now_s <= clocks.horizon_s and np.rint(now_s * 1e9) <= border_ns):
+            if drawn:
                 if written == ticks_ns.size:
-                    clocks.pending_s[clock], clocks.drawn[clock] = now, count
+                    clocks.pending_s[clock] = now_s
+                    clocks.drawn[clock] = drawn
                     return written
-                ticks_ns[written], indices[written] = np.int64(np.rint(now * 1e9)), clock
+                ticks_ns[written] = np.int64(np.rint(now_s * 1e9))
+                indices[written] = clock
                 written += 1
-            if count % 4 == 0 or not fresh:
+            if drawn % 4 == 0 or not has_block:
                 block = four_uniforms(
-                    clocks.seed, clocks.purpose, clocks.first[clock], clocks.second[clock], count // 4
+                    clocks.seed, clocks.purpose, clocks.first[clock], clocks.second[clock], drawn // 4
                 )
-                fresh = True
-            now += -np.log1p(-block[count % 4]) / rate
-            count += 1
-        clocks.pending_s[clock], clocks.drawn[clock] = now, count
+                has_block = True
+            now_s += -np.log1p(-block[drawn % 4]) / rate
+            drawn += 1
+        clocks.pending_s[clock] = now_s
+        clocks.drawn[clock] = drawn
     return written
 
 
@@ -270,7 +256,8 @@ class PoissonClocks:
     def __init__(self, seed: int, purpose: Purpose, first, second, rates_per_s, horizon_s: float) -> None:
         first, second = (np.ascontiguousarray(entity, np.int64) for entity in (first, second))
         rates = np.ascontiguousarray(rates_per_s, np.float64)
-        pending_s, drawn = np.zeros(len(rates)), np.zeros(len(rates), np.int64)
+        pending_s = np.zeros(len(rates))
+        drawn = np.zeros(len(rates), np.int64)
         self._clocks = _Clocks(
             int(seed), int(purpose), first, second, rates, float(horizon_s), pending_s, drawn
         )
@@ -292,9 +279,11 @@ class PoissonClocks:
         """
         if border_ns > LONGEST_S * 1e9:
             raise _too_long(border_ns / 1e9)
-        capacity, parts = int(1.05 * expected) + 1024, []
+        capacity = int(1.05 * expected) + 1024
+        parts = []
         while True:
-            ticks_ns, indices = np.empty(capacity, np.int64), np.empty(capacity, np.int32)
+            ticks_ns = np.empty(capacity, np.int64)
+            indices = np.empty(capacity, np.int32)
             written = _ticks(self._clocks, border_ns, ticks_ns, indices)
             parts.append((ticks_ns[:written], indices[:written]))
             if written < capacity:

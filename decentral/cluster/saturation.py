@@ -35,12 +35,7 @@ class SaturationMonitor:
     * Its backlog is at a new maximum for at least the fifth time, and is above the threshold.
     * One of its senders has more than one unfinished message.
 
-    Args:
-        transport: The links of the run.
-        n_workers: The number of workers. Senders and receivers with an index of ``n_workers`` or more are servers.
-        horizon_ns: The simulated time at which the run ends, in nanoseconds.
-        pushes: Whether the workers send one-sided (push) messages to each other, which enables the second test. That test does
-            not suit other protocols, such as pipelines, whose long but bounded bursts must not count as saturation.
+    Only one-sided messages suit the second test, which would mark the bounded bursts of a pipeline.
 
     Attributes:
         next_sample_ns: The time of the next sample. Call :meth:`sample` once all events up to this time have been processed. The
@@ -48,25 +43,33 @@ class SaturationMonitor:
     """
 
     def __init__(self, transport: Transport, n_workers: int, horizon_ns: int, pushes: bool) -> None:
-        self._transport, self._n_workers, self._pushes = transport, n_workers, pushes
+        self._transport = transport
+        self._n_workers = n_workers
+        self._pushes = pushes
         resources = len(transport.table.capacity_bytes_per_s)
         # Uneven intervals keep a periodic backlog from looking like a trend.
         fractions = [(k - k * _GOLDEN_RATIO % 1 / 2) / _SAMPLES for k in range(1, _SAMPLES) if resources]
         self._times_ns = [*(int(horizon_ns * fraction) for fraction in fractions), horizon_ns]
-        self._taken, self.next_sample_ns = 0, self._times_ns[0]
-        self._backlog, self._early_maximum = np.zeros(resources), np.zeros(resources)
-        self._late_minimum, self._always_grew = np.full(resources, np.inf), np.ones(resources, bool)
+        self._n_samples = 0
+        self.next_sample_ns = self._times_ns[0]
+        self._backlog = np.zeros(resources)
+
+        # The state of the first test.
+        self._early_maximum = np.zeros(resources)
+        self._late_minimum = np.full(resources, np.inf)
+        self._always_grew = np.ones(resources, bool)
         self._sent_at_half = self._sent = self._queued = np.zeros(0)
-        self._maximum, self._new_highs = np.zeros(resources), np.zeros(resources, int)
+
+        # The state of the second test.
+        self._maximum = np.zeros(resources)
+        self._new_highs = np.zeros(resources, int)
         # The offered bytes per second and the backlog at the last sample at which the rule for pushed messages held.
-        self._peak_offered, self._peak_backlog = np.zeros(resources), np.zeros(resources)
+        self._peak_offered = np.zeros(resources)
+        self._peak_backlog = np.zeros(resources)
 
     def sample(self) -> bool:
-        """Record the number of queued messages at each link and NIC, and return whether this was the run's last sample.
-
-        Call it when the simulation has reached the time ``next_sample_ns``, which it then advances.
-        """
-        self._taken += 1
+        """Record the backlogs at ``next_sample_ns``, advance it, and return whether the run is over."""
+        self._n_samples += 1
         if len(self._backlog):
             self._sent, self._queued = self._transport.message_counts(self.next_sample_ns)
             backlog = self._transport.table.sum_by_resource(self._queued)
@@ -74,68 +77,66 @@ class SaturationMonitor:
             self._backlog = backlog
             if self._pushes:
                 self._note_peaks()
-            if self._taken <= _SAMPLES // 2:
-                self._early_maximum, self._sent_at_half = np.maximum(self._early_maximum, backlog), self._sent
-            elif self._taken > 3 * _SAMPLES // 4:
+            if self._n_samples <= _SAMPLES // 2:
+                self._early_maximum = np.maximum(self._early_maximum, backlog)
+                self._sent_at_half = self._sent
+            elif self._n_samples > 3 * _SAMPLES // 4:
                 self._late_minimum = np.minimum(self._late_minimum, backlog)
-        if self._taken == len(self._times_ns):
+        if self._n_samples == len(self._times_ns):
             return True
-        self.next_sample_ns = self._times_ns[self._taken]
+        self.next_sample_ns = self._times_ns[self._n_samples]
         return False
 
     def _note_peaks(self) -> None:
-        """Remember which links and network interfaces are overloaded right now, with their load and their queue length.
-
-        The monitor calls this during the run, so that its final warning also covers overloads that have ended by then. A link or
-        interface is overloaded if it is offered more bytes per second than its capacity, and its queue keeps growing.
-        :class:`SaturationMonitor` lists the exact conditions.
-        """
-        table, is_new_high = self._transport.table, self._backlog > self._maximum
-        self._maximum, self._new_highs = (
-            np.maximum(self._maximum, self._backlog),
-            self._new_highs + is_new_high,
-        )
+        """Apply the second test, and remember the load and backlog of the resources that it marks."""
+        table = self._transport.table
+        is_new_high = self._backlog > self._maximum
+        self._maximum = np.maximum(self._maximum, self._backlog)
+        self._new_highs = self._new_highs + is_new_high
         grows = is_new_high & (self._new_highs >= _NEW_HIGHS)
         if not grows.any():
             return
-        offered = table.sum_by_resource(self._sent * table.message_bytes) / (
-            max(self.next_sample_ns, 1) / 1e9
-        )
+        elapsed_s = max(self.next_sample_ns, 1) / 1e9
+        offered = table.sum_by_resource(self._sent * table.message_bytes) / elapsed_s
         sends_ahead = np.bincount(table.source, self._queued)[table.source] > 1
         saturated = (
             grows
             & (offered > table.capacity_bytes_per_s)
-            & (self._backlog > 3 * np.sqrt(table.sum_by_resource(self._sent)))
+            & self._exceeds_threshold()
             & (table.sum_by_resource(self._queued * sends_ahead) > 0)
         )
-        self._peak_offered[saturated], self._peak_backlog[saturated] = (
-            offered[saturated],
-            self._backlog[saturated],
-        )
+        self._peak_offered[saturated] = offered[saturated]
+        self._peak_backlog[saturated] = self._backlog[saturated]
 
     def warning(self) -> str | None:
-        """Return the text of a warning about the most overloaded link or NIC, or None if none is saturated.
-
-        Call it only after the run has ended.
-        """
+        """Return a warning about the most saturated resource of the finished run, or None."""
         if not (self._backlog.any() or self._peak_backlog.any()):
             return None
         table = self._transport.table
-        seconds = max(self._times_ns[-1] - self._times_ns[_SAMPLES // 2 - 1], 1) / 1e9
-        offered = table.sum_by_resource((self._sent - self._sent_at_half) * table.message_bytes) / seconds
+        second_half_s = max(self._times_ns[-1] - self._times_ns[_SAMPLES // 2 - 1], 1) / 1e9
+        offered = (
+            table.sum_by_resource((self._sent - self._sent_at_half) * table.message_bytes) / second_half_s
+        )
         load = offered / table.capacity_bytes_per_s
         saturated = (
             (load > 1)
             & (self._late_minimum > self._early_maximum)
-            & (self._always_grew | (self._backlog > 3 * np.sqrt(table.sum_by_resource(self._sent))))
+            & (self._always_grew | self._exceeds_threshold())
             & (table.sum_by_resource(self._queued > 1) > 0)
         )
-        backlog = self._backlog
-        if not saturated.any():
-            offered, backlog, saturated = self._peak_offered, self._peak_backlog, self._peak_backlog > 0
-            load = offered / table.capacity_bytes_per_s
-        if not saturated.any():
-            return None
+        if saturated.any():
+            return self._warning_text(saturated, offered, self._backlog)
+        if self._peak_backlog.any():
+            return self._warning_text(self._peak_backlog > 0, self._peak_offered, self._peak_backlog)
+        return None
+
+    def _exceeds_threshold(self) -> np.ndarray:
+        return self._backlog > 3 * np.sqrt(self._transport.table.sum_by_resource(self._sent))
+
+    def _warning_text(self, saturated: np.ndarray, offered: np.ndarray, backlog: np.ndarray) -> str:
+        """Describe the worst saturated resource, given each resource's offered bytes/s and backlog."""
+        table = self._transport.table
+        load = offered / table.capacity_bytes_per_s
         worst = int(np.where(saturated, load, 0).argmax())
         name, remedy = self._describe(worst)
         others = int(saturated.sum()) - 1
@@ -148,7 +149,7 @@ class SaturationMonitor:
         )
 
     def _describe(self, resource: int) -> tuple[str, str]:
-        """Return two phrases for a warning: the name of an overloaded link or NIC, and the setting that raises its capacity."""
+        """Return the name of a resource, and the setting that raises its capacity."""
         table = self._transport.table
         as_link, outgoing, incoming = (table.resources == resource).T
         if as_link.any():
@@ -158,7 +159,12 @@ class SaturationMonitor:
                 "the link's bandwidth in cluster.links (or tcp_streams, if a TCP window limits it)",
             )
         users = np.union1d(table.source[outgoing], table.target[incoming]).tolist()
-        kind = "incoming" if not outgoing.any() else "outgoing" if not incoming.any() else "half-duplex"
+        if not outgoing.any():
+            kind = "incoming"
+        elif not incoming.any():
+            kind = "outgoing"
+        else:
+            kind = "half-duplex"
         shared = f" (shared with {len(users) - 1} more)" if len(users) > 1 else ""
         return f"The {kind} NIC of {self._name(users[0])}{shared}", "the NIC's rate in cluster.links"
 

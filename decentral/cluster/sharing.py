@@ -1,6 +1,9 @@
 """Max-min fair sharing of links and NICs, as in flow-level network simulators.
 
 :mod:`decentral.cluster.max_min` describes the model and computes the rates. It is compiled when the first message is sent.
+
+``resources`` has the shape ``(links, 3)``. It holds the indices in ``capacity_bytes_per_s`` of each link, its
+sender's NIC and its receiver's NIC, or ``NO_RESOURCE``.
 """
 
 from __future__ import annotations
@@ -19,51 +22,34 @@ NO_RESOURCE = -1
 
 
 def uncontended_bytes_per_s(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.ndarray:
-    """Return the rate of each link when no other link is in use.
-
-    This rate is the smallest of three capacities: that of the link, of the sender's NIC and of the receiver's NIC.
-
-    Args:
-        resources: For each link, the indices in ``capacity_bytes_per_s`` of the link itself, its sender's NIC and its receiver's
-            NIC, shape ``(links, 3)``. ``NO_RESOURCE`` marks an unlimited capacity.
-        capacity_bytes_per_s: The capacities of the links and NICs. Unlimited capacities are left out.
-
-    Returns:
-        The rates in bytes per second, shape ``(links,)``.
-    """
+    """Return the rate of each link when no other link is in use."""
     return np.append(capacity_bytes_per_s, inf)[resources].min(axis=1)
 
 
 def _contended_nics(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.ndarray:
-    """Find, for each link, the network interfaces (NICs) at which other links can slow it down.
+    """Return each link's two NICs, with ``NO_RESOURCE`` where other links cannot slow it down.
 
-    The bandwidth-sharing model can ignore all other NICs. A NIC is ignored in two cases:
-
-    - It can serve all its links at their full rates.
-    - All its links also pass through one other NIC that is no faster, such as that of a server.
-
-    Args:
-        resources: For each link, the indices in ``capacity_bytes_per_s`` of the link itself, its sender's NIC and its receiver's
-            NIC, shape ``(links, 3)``.
-        capacity_bytes_per_s: The capacities of the links and NICs.
-
-    Returns:
-        The last two columns of ``resources``, with the placeholder ``NO_RESOURCE`` for each NIC that can be ignored.
+    That is so if a NIC can serve all its links in full, or if they all share another NIC that is no faster.
     """
-    nics, count = resources[:, 1:], len(capacity_bytes_per_s)
+    nics = resources[:, 1:]
+    n_resources = len(capacity_bytes_per_s)
     rows, columns = np.nonzero(nics != NO_RESOURCE)
-    own, other = nics[rows, columns], nics[rows, 1 - columns]
-    peak = np.bincount(own, uncontended_bytes_per_s(resources, capacity_bytes_per_s)[rows], count)
-    links, partner = np.bincount(own, minlength=count), np.full(count, NO_RESOURCE)
-    partner[own] = other
+    nic = nics[rows, columns]
+    far_nic = nics[rows, 1 - columns]
+    peak_demand = np.bincount(
+        nic, uncontended_bytes_per_s(resources, capacity_bytes_per_s)[rows], n_resources
+    )
+    n_links = np.bincount(nic, minlength=n_resources)
+    partner = np.full(n_resources, NO_RESOURCE)
+    partner[nic] = far_nic
     is_dominated = (
         (partner != NO_RESOURCE)
-        & (np.bincount(own, other != partner[own], count) == 0)
+        & (np.bincount(nic, far_nic != partner[nic], n_resources) == 0)
         & (capacity_bytes_per_s[partner] <= capacity_bytes_per_s)
         # Two NICs with the same links must not both be dropped in favor of each other.
-        & (links[partner] > links)
+        & (n_links[partner] > n_links)
     )
-    matters = (peak > capacity_bytes_per_s * (1 + TOLERANCE)) & ~is_dominated
+    matters = (peak_demand > capacity_bytes_per_s * (1 + TOLERANCE)) & ~is_dominated
     return np.where(np.append(matters, False)[nics], nics, NO_RESOURCE)
 
 
@@ -122,11 +108,6 @@ class FairSharing:
     Call :meth:`send` for each new message, then :meth:`next_finish_ns` before time advances, and :meth:`finish` at the time
     that it returns. Times are integer nanoseconds and must not decrease. Latency is not included.
 
-    Args:
-        resources: For each link, the indices in ``capacity_bytes_per_s`` of the link itself, its sender's NIC and its receiver's
-            NIC, shape ``(links, 3)``.
-        capacity_bytes_per_s: The capacity of each resource (link or NIC), shape ``(resources,)``.
-
     Attributes:
         can_contend: Whether other links can ever slow a link down, shape ``(links,)``.
         unfinished: The number of messages that have not been transmitted completely.
@@ -151,33 +132,18 @@ class FairSharing:
             trial.finish(trial.next_finish_ns())
 
     def send(self, link: int, size_bytes: float, item: Any, now_ns: int) -> bool:
-        """Queue a message on a link, and return whether its transmission begins at once.
-
-        Args:
-            link: The index of the link.
-            size_bytes: The size of the message.
-            item: Any object except None that identifies the message. :meth:`finish` returns it when the transmission ends.
-            now_ns: The current time.
-        """
+        """Queue a message, identified by an ``item`` other than None, and return whether it starts now."""
         message = self._store(item)
         return _send(self._arrays, link, float(size_bytes), message, now_ns)
 
     def next_finish_ns(self) -> int:
-        """Return the time in nanoseconds at which the next transmission of a message ends, or ``NEVER`` if none is in progress.
-
-        The fair rates of the messages are first recomputed if any message has started or ended since the last call.
-        """
+        """Bring the rates up to date, and return when the next transmission ends, or ``NEVER``."""
         if self._finish_ns is None:
             self._finish_ns = int(_next_finish_ns(self._arrays))
         return self._finish_ns
 
     def finish(self, now_ns: int) -> list[tuple[Any, Any]]:
-        """End the transmissions that are complete at ``now_ns``, and start the next queued message on each of their links.
-
-        Returns:
-            A pair ``(finished, started)`` for each transmission that ended. Both are objects that were passed to :meth:`send` as
-            ``item``. ``started`` is None if no message was waiting on the link.
-        """
+        """End the due transmissions, and pair each item with the one that now starts, or None."""
         finished = []
         message = _finish(self._arrays, now_ns)
         while message != NONE:
@@ -195,18 +161,10 @@ class FairSharing:
         sent_ns: np.ndarray,
         until_ns: int = NEVER - 1,
     ) -> np.ndarray:
-        """Send messages whose send times are known in advance, and return the transmissions that end.
+        """Send numbered messages at ascending times, and advance to ``until_ns`` inclusive.
 
-        Args:
-            links: The index of each message's link, shape ``(messages,)``.
-            sizes_bytes: The size of each message.
-            numbers: An integer that identifies each message.
-            sent_ns: The ascending send times, none after ``until_ns``.
-            until_ns: The time up to which to advance, inclusive. By default, all transmissions are completed.
-
-        Returns:
-            Rows ``(number, finish_ns, substep)`` in order of time. Times are rounded, so an update of the rates can end
-            further transmissions at the same instant. ``substep`` counts the earlier updates at that instant.
+        The result has rows ``(number, finish_ns, substep)`` in order of time. Times are rounded, so an update of
+        the rates can end further transmissions at the same instant. ``substep`` counts the earlier updates.
         """
         messages = np.array([self._store(number) for number in numbers.tolist()], np.int64)
         ends = np.empty((self.unfinished, 3), np.int64)

@@ -19,13 +19,15 @@ FIBER_KM_PER_S = 200_000.0
 """The speed of light in optical fiber in km/s. It is two thirds of that in vacuum, because the refractive index is about 1.5."""
 
 
-def _kind_of(links: Table) -> Literal["nodes", "sites", "uniform"]:
-    """Infer the type of network from the ``[links]`` section of a cluster file that does not set ``links.kind``.
+_READERS = {
+    "latency_s": (read_latencies, "same_latency_s"),
+    "bandwidth_bytes_per_s": (read_bandwidths, "same_bytes_per_s"),
+}
+"""For each key that may name a CSV file, its reader and the key for the value within a site."""
 
-    Returns:
-        ``"nodes"`` if the section has the key ``node_size``, ``"sites"`` if it gives latencies, bandwidths or distances as a list
-        or a file, and otherwise ``"uniform"``.
-    """
+
+def _kind_of(links: Table) -> Literal["nodes", "sites", "uniform"]:
+    """Infer ``links.kind`` from the other keys of ``[links]``."""
     if "node_size" in links:
         return "nodes"
     tabular = any(
@@ -34,18 +36,16 @@ def _kind_of(links: Table) -> Literal["nodes", "sites", "uniform"]:
     return "sites" if tabular else "uniform"
 
 
-def sites_and_links(tables: Table, given: Sequence[str]) -> tuple[tuple[str, ...], Table | LinkModel]:
+def sites_and_links(tables: Table, user_keys: Sequence[str]) -> tuple[tuple[str, ...], Table | LinkModel]:
     """Return the names of the sites, and the table ``[links]`` with its files and distances resolved."""
-    links, graph = tables.get("links", {}), tables["graph"]
+    links = tables.get("links", {})
+    graph = tables["graph"]
     if isinstance(links, LinkModel):
         return tuple(tables["sites"]), links
     if not isinstance(links, dict):
         raise InvalidInput("links", links, "a table (dict) of network settings, such as latency_s")
-    if (
-        not links
-        and "devices" in tables
-        and not (tables["sites"] or graph or "devices_per_worker" in tables["hardware"])
-    ):
+    has_network = links or tables["sites"] or graph or "devices_per_worker" in tables["hardware"]
+    if "devices" in tables and not has_network:
         links = {"node_size": tables["devices"]}  # Devices without a network are in one node.
     links = {"kind": _kind_of(links)} | links
     check_choice("links.kind", links["kind"], (*LINKS, "sites"))
@@ -54,7 +54,7 @@ def sites_and_links(tables: Table, given: Sequence[str]) -> tuple[tuple[str, ...
         raise InvalidInput("graph.sites", sites, "a list of site names without duplicates")
     if links["kind"] == "sites":
         sites, links = _between_sites(links, graph, sites, list(tables["sites"]))
-        if any(key.startswith(("links.latency_s", "links.bandwidth_bytes_per_s")) for key in given):
+        if any(key.startswith(("links.latency_s", "links.bandwidth_bytes_per_s")) for key in user_keys):
             bandwidth = np.broadcast_to(links["bandwidth_bytes_per_s"], links["latency_s"].shape)
             warn_if_implausible(links["latency_s"], bandwidth)
     elif links["kind"] == "table":
@@ -62,6 +62,13 @@ def sites_and_links(tables: Table, given: Sequence[str]) -> tuple[tuple[str, ...
         sites = sites or [str(k) for k in range(count)]
         link_numbers("links.latency_s", links["latency_s"], (len(sites), len(sites)))
     sites = tuple(tables["sites"] if sites is None else sites)
+    _check_sites(tables, links, sites)
+    return sites, links
+
+
+def _check_sites(tables: Table, links: Table, sites: Sequence[str]) -> None:
+    """Check that the tables ``[sites]``, ``[links]`` and ``[graph]`` agree on the sites."""
+    graph = tables["graph"]
     for name in tables["sites"]:
         if name not in sites:
             raise InvalidInput(
@@ -83,37 +90,16 @@ def sites_and_links(tables: Table, given: Sequence[str]) -> tuple[tuple[str, ...
             graph["coordinates"],
             "a list with exactly one pair (longitude, latitude) for each site",
         )
-    return sites, links
 
 
 def _between_sites(
     links: Table, graph: Table, sites: Sequence[str] | None, described: Sequence[str]
 ) -> tuple[Sequence[str], Table]:
-    """Compute the latency and bandwidth between each pair of a cluster's sites (locations, such as data centers).
+    """Convert ``links`` to a latency matrix and rates in place, and infer the sites if None.
 
-    A cluster file can give these values as numbers, matrices or CSV files. It can also give cable lengths instead of latencies.
-
-    Args:
-        links: The file's ``[links]`` section. It is modified in place.
-        graph: The file's ``[graph]`` section, which lists the edges that the cable lengths belong to.
-        sites: The names of the sites, or None to infer them.
-        described: The names of the sites that have their own section in the file.
-
-    Returns:
-        The names of the sites, and the updated ``links``. Its ``latency_s`` is now a matrix whose entry (i, j) is the latency
-        between sites i and j. Its ``bandwidth_bytes_per_s`` is such a matrix or a single number.
+    ``described`` names the sites that have their own table in the file.
     """
-    readers = {
-        "latency_s": (read_latencies, "same_latency_s"),
-        "bandwidth_bytes_per_s": (read_bandwidths, "same_bytes_per_s"),
-    }
-    for key, (read, within) in readers.items():
-        if isinstance(links.get(key), dict):
-            sites, values = read(**links[key], sites=sites)
-            if (measured := values.diagonal()[values.diagonal() > 0]).size:
-                links.setdefault(within, float(np.median(measured)))
-            np.fill_diagonal(values, 0.0 if key == "latency_s" else math.inf)
-            links[key] = values
+    sites = _read_measurements(links, sites)
     if ("km" in links) == ("latency_s" in links):
         message = (
             "The latencies between sites must be given either directly (latency_s) or as the length of each edge (km), but the "
@@ -121,23 +107,18 @@ def _between_sites(
         )
         raise Conflict("links", message, sorted(links))
     if sites is None:
-        matrices = [links[key] for key in readers if isinstance(links.get(key), list)]
+        matrices = [links[key] for key in _READERS if isinstance(links.get(key), list)]
         count = len(matrices[0]) if matrices else len(described)
         sites = described if count == len(described) else [str(k) for k in range(count)]
-    if not 2 <= (n := len(sites)) <= MOST_SITES:
+    n = len(sites)
+    if not 2 <= n <= MOST_SITES:
         raise InvalidInput("graph.sites", sites, f"the names of 2 to {MOST_SITES} sites")
     if "km" in links:
-        if "edges" not in graph:
-            message = "links.km gives a length for each edge, but graph.edges is missing. List the edges as pairs of sites."
-            raise Conflict("graph.edges", message)
-        pairs, lengths = edge_indices(graph, sites), np.full((n, n), math.inf)
-        np.minimum.at(lengths, tuple(pairs.T), link_numbers("links.km", links.pop("km"), (len(pairs),)))
-        require_connected("graph.edges", n, pairs, "Add edges that connect all sites.", tuple(sites))
-        fiber = csgraph_from_dense(lengths, null_value=math.inf)  # 0 km is a length like any other.
-        latency = shortest_path(fiber, method="D", directed=False) / FIBER_KM_PER_S
+        latency = _fiber_latencies_s(links.pop("km"), graph, sites)
     else:
         latency = link_numbers("links.latency_s", links["latency_s"], (), (n, n))
-        latency = latency if latency.ndim else latency * (1 - np.eye(n))
+        if latency.ndim == 0:
+            latency = latency * (1 - np.eye(n))
     if np.any(latency.diagonal()):
         diagonal = latency.diagonal().tolist()
         message = (
@@ -152,12 +133,36 @@ def _between_sites(
     return sites, links
 
 
-def edge_indices(graph: Table, sites: Sequence[str]) -> np.ndarray:
-    """Convert a cluster file's ``graph.edges`` from pairs of site names to pairs of indices in ``sites``, shape ``(edges, 2)``.
+def _read_measurements(links: Table, sites: Sequence[str] | None) -> Sequence[str] | None:
+    """Replace the CSV files in ``links`` by matrices, and return the sites' names if known."""
+    for key, (read, within_site_key) in _READERS.items():
+        if not isinstance(links.get(key), dict):
+            continue
+        sites, values = read(**links[key], sites=sites)
+        within_sites = values.diagonal()[values.diagonal() > 0]
+        if within_sites.size:
+            links.setdefault(within_site_key, float(np.median(within_sites)))
+        np.fill_diagonal(values, 0.0 if key == "latency_s" else math.inf)
+        links[key] = values
+    return sites
 
-    Raises:
-        InvalidInput: An edge names an unknown site.
-    """
+
+def _fiber_latencies_s(edge_km: Sequence[float], graph: Table, sites: Sequence[str]) -> np.ndarray:
+    """Return the time that light takes along the shortest path between each pair of sites."""
+    if "edges" not in graph:
+        message = "links.km gives a length for each edge, but graph.edges is missing. List the edges as pairs of sites."
+        raise Conflict("graph.edges", message)
+    n = len(sites)
+    edges = edge_indices(graph, sites)
+    lengths_km = np.full((n, n), math.inf)
+    np.minimum.at(lengths_km, tuple(edges.T), link_numbers("links.km", edge_km, (len(edges),)))
+    require_connected("graph.edges", n, edges, "Add edges that connect all sites.", tuple(sites))
+    fiber = csgraph_from_dense(lengths_km, null_value=math.inf)  # 0 km is a length like any other.
+    return shortest_path(fiber, method="D", directed=False) / FIBER_KM_PER_S
+
+
+def edge_indices(graph: Table, sites: Sequence[str]) -> np.ndarray:
+    """Convert ``graph.edges`` from names to indices in ``sites``, shape ``(edges, 2)``."""
     index = {site: k for k, site in enumerate(sites)}
     names = [name for edge in graph.get("edges", ()) for name in edge]
     for name in names:

@@ -7,7 +7,7 @@ import math
 import warnings
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
-from typing import Any
+from typing import Any, NamedTuple
 
 import networkx as nx
 import numpy as np
@@ -49,6 +49,14 @@ class Site:
     devices_per_worker: int | None = None
     device_hour: float | None = None
     traffic_gb: float | None = None
+
+
+class _UnusedKeys(NamedTuple):
+    """A rule that the keys matching some glob patterns have no effect."""
+
+    applies: bool
+    patterns: list[str]
+    reason: str
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -243,9 +251,9 @@ class ClusterSpec:
             listed = ", ".join(map(str, sorted(counts)))
             allowed = f"a number of workers among which the devices divide evenly: {listed}"
             raise InvalidInput("cluster.workers", workers, allowed, "Change it, or set cluster.devices.")
-        return (
-            self._ranks() // workers if must_divide or (workers == self.workers and workers in counts) else 1
-        )
+        if must_divide or (workers == self.workers and workers in counts):
+            return self._ranks() // workers
+        return 1
 
     def _check_workers(self, workers: int) -> None:
         check_integer("cluster.workers", workers, 1, MOST_WORKERS)
@@ -262,7 +270,8 @@ class ClusterSpec:
                 "Make topology.n and cluster.workers equal.",
                 workers,
             )
-        if self.devices not in (None, used := sum(self._devices_of(workers))):
+        used = sum(self._devices_of(workers))
+        if self.devices not in (None, used):
             raise Conflict(
                 "cluster.devices",
                 f"This key is {self.devices}, but {workers} workers of equal size have {used} devices. Make it "
@@ -284,7 +293,9 @@ class ClusterSpec:
             return links.site_of(indices)
         if self._placed:
             return np.repeat(np.arange(len(self.sites)), [site.workers or 1 for site in self.sites])
-        return indices * len(self.sites) // workers if 0 < len(self.sites) < workers else indices
+        if 0 < len(self.sites) < workers:
+            return indices * len(self.sites) // workers
+        return indices
 
     def _sites_of(self, workers: int) -> list[Site]:
         if not self.sites:
@@ -294,6 +305,7 @@ class ClusterSpec:
     # -- parts ---------------------------------------------------------------------------------------------
 
     def _hardware_at(self, site: Site, devices: int) -> Hardware:
+        """Return the hardware of one worker, with the cluster's network and its factors applied."""
         hardware = site.hardware
         if hardware is None:
             key = f"cluster.sites.{site.name}.device" if self.has_hardware else "cluster.hardware.device"
@@ -345,6 +357,7 @@ class ClusterSpec:
         return dataclasses.replace(faults, down=faults.down + down), messages
 
     def _prices(self, workers: int) -> Prices:
+        """Return the prices per worker. Each price must be known for all workers or for none."""
         prices = self.base.prices
         for key in ("device_hour", "traffic_gb"):
             values = tuple(getattr(site, key) for site in self._sites_of(workers))
@@ -361,57 +374,7 @@ class ClusterSpec:
 
     def _unused(self, workers: int, graph_used: bool) -> list[str]:
         """Return warnings about the keys that the user wrote and that have no effect."""
-        hardware = set(self.hardware_of(workers)) if self.has_hardware else set()
-        occupied = set(self._sites_of(workers))
-        shares_nodes = self._ranks_per_worker(workers) < self._node_size
-        gives_speeds = self.flops_per_gradient or len({worker.flops_per_s for worker in hardware}) > 1
-        details = _hardware_keys("memory_*", "node_*", "scaleup_*", "power_w", "ceilings*", "compute_units")
-        rules = [
-            (self.workers != workers, ["workers"], f"the topology has {workers} workers"),
-            (
-                not graph_used,
-                ["graph.kind", "graph.coordinates", *(f"graph.{key}" for key in self.graph_spec.arguments)]
-                + ([] if "links.km" in self.given else ["graph.edges"]),
-                'the run has its own topology. To use this one, set topology.kind = "network" and topology.name',
-            ),
-            (
-                True,
-                [f"sites.{site.name}.*" for site in self.sites if site not in occupied],
-                f"none of the {workers} workers is at this site",
-            ),
-            (self.has_nodes and not shares_nodes, ["links.intra_latency_s"], "no two workers share a node"),
-            (not self.job.model, ["batch", "global_batch"], "cluster.model is not set"),
-            (not (self.job.model or self.derives_times), ["message_bits"], "cluster.model is not set"),
-            (
-                not self.derives_times,
-                ["*batch", "parallelism.*", "optimizer_bytes", "data.*", "failures.*", "tokens", *details]
-                + ["prices.pue", "prices.kg_co2_per_kwh", "prices.load_power_w", "prices.opu_hour"]
-                + ([] if gives_speeds else _hardware_keys("device", "peak*", "efficiency")),
-                "the time of a gradient is not derived from a model and the hardware",
-            ),
-            (self.derives_times, ["flops_per_gradient"], "cluster.model determines the time of a gradient"),
-            (
-                self.derives_times and not any(key.endswith(("std_s", "shift_s")) for key in self.given),
-                ["compute", "compute.mean_s"],
-                "cluster.model determines the time of a gradient",
-            ),
-            (self.has_nodes, _hardware_keys("node_*"), "cluster.links describes the nodes"),
-            (
-                not shares_nodes and all(worker.devices == 1 for worker in hardware),
-                _hardware_keys("node_size", "scaleup_*"),
-                "every worker has one device",
-            ),
-            (
-                all(worker.devices <= worker.node_size for worker in hardware),
-                _hardware_keys("node_bytes_per_s"),
-                "no worker spans several nodes",
-            ),
-            (
-                all(worker.efficiency for worker in hardware),
-                _hardware_keys("memory_bytes_per_s", "ceilings*", "compute_units"),
-                "efficiency determines the speed",
-            ),
-        ]
+        rules = self._unused_rules(workers, graph_used)
         unused: dict[str, list[str]] = {}
         for key in self.given:
             for applies, patterns, reason in rules:
@@ -421,6 +384,70 @@ class ClusterSpec:
         return [
             f"{', '.join(keys)} {'is' if len(keys) == 1 else 'are'} not used: {reason}."
             for reason, keys in unused.items()
+        ]
+
+    def _unused_rules(self, workers: int, graph_used: bool) -> list[_UnusedKeys]:
+        """List the reasons why keys may have no effect. The first one that applies is reported."""
+        hardware = set(self.hardware_of(workers)) if self.has_hardware else set()
+        occupied = set(self._sites_of(workers))
+        shares_nodes = self._ranks_per_worker(workers) < self._node_size
+        gives_speeds = self.flops_per_gradient or len({worker.flops_per_s for worker in hardware}) > 1
+        details = _hardware_keys("memory_*", "node_*", "scaleup_*", "power_w", "ceilings*", "compute_units")
+        graph_keys = [f"graph.{key}" for key in ("kind", "coordinates", *self.graph_spec.arguments)]
+        if "links.km" not in self.given:
+            graph_keys.append("graph.edges")
+        cost_keys = ["*batch", "parallelism.*", "optimizer_bytes", "data.*", "failures.*", "tokens", *details]
+        cost_keys += ["prices.pue", "prices.kg_co2_per_kwh", "prices.load_power_w", "prices.opu_hour"]
+        if not gives_speeds:
+            cost_keys += _hardware_keys("device", "peak*", "efficiency")
+        return [
+            _UnusedKeys(self.workers != workers, ["workers"], f"the topology has {workers} workers"),
+            _UnusedKeys(
+                not graph_used,
+                graph_keys,
+                'the run has its own topology. To use this one, set topology.kind = "network" and topology.name',
+            ),
+            _UnusedKeys(
+                True,
+                [f"sites.{site.name}.*" for site in self.sites if site not in occupied],
+                f"none of the {workers} workers is at this site",
+            ),
+            _UnusedKeys(
+                self.has_nodes and not shares_nodes, ["links.intra_latency_s"], "no two workers share a node"
+            ),
+            _UnusedKeys(not self.job.model, ["batch", "global_batch"], "cluster.model is not set"),
+            _UnusedKeys(
+                not (self.job.model or self.derives_times), ["message_bits"], "cluster.model is not set"
+            ),
+            _UnusedKeys(
+                not self.derives_times,
+                cost_keys,
+                "the time of a gradient is not derived from a model and the hardware",
+            ),
+            _UnusedKeys(
+                self.derives_times, ["flops_per_gradient"], "cluster.model determines the time of a gradient"
+            ),
+            _UnusedKeys(
+                self.derives_times and not any(key.endswith(("std_s", "shift_s")) for key in self.given),
+                ["compute", "compute.mean_s"],
+                "cluster.model determines the time of a gradient",
+            ),
+            _UnusedKeys(self.has_nodes, _hardware_keys("node_*"), "cluster.links describes the nodes"),
+            _UnusedKeys(
+                not shares_nodes and all(worker.devices == 1 for worker in hardware),
+                _hardware_keys("node_size", "scaleup_*"),
+                "every worker has one device",
+            ),
+            _UnusedKeys(
+                all(worker.devices <= worker.node_size for worker in hardware),
+                _hardware_keys("node_bytes_per_s"),
+                "no worker spans several nodes",
+            ),
+            _UnusedKeys(
+                all(worker.efficiency for worker in hardware),
+                _hardware_keys("memory_bytes_per_s", "ceilings*", "compute_units"),
+                "efficiency determines the speed",
+            ),
         ]
 
 

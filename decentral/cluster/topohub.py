@@ -19,10 +19,7 @@ TOPOHUB_BYTES_PER_S = 1.25e9  # 10 Gb/s: the collection gives links and distance
 
 
 def topohub_tables(key: str) -> dict[str, Any]:
-    """Load a real network from the installed package topohub, and return it as a dict in the format of a cluster file.
-
-    ``key`` has the form ``"group/name"``, such as ``"topozoo/Geant2012"``.
-    """
+    """Return a network such as ``"topozoo/Geant2012"`` as the tables of a cluster file."""
     if importlib.util.find_spec("topohub") is None:
         raise MissingExtra(f"The network topohub:{key}", "topohub", "networks")
     data = Path(str(resources.files("topohub"))) / "data"
@@ -42,11 +39,7 @@ def topohub_tables(key: str) -> dict[str, Any]:
 
 
 def _from_node_link(name: str, data: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a TopoHub network from networkx's node-link format to a dict in the format of a cluster file.
-
-    ``data["nodes"]`` has the keys ``id``, ``name`` and ``pos``, and ``data["edges"]`` has ``source``, ``target`` and ``dist``
-    (km).
-    """
+    """Convert a network from networkx's node-link format, whose edges have ``dist`` in km."""
     graph = nx.empty_graph([node["id"] for node in data["nodes"]])
     graph.add_edges_from((edge["source"], edge["target"]) for edge in data["edges"])
     components = list(nx.connected_components(graph))
@@ -55,24 +48,23 @@ def _from_node_link(name: str, data: Mapping[str, Any]) -> dict[str, Any]:
         warnings.warn(
             f"The network {name} has {len(components)} components. Only the largest is used, which has {len(largest)} of "
             f"{len(graph)} nodes.",
-            stacklevel=4,
+            stacklevel=5,
         )
     names = [str(node.get("name") or node["id"]) for node in data["nodes"]]
-    times = Counter(names)
-    names = [f"{label} ({k})" if times[label] > 1 else label for k, label in enumerate(names)]
-    label = {node: label for node, label in zip(graph, names, strict=True) if node in largest}
+    occurrences = Counter(names)
+    names = [f"{label} ({k})" if occurrences[label] > 1 else label for k, label in enumerate(names)]
+    site_of = {node: label for node, label in zip(graph, names, strict=True) if node in largest}
     edges = [edge for edge in data["edges"] if edge["source"] in largest and edge["source"] != edge["target"]]
-    source = (
-        "read: TopoHub (Jurkiewicz 2023, doi:10.1016/j.softx.2023.101540), from the installed package topohub"
-    )
+    origin = "TopoHub (Jurkiewicz 2023, doi:10.1016/j.softx.2023.101540), from the installed package topohub"
+    source = f"read: {origin}"
     return {
         "name": name,
         "description": f"{name.rpartition('/')[2]} of the TopoHub collection, distances along the network's links",
         "graph": {
             "kind": "sites",
-            "sites": list(label.values()),
+            "sites": list(site_of.values()),
             "coordinates": [node["pos"] for node in data["nodes"] if node["id"] in largest],
-            "edges": [[label[edge["source"]], label[edge["target"]]] for edge in edges],
+            "edges": [[site_of[edge["source"]], site_of[edge["target"]]] for edge in edges],
         },
         "links": {
             "kind": "sites",
@@ -83,7 +75,7 @@ def _from_node_link(name: str, data: Mapping[str, Any]) -> dict[str, Any]:
         "sources": {
             "graph": {"sites": source, "coordinates": source, "edges": source},
             "links": {
-                "latency_s": f"derived: kilometers of {source[6:]}, over 200,000 km/s (2/3 of c), along shortest paths",
+                "latency_s": f"derived: kilometers of {origin}, over 200,000 km/s (2/3 of c), along shortest paths",
                 "bandwidth_bytes_per_s": "assumed: 10 Gb/s on every link; the collection gives no bandwidths",
                 "nic_bytes_per_s": "assumed: each worker has one NIC of 10 Gb/s",
             },

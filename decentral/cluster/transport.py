@@ -19,7 +19,8 @@ from decentral.cluster.random_streams import Purpose, four_uniforms
 from decentral.cluster.sharing import NO_RESOURCE, FairSharing, uncontended_bytes_per_s
 from decentral.topology import DirectedTopology, Topology, neighbors
 
-_LOSS, _JITTER = int(Purpose.LOSS), int(Purpose.LINK_JITTER)
+_LOSS = int(Purpose.LOSS)
+_JITTER = int(Purpose.LINK_JITTER)
 _FIRST_PORT = 2**32
 """The offset that is added to a worker's index to number its port, through which it reaches workers on the same node.
 
@@ -96,42 +97,41 @@ class LinkTable:
             dedicated_nics: A dict that gives some workers or servers a NIC of their own. It maps their indices to the capacities
                 in bytes per second. Such a NIC carries all messages of its owner, and replaces the NIC in the link model.
         """
-        source, target = np.asarray(source, np.int64), np.asarray(target, np.int64)
-        origin, destination = (source, target) if places is None else (places[source], places[target])
+        source = np.asarray(source, np.int64)
+        target = np.asarray(target, np.int64)
+        origin = source if places is None else places[source]
+        destination = target if places is None else places[target]
         sizes = np.broadcast_to(np.asarray(message_bytes, np.float64), source.shape)
         links.check_routes(origin[sizes > 0], destination[sizes > 0])
         latency_s, link_rates = links.latency_and_capacity(origin, destination, seed)
         empty_s = latency_s + links.host_s_per_message
-        latency_ns, empty_latency_ns = (
-            np.rint(np.minimum(seconds * 1e9, LONGEST_NS)).astype(np.int64)
-            for seconds in (empty_s + links.host_s_per_byte * sizes, empty_s)
-        )
 
-        sender, receiver = links.nic_of(source, origin), links.nic_of(target, destination)
+        sender_nic = links.nic_of(source, origin)
+        receiver_nic = links.nic_of(target, destination)
         rates = np.stack([link_rates, links.nic_rates(origin)[0], links.nic_rates(destination)[1]], axis=1)
         # Messages between the users of one NIC pass through their ports instead.
-        is_local = sender == receiver
+        is_local = sender_nic == receiver_nic
         rates[is_local, 1:] = links.port_rate()
         rates[source == target, 1:] = np.inf
-        sender = np.where(is_local, _FIRST_PORT + source, sender)
-        receiver = np.where(is_local, _FIRST_PORT + target, receiver)
+        sender_nic = np.where(is_local, _FIRST_PORT + source, sender_nic)
+        receiver_nic = np.where(is_local, _FIRST_PORT + target, receiver_nic)
         for rank, bytes_per_s in (dedicated_nics or {}).items():
             # Negative numbers cannot collide with the NICs of the link model.
-            sender, receiver = (
-                np.where(source == rank, ~rank, sender),
-                np.where(target == rank, ~rank, receiver),
-            )
+            sender_nic = np.where(source == rank, ~rank, sender_nic)
+            receiver_nic = np.where(target == rank, ~rank, receiver_nic)
             rates[source == rank, 1] = rates[target == rank, 2] = bytes_per_s
-        limited = np.isfinite(rates) & (sizes > 0)[:, None]
-        # The remainder modulo 3 distinguishes the three kinds of resources.
-        incoming = 1 if links.duplex == "half" else 2
-        keys = np.stack([3 * np.arange(len(source)), 3 * sender + 1, 3 * receiver + incoming], axis=1)
-        resources = np.full(keys.shape, NO_RESOURCE)
-        _, first, resources[limited] = np.unique(keys[limited], return_index=True, return_inverse=True)
-        capacities = rates[limited][first]
-        transmission_ns = 1e9 / uncontended_bytes_per_s(resources, capacities) * sizes
+
+        is_limited = np.isfinite(rates) & (sizes > 0)[:, None]
+        resources, capacities = _number_resources(sender_nic, receiver_nic, rates, is_limited, links.duplex)
         return cls(
-            source, target, sizes, latency_ns, empty_latency_ns, transmission_ns, resources, capacities
+            source,
+            target,
+            message_bytes=sizes,
+            latency_ns=_clipped_ns(empty_s + links.host_s_per_byte * sizes),
+            empty_latency_ns=_clipped_ns(empty_s),
+            transmission_ns=1e9 / uncontended_bytes_per_s(resources, capacities) * sizes,
+            resources=resources,
+            capacity_bytes_per_s=capacities,
         )
 
     @classmethod
@@ -151,6 +151,23 @@ class LinkTable:
         return cls.between(links.for_workers(topology.n), source, target, message_bytes, seed)
 
 
+def _clipped_ns(seconds: np.ndarray) -> np.ndarray:
+    return np.rint(np.minimum(seconds * 1e9, LONGEST_NS)).astype(np.int64)
+
+
+def _number_resources(
+    sender_nic: np.ndarray, receiver_nic: np.ndarray, rates: np.ndarray, is_limited: np.ndarray, duplex: str
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return a link table's resources and their capacities, from rates of shape ``(links, 3)``."""
+    # The remainder modulo 3 distinguishes the three kinds of resources.
+    incoming = 1 if duplex == "half" else 2
+    keys = np.stack([3 * np.arange(len(rates)), 3 * sender_nic + 1, 3 * receiver_nic + incoming], axis=1)
+    _, first_use, numbers = np.unique(keys[is_limited], return_index=True, return_inverse=True)
+    resources = np.full(keys.shape, NO_RESOURCE)
+    resources[is_limited] = numbers
+    return resources, rates[is_limited][first_use]
+
+
 class Link:
     """One directed network link during a run, which draws the transmission time of each message and whether it is lost.
 
@@ -167,96 +184,93 @@ class Link:
     """
 
     __slots__ = (
-        "_cluster", "_free_ns", "_in_burst", "_messages", "_seed", "can_contend", "empty_latency_ns", "fixed_draw",
-        "is_limited", "latency_ns", "message_bytes", "row", "source", "steady_transmission_ns", "target",
-        "transmission_ns", "transmissions",
-    )  # fmt: skip
+        "_cluster",
+        "_free_ns",
+        "_in_burst",
+        "_messages",
+        "_seed",
+        "can_contend",
+        "empty_latency_ns",
+        "fixed_draw",
+        "is_limited",
+        "latency_ns",
+        "message_bytes",
+        "row",
+        "source",
+        "steady_transmission_ns",
+        "target",
+        "transmission_ns",
+        "transmissions",
+    )
 
     def __init__(
         self, table: LinkTable, row: int, cluster: Cluster, seed: int, can_contend: bool = False
     ) -> None:
-        self.row, self.source, self.target = row, int(table.source[row]), int(table.target[row])
-        self.latency_ns, self.empty_latency_ns = int(table.latency_ns[row]), int(table.empty_latency_ns[row])
-        self.message_bytes, self.transmission_ns = (
-            float(table.message_bytes[row]),
-            float(table.transmission_ns[row]),
-        )
-        self.is_limited, self.can_contend = self.transmission_ns > 0, can_contend
+        self.row = row
+        self.source = int(table.source[row])
+        self.target = int(table.target[row])
+        self.latency_ns = int(table.latency_ns[row])
+        self.empty_latency_ns = int(table.empty_latency_ns[row])
+        self.message_bytes = float(table.message_bytes[row])
+        self.transmission_ns = float(table.transmission_ns[row])
+        self.is_limited = self.transmission_ns > 0
+        self.can_contend = can_contend
         self.transmissions = self._free_ns = 0
-        self._cluster, self._seed, self._messages, self._in_burst = cluster, int(seed), 0, False
-        random = cluster.faults.mean_loss > 0 or cluster.links.jitter != "none"
+        self._cluster = cluster
+        self._seed = int(seed)
+        self._messages = 0
+        self._in_burst = False
+        is_random = cluster.faults.mean_loss > 0 or cluster.links.jitter != "none"
         self.steady_transmission_ns = round(min(self.transmission_ns, LONGEST_NS))
-        self.fixed_draw = None if random else (self.steady_transmission_ns, False)
+        self.fixed_draw = None if is_random else (self.steady_transmission_ns, False)
 
     def draw(self) -> tuple[int, bool]:
-        """Draw the transmission time of the link's next message, and whether that message is lost.
-
-        The time is in nanoseconds. It includes jitter, but assumes that no other message competes for the bandwidth.
-        """
+        """Draw the next message's transmission time in ns without contention, and whether it is lost."""
         if self.fixed_draw is not None:
             return self.fixed_draw
-        links, count, transmission_ns = self._cluster.links, self._messages, self.transmission_ns
+        links = self._cluster.links
+        index = self._messages
+        transmission_ns = self.transmission_ns
         self._messages += 1
-        uniforms = four_uniforms(self._seed, _LOSS, self.source, self.target, count)
-        lost, self._in_burst = self._cluster.faults.step_losses(uniforms, count == 0, self._in_burst)
+        uniforms = four_uniforms(self._seed, _LOSS, self.source, self.target, index)
+        lost, self._in_burst = self._cluster.faults.step_losses(uniforms, index == 0, self._in_burst)
         if links.jitter != "none":
-            uniforms = four_uniforms(self._seed, _JITTER, self.source, self.target, count)
+            uniforms = four_uniforms(self._seed, _JITTER, self.source, self.target, index)
             transmission_ns *= float(links.jitter_factor(uniforms))
         return round(min(transmission_ns, LONGEST_NS)), lost
 
     def size_bytes(self, transmission_ns: int) -> float:
-        """Return the size in bytes that a message would need in order to take ``transmission_ns`` on this link without jitter.
-
-        The bandwidth-sharing model works with sizes and not with times. This conversion lets it include the random jitter of a
-        transmission time from :meth:`draw`. The link must have a finite capacity.
-        """
+        """Express a time from :meth:`draw` as a size, so that fair sharing includes its jitter."""
         if self._cluster.links.jitter == "none":
             return self.message_bytes
         return self.message_bytes * transmission_ns / self.transmission_ns
 
     def enqueue(self, now_ns: int, transmission_ns: int) -> int:
-        """Queue a message behind the link's earlier ones, and return the time in nanoseconds at which its transmission begins.
-
-        This is valid only for a link that does not compete with other links for a NIC.
-        """
+        """Queue a message on a link that cannot contend, and return when its transmission begins."""
         begin_ns = self._free_ns if self._free_ns > now_ns else now_ns
         self._free_ns = begin_ns + transmission_ns
         return begin_ns
 
     def queue_length(self, now_ns: int) -> int:
-        """Return how many messages queued with :meth:`enqueue` have not been fully transmitted at the time ``now_ns``.
-
-        The count is derived from the mean transmission time, so it is an estimate if the link has jitter.
-        """
+        """Return the number of unfinished messages of :meth:`enqueue`, an estimate under jitter."""
         return math.ceil(max(self._free_ns - now_ns, 0) / max(round(self.transmission_ns), 1))
 
 
 class Transport:
-    """The state of the network during a run, which consists of the directed links and the messages that they are transmitting.
-
-    The :class:`Link` object for each link is created on first use, which saves time and memory on dense graphs.
-
-    Attributes:
-        table: The latencies and capacities of all links and their NICs.
-        sharing: The transmissions in progress on the links that can compete with other links.
-    """
+    """The links of a run and their transmissions. Each :class:`Link` is created on first use."""
 
     def __init__(self, table: LinkTable, cluster: Cluster, seed: int) -> None:
-        self.table, self.sharing = table, FairSharing(table.resources, table.capacity_bytes_per_s)
-        self._cluster, self._seed = cluster, seed
+        self.table = table
+        self.sharing = FairSharing(table.resources, table.capacity_bytes_per_s)
+        self._cluster = cluster
+        self._seed = seed
         keys = table.source << 32 | table.target
         self._rows = np.argsort(keys, kind="stable")
         self._keys = keys[self._rows]
         self._limited: dict[int, Link] = {}
 
     def open(self, source: int, target: int, channel: int = 0) -> Link | None:
-        """Return the directed :class:`Link` from one worker or server to another, or None if the network has no such link.
-
-        Args:
-            source: The index of the sending worker or server.
-            target: The index of the receiving worker or server.
-            channel: The index of the link among parallel links from ``source`` to ``target``, in the order of the link table.
-        """
+        """Return the link from ``source`` to ``target``, or None. ``channel`` selects a parallel one."""
         key = source << 32 | target
         place = int(self._keys.searchsorted(key)) + channel
         if place >= len(self._keys) or self._keys[place] != key:
@@ -273,12 +287,10 @@ class Transport:
         return link
 
     def message_counts(self, now_ns: int) -> tuple[np.ndarray, np.ndarray]:
-        """Return the number of messages sent on each link so far, and the number not yet fully transmitted at ``now_ns``.
-
-        Both arrays have the shape ``(links,)``. Links of unlimited capacity are not counted and have 0 in both.
-        """
+        """Return each link's numbers of sent and of unfinished messages, or 0 if it is unlimited."""
         sent, queued = np.zeros((2, len(self.table)))
-        rows, links = list(self._limited), self._limited.values()
+        rows = list(self._limited)
+        links = self._limited.values()
         sent[rows] = [link.transmissions for link in links]
         queued[rows] = [
             self.sharing.queue_length(link.row) if link.can_contend else link.queue_length(now_ns)
@@ -309,7 +321,8 @@ def finish_times_ns(
     start_ns = np.broadcast_to(np.asarray(start_ns, np.int64), links.shape)
     sizes = np.broadcast_to(table.message_bytes[links] if size_bytes is None else size_bytes, links.shape)
     rows, flows, repeats = np.unique(links, return_inverse=True, return_counts=True)
-    resources, capacities = table.resources[rows], table.capacity_bytes_per_s
+    resources = table.resources[rows]
+    capacities = table.capacity_bytes_per_s
     alone_ns = 1e9 / uncontended_bytes_per_s(resources, capacities)[flows] * sizes
     finish_ns = start_ns + np.rint(np.minimum(alone_ns, LONGEST_NS - start_ns)).astype(np.int64)
 

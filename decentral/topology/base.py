@@ -89,7 +89,7 @@ class Topology(Workers):
     rates_are_optimal: bool = False
 
     def __post_init__(self) -> None:
-        self._settle("edges")
+        self._check_and_freeze("edges")
         try:
             rates = np.array(self.edge_rates, dtype=np.float64)
         except (TypeError, ValueError):
@@ -100,9 +100,10 @@ class Topology(Workers):
                 f"array of shape ({len(self.edges)},)."
             )
             raise Conflict("edge_rates", message, rates.shape)
-        if len(bad := np.flatnonzero(~(np.isfinite(rates) & (rates >= 0)))):
-            where = f"Edge {bad[0]} = {tuple(self.edges[bad[0]].tolist())} is the first with an invalid rate."
-            raise InvalidInput("edge_rates", float(rates[bad[0]]), "finite rates of at least 0", where)
+        invalid = np.flatnonzero(~(np.isfinite(rates) & (rates >= 0)))
+        if len(invalid):
+            where = f"Edge {invalid[0]} = {tuple(self.edges[invalid[0]].tolist())} is the first with an invalid rate."
+            raise InvalidInput("edge_rates", float(rates[invalid[0]]), "finite rates of at least 0", where)
         rates.setflags(write=False)
         object.__setattr__(self, "edge_rates", rates)
         advice = "Edges of rate 0 are ignored. Give more edges a positive rate."
@@ -173,7 +174,7 @@ class Topology(Workers):
         nodes, labels, ends = read_graph(graph)
         n = len(nodes)
         total_rate = _total_rate(n, rate)
-        keys, edge = np.unique(ends.min(axis=1) * n + ends.max(axis=1), return_inverse=True)
+        keys, edge_index = np.unique(ends.min(axis=1) * n + ends.max(axis=1), return_inverse=True)
         edges = np.stack([keys // n, keys % n], axis=1)
         counts = edge_values(graph, "rate") if rates is None else None
         if counts is None:
@@ -182,7 +183,7 @@ class Topology(Workers):
                 check_number("multiplicity", count, 0, math.inf, above=True)
         elif rate is None:
             total_rate = counts.sum()
-        shares = np.bincount(edge, counts, len(keys))
+        shares = np.bincount(edge_index, counts, len(keys))
         advice = "Add edges. For a random graph, raise the degree, the probability or the radius, or use another seed."
         require_connected("graph", n, edges[shares > 0], advice, nodes)
         shares = edge_shares(rates or "uniform", n, edges, shares)
@@ -214,11 +215,7 @@ class Topology(Workers):
 
     @cached_property
     def _origin(self) -> Topology:
-        """The topology from which this one was made by multiplying all gossip rates by one factor, or ``self`` if there is none.
-
-        Eigenvalues and effective resistances are expensive to compute. A scaled copy therefore takes them from the original and
-        rescales them.
-        """
+        """The topology whose rates were scaled to give this one, and whose spectra it reuses."""
         return self
 
     # -- rates and Laplacian ---------------------------------------------------------------------------------
@@ -288,8 +285,9 @@ class Topology(Workers):
     def _resistances(self) -> spectra.Resistances:
         require_neighbors(self.n, "chi_2")
         if self._origin is not self:
-            found, factor = self._origin._resistances, self._origin.total_rate / self.total_rate
-            return found._replace(values=found.values * factor, largest=found.largest * factor)
+            unscaled = self._origin._resistances
+            factor = self._origin.total_rate / self.total_rate
+            return unscaled._replace(values=unscaled.values * factor, largest=unscaled.largest * factor)
         if len(self.edges) == self.n - 1:  # In a tree, an edge is the only path between its ends.
             values = 1 / self.edge_rates
         elif self._uniform and spectra.is_edge_transitive(self.n, self.edges):
@@ -413,7 +411,8 @@ class Topology(Workers):
         The nodes are the labels of the workers (or 0 to n-1). The edge attribute
         ``rate`` holds the exchanges per unit time.
         """
-        graph, nodes = nx.Graph(name=self.name), self.labels or range(self.n)
+        graph = nx.Graph(name=self.name)
+        nodes = self.labels or range(self.n)
         graph.add_nodes_from(nodes)
         columns = {"rate": self.edge_rates.tolist()}
         if self.links is not None and self.links["kind"] == "sites":
@@ -438,19 +437,26 @@ class Topology(Workers):
             - ``labels`` is present only if the workers have labels.
         """
         constants = (
-            "chi_1", "chi_2", "chi_2_exact", "chi_2_error", "chi_1_unit", "chi_2_unit", "dadao_rate", "spectral_gap",
-        )  # fmt: skip
-        found = {name: None if self.n == 1 else getattr(self, name) for name in constants}
+            "chi_1",
+            "chi_2",
+            "chi_2_exact",
+            "chi_2_error",
+            "chi_1_unit",
+            "chi_2_unit",
+            "dadao_rate",
+            "spectral_gap",
+        )
+        values = {name: None if self.n == 1 else getattr(self, name) for name in constants}
         return {
             "name": self.name,
             "n": int(self.n),
             "edges": len(self.edges),
             "rate": self.rate,
             "total_rate": self.total_rate,
-            **{name.replace("_error", "_relative_error"): value for name, value in found.items()},
+            **{name.replace("_error", "_relative_error"): value for name, value in values.items()},
             "degree_min": int(self.degrees.min()),
             "degree_max": int(self.degrees.max()),
-        } | self._extras()
+        } | self._label_summary()
 
 
 def _total_rate(n: int, rate: float | None) -> float:
@@ -500,11 +506,11 @@ def named(
     check_choice("topology.rates", rates, RATES)  # By symmetry, every choice gives uniform rates.
     check_edge_count("complete", n, n * (n - 1) / 2, MAX_ARRAY_EDGES, bytes_per_edge=24)
     edges = np.stack(np.triu_indices(n, k=1), axis=1)
-    each = 2 * _total_rate(n, rate) / n / (n - 1)
+    edge_rate = 2 * _total_rate(n, rate) / n / (n - 1)
     return Topology(
         kind,
         n,
         edges,
-        np.full(len(edges), each),
+        np.full(len(edges), edge_rate),
         rates_are_optimal=rates == "optimal",
     )

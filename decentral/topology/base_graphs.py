@@ -29,32 +29,24 @@ def _in_parallel(schedules: list[list[list[Link]]]) -> list[list[Link]]:
 
 
 def _cliques(groups: Iterable[Sequence[int]]) -> list[Link]:
-    """Return the weighted edges ``(i, j, weight)`` that join all workers within each of the given groups.
-
-    With these weights, one gossip round gives every worker the exact average of its group.
-    """
+    """Return a round that gives every worker the exact average of its group."""
     return [(i, j, 1 / len(group)) for group in groups for i, j in itertools.combinations(group, 2)]
 
 
 def _smooth_part(n: int, k: int) -> int:
     """Return the largest divisor of ``n`` that has no prime factor above ``k + 1``."""
     smooth = 1
-    for factor in range(
-        2, k + 2
-    ):  # Composite factors have no effect, because their primes have been removed.
+    for factor in range(2, k + 2):  # Composite factors have no effect, because their primes are gone.
         while n % factor == 0:
-            n, smooth = n // factor, smooth * factor
+            n = n // factor
+            smooth = smooth * factor
     return smooth
 
 
 def _hyper_hypercube(nodes: Sequence[int], k: int) -> list[list[Link]]:
-    """Return gossip rounds after which all ``nodes`` hold their exact average, with at most k peers per node and round.
-
-    This is the k-peer hyper-hypercube of Takezawa et al. 2023. Each round is a list of edges ``(i, j, weight)``.
-
-    The number of nodes is split greedily into factors of at most ``k + 1``, and each factor gives one round.
-    """
-    rounds, stride = [], 1
+    """Return the k-peer hyper-hypercube (Algorithm 1), with one round per factor of its size."""
+    rounds = []
+    stride = 1
     while stride < len(nodes):
         rest = len(nodes) // stride
         factor = next(f for f in range(k + 1, 1, -1) if rest % f == 0)
@@ -65,42 +57,60 @@ def _hyper_hypercube(nodes: Sequence[int], k: int) -> list[list[Link]]:
 
 
 def _simple_base(nodes: Sequence[int], k: int) -> list[list[Link]]:
-    """Return gossip rounds that average any number of ``nodes`` exactly, with at most k peers per node and round.
-
-    This is the Simple Base-(k+1) graph, Algorithm 2 of Takezawa et al. 2023. Each round is a list of edges ``(i, j, weight)``.
-    """
-    n, base = len(nodes), k + 1
+    """Return the Simple Base-(k+1) graph (Algorithm 2), which suits any number of nodes."""
+    n = len(nodes)
+    base = k + 1
     if _smooth_part(n, k) == n:
         return _hyper_hypercube(nodes, k)
-    # Write n in base k + 1, starting with the most significant digit. Each digit gives one part, which consists of `digit`
-    # blocks of `power` workers.
-    parts, start = [], 0
-    for exponent in range(int(math.log(n, base)) + 1, -1, -1):
-        power = base**exponent
-        digit = (n - start) // power
-        if digit:
-            parts.append([nodes[start + b * power : start + (b + 1) * power] for b in range(digit)])
-            start += digit * power
+    parts = _digit_parts(nodes, base)
     members = [list(itertools.chain.from_iterable(blocks)) for blocks in parts]
-    whole = [_hyper_hypercube(part, k) for part in members]
-    inside = [[_hyper_hypercube(block, k) for block in blocks] for blocks in parts]
+    part_cubes = [_hyper_hypercube(part, k) for part in members]
+    block_cubes = [[_hyper_hypercube(block, k) for block in blocks] for blocks in parts]
     # 1. Every part reaches consensus. The first part takes longest, and repeating the rounds of the others changes nothing.
-    rounds = [[link for cube in whole if cube for link in cube[m % len(cube)]] for m in range(len(whole[0]))]
+    steps = range(len(part_cubes[0]))
+    rounds = _in_parallel([[_cyclic_round(cube, step) for step in steps] for cube in part_cubes])
     # 2. Each part in turn exchanges with all later parts. Afterwards, the mean of the later parts and the mean of each of its own
     #    blocks both equal the mean over this part and the later ones.
     # 3. Every block then reaches consensus.
-    for m in range(len(inside[0][0]) + 1):
+    for step in range(len(block_cubes[0][0]) + 1):
         links: list[Link] = []
-        if m < len(parts) - 1:
-            free = [list(block) for block in parts[m]]
-            later = list(itertools.chain.from_iterable(members[m + 1 :]))
-            weight = len(members[m]) / (len(members[m]) + len(later)) / len(free)
-            links += [(block.pop(), node, weight) for node in later for block in free]
-            # The remaining workers are already in consensus. Averaging them is free, and helps if gradient steps intervene.
-            idle = list(itertools.chain.from_iterable(free))
-            links += _cliques(idle[i : i + base] for i in range(0, len(idle), base))
-        for part, cubes in enumerate(inside[:m]):
+        if step < len(parts) - 1:
+            later = list(itertools.chain.from_iterable(members[step + 1 :]))
+            links += _links_to_later(parts[step], later, base)
+        for part, cubes in enumerate(block_cubes[:step]):
             for cube in cubes:
-                links += cube[(m - 1 - part) % len(cube)] if cube else []
+                links += _cyclic_round(cube, step - 1 - part)
         rounds.append(links)
     return rounds
+
+
+def _digit_parts(nodes: Sequence[int], base: int) -> list[list[Sequence[int]]]:
+    """Return one part per nonzero digit of the number of nodes: that many blocks of its place value."""
+    parts = []
+    start = 0
+    for exponent in range(int(math.log(len(nodes), base)) + 1, -1, -1):
+        block_size = base**exponent
+        digit = (len(nodes) - start) // block_size
+        end = start + digit * block_size
+        if digit:
+            parts.append([nodes[first : first + block_size] for first in range(start, end, block_size)])
+        start = end
+    return parts
+
+
+def _links_to_later(blocks: list[Sequence[int]], later: list[int], base: int) -> list[Link]:
+    """Join each worker of the later parts to one worker in each block of a part."""
+    unmatched = [list(block) for block in blocks]
+    size = sum(map(len, blocks))
+    weight = size / (size + len(later)) / len(blocks)
+    links = []
+    for node in later:
+        partners = [block.pop() for block in unmatched]
+        links += [(partner, node, weight) for partner in partners]
+    # The remaining workers are already in consensus. Averaging them is free, and helps if gradient steps intervene.
+    idle = list(itertools.chain.from_iterable(unmatched))
+    return links + _cliques(idle[i : i + base] for i in range(0, len(idle), base))
+
+
+def _cyclic_round(rounds: list[list[Link]], step: int) -> list[Link]:
+    return rounds[step % len(rounds)] if rounds else []

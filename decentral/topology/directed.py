@@ -42,7 +42,7 @@ class DirectedTopology(Workers):
     links: Mapping[str, Any] | None = None
 
     def __post_init__(self) -> None:
-        self._settle("arcs")
+        self._check_and_freeze("arcs")
         advice = "Add arcs. For a random graph, use another seed."
         require_connected("arcs", self.n, self.arcs, advice, self.labels, directed=True)
 
@@ -62,8 +62,8 @@ class DirectedTopology(Workers):
             advice = "Convert an undirected graph with graph.to_directed(), which replaces each edge with two arcs."
             raise InvalidInput("graph", type(graph).__name__, "a directed networkx graph", advice)
         nodes, labels, ends = read_graph(graph)
-        name, arcs, links = name or graph.name or "graph", np.unique(ends, axis=0), links_of(graph, ends)
-        return cls(name, len(nodes), arcs, labels, links)
+        arcs = np.unique(ends, axis=0)
+        return cls(name or graph.name or "graph", len(nodes), arcs, labels, links_of(graph, ends))
 
     @property
     def out_degrees(self) -> np.ndarray:
@@ -89,7 +89,8 @@ class DirectedTopology(Workers):
 
         The key ``balanced`` is True if every worker's in-degree equals its out-degree.
         """
-        out_degrees, in_degrees = self.out_degrees, self.in_degrees
+        out_degrees = self.out_degrees
+        in_degrees = self.in_degrees
         return {
             "name": self.name,
             "n": self.n,
@@ -99,17 +100,16 @@ class DirectedTopology(Workers):
             "in_degree_min": int(in_degrees.min()),
             "in_degree_max": int(in_degrees.max()),
             "balanced": bool(np.all(out_degrees == in_degrees)),
-        } | self._extras()
+        } | self._label_summary()
 
 
 def push_sum_weights(n: int, arcs: np.ndarray) -> sp.csr_matrix:
-    """Return the sparse column-stochastic mixing matrix of push-sum for a directed graph on ``n`` workers.
-
-    ``arcs`` is an array of pairs ``(sender, receiver)``. The graph need not be connected.
-    """
-    nodes, (source, target) = np.arange(n), arcs.T
+    """Return the push-sum matrix of arcs (sender, receiver), which need not connect all workers."""
+    nodes = np.arange(n)
+    source, target = arcs.T
     weights = 1 / (1 + np.bincount(source, minlength=n))
-    rows, columns = np.concatenate([nodes, target]), np.concatenate([nodes, source])
+    rows = np.concatenate([nodes, target])
+    columns = np.concatenate([nodes, source])
     return sp.csr_matrix((weights[columns], (rows, columns)), shape=(n, n))
 
 

@@ -29,15 +29,7 @@ DIRECTED: dict[str, Callable[..., nx.DiGraph]] = {}
 def check_edge_count(
     graph: str, n: int, edges: float, maximum: int = MAX_NETWORKX_EDGES, bytes_per_edge: int = 200
 ) -> None:
-    """Raise ``InvalidInput`` if a graph would have too many edges to fit in memory. Call this before building the graph.
-
-    Args:
-        graph: The name of the graph family, for the error message.
-        n: The number of nodes.
-        edges: The expected number of edges.
-        maximum: The largest allowed number of edges.
-        bytes_per_edge: The memory per edge, for the estimate in the error message. The default was measured with networkx.
-    """
+    """Reject a graph that would not fit in memory. The default size of an edge is networkx's."""
     if edges > maximum:
         message = (
             f"The graph '{graph}' on {n:,} nodes would have about {edges:,.0f} edges and need "
@@ -50,11 +42,7 @@ def check_edge_count(
 def _listed(
     build: Callable[Concatenate[int, P], nx.Graph], kinds: dict[str, Any] = TOPOLOGIES
 ) -> Callable[Concatenate[int, P], nx.Graph]:
-    """Register the graph generator ``build``, such as ``ring``, so that it can be looked up by name in the dict ``kinds``.
-
-    This is a decorator. The function that it registers and returns first validates the number of nodes and the seed, then calls
-    ``build``, and sets the ``name`` of the resulting graph to that of the generator.
-    """
+    """Register a graph family in ``kinds``, check its ``n`` and ``seed``, and name its graphs."""
     name = build.__name__
 
     @wraps(build)
@@ -74,10 +62,7 @@ _listed_directed = partial(_listed, kinds=DIRECTED)
 
 
 def _power_of_two(n: int, graph: str) -> int:
-    """Return ``log2(n)``, or raise ``InvalidInput`` if the number of nodes ``n`` is not a power of two.
-
-    ``graph`` is the name of the graph family that needs a power of two, for the error message.
-    """
+    """Return ``log2(n)``, which the family ``graph`` needs to be an integer."""
     below = 1 << (n.bit_length() - 1)
     if n != below:
         advice = f"The nearest are {below} and {2 * below}."
@@ -293,8 +278,10 @@ def random_geometric(n: int, radius: float | None = None, connect: bool = True, 
     graph = nx.random_geometric_graph(n, radius, seed=seed)
     if connect:
         rng = np.random.default_rng(seed)
-        picks = [sorted(component) for component in nx.connected_components(graph)]
-        graph.add_edges_from((int(rng.choice(a)), int(rng.choice(b))) for a, b in itertools.pairwise(picks))
+        components = [sorted(component) for component in nx.connected_components(graph)]
+        graph.add_edges_from(
+            (int(rng.choice(a)), int(rng.choice(b))) for a, b in itertools.pairwise(components)
+        )
     return graph
 
 
@@ -391,7 +378,8 @@ def random_digraph(n: int, degree: int = 2, seed: int = 0) -> nx.DiGraph:
     """
     degree = check_integer("topology.degree", degree, 1, n - 1)
     check_edge_count("random_digraph", n, n * degree)
-    graph, rng = nx.empty_graph(n, nx.DiGraph), np.random.default_rng(seed)
+    graph = nx.empty_graph(n, nx.DiGraph)
+    rng = np.random.default_rng(seed)
     cycle = rng.permutation(n).tolist()
     for i, following in itertools.pairwise([*cycle, cycle[0]]):
         others = rng.choice(n - 2, degree - 1, replace=False) if degree > 1 else []

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
@@ -95,27 +95,17 @@ class Schedule:
         Raises:
             InvalidInput: The input is not a sequence of square numeric matrices, or does not form a valid :class:`Schedule`.
         """
-        given = [matrices] if sp.issparse(matrices) else matrices
-        if not isinstance(given, list | tuple) or not any(map(sp.issparse, given)):
-            try:
-                given = np.asarray(given, dtype=np.float64)
-            except (TypeError, ValueError):
-                given = np.empty(0)
-            given = given[None] if given.ndim == 2 else given
-            if given.ndim != 3 or not given.size:
-                allowed = "the name of a mixing schedule, a Schedule object, a file, or a numeric matrix of shape (n, n)"
-                raise InvalidInput("protocol.mixing", matrices, allowed)
-        rounds = [sp.csr_matrix(matrix, dtype=np.float64) for matrix in given]
+        rounds = [sp.csr_matrix(matrix, dtype=np.float64) for matrix in _as_rounds(matrices)]
         for k, matrix in enumerate(rounds):
             if matrix.shape[0] != matrix.shape[1]:
                 message = (
                     f"A mixing matrix has shape {matrix.shape}. Give a square matrix with one row per worker."
                 )
                 raise Conflict("protocol.mixing", message, matrix.shape)
-            missing = [1 - np.asarray(matrix.sum(axis=axis)).ravel() for axis in (1, 0)]
-            rest = min(missing, key=lambda sums: np.abs(sums).max())
-            if 1e-9 < np.abs(rest).max() < 1e-5 and (matrix.diagonal() + rest).min() >= 0:
-                rounds[k] = sp.csr_matrix(matrix + sp.diags_array(rest))
+            deficits = [1 - np.asarray(matrix.sum(axis=axis)).ravel() for axis in (1, 0)]
+            deficit = min(deficits, key=lambda sums: np.abs(sums).max())
+            if 1e-9 < np.abs(deficit).max() < 1e-5 and (matrix.diagonal() + deficit).min() >= 0:
+                rounds[k] = sp.csr_matrix(matrix + sp.diags_array(deficit))
         return cls(name, rounds[0].shape[0], tuple(rounds), on_graph=True)
 
     @classmethod
@@ -131,7 +121,8 @@ class Schedule:
         Raises:
             InvalidInput: The file does not exist or does not contain valid mixing matrices.
         """
-        name, allowed = "protocol.mixing", "a .npy, .npz or .csv file that holds one matrix"
+        name = "protocol.mixing"
+        allowed = "a .npy, .npz or .csv file that holds one matrix"
         if Path(path).suffix == ".npz" and "format" in files.read_arrays(path, name, allowed):
             with files.reading(path, name, allowed) as file:
                 return cls.of(sp.load_npz(file), str(path))
@@ -145,8 +136,8 @@ class Schedule:
                 pair.
         """
         start, targets = neighbors(topology)
-        joined = sp.csr_matrix((np.ones(len(targets)), targets, start), shape=(self.n, self.n)).T
-        receiver, sender = (self._union - self._union.multiply(joined)).nonzero()
+        adjacency = sp.csr_matrix((np.ones(len(targets)), targets, start), shape=(self.n, self.n)).T
+        receiver, sender = (self._union - self._union.multiply(adjacency)).nonzero()
         if len(receiver):
             receiver_name, sender_name = (
                 worker_name(topology.labels, int(ends[0])) for ends in (receiver, sender)
@@ -155,7 +146,7 @@ class Schedule:
                 "Check that the rows are in the order of the topology's workers. To use edges that the topology does not have, "
                 "pass Schedule(name, n, matrices)."
             )
-            if (self._union.T.multiply(joined) != self._union.T).nnz == 0:
+            if (self._union.T.multiply(adjacency) != self._union.T).nnz == 0:
                 advice = "Pass the transpose of the matrix, because its rows must be the receivers."
             message = (
                 f"According to the mixing weights of {self.name}, {receiver_name} receives from {sender_name}, but the topology "
@@ -207,9 +198,10 @@ class Schedule:
 
         Such a schedule can run as pairwise exchanges.
         """
-        off = [matrix - sp.diags_array(matrix.diagonal()) for matrix in self.rounds]
+        off_diagonals = [matrix - sp.diags_array(matrix.diagonal()) for matrix in self.rounds]
         return self.symmetric and all(
-            np.all((m.data == 0) | (m.data == 0.5)) and m.sum(axis=1).max() <= 0.5 for m in off
+            np.all((weights.data == 0) | (weights.data == 0.5)) and weights.sum(axis=1).max() <= 0.5
+            for weights in off_diagonals
         )
 
     @cached_property
@@ -303,11 +295,29 @@ class Schedule:
     def _edges_and_rates(self, rate: float) -> tuple[np.ndarray, np.ndarray]:
         pairs = [self.pairs(k) for k in range(self.period)]
         edges, column = np.unique(np.concatenate(pairs), axis=0, return_inverse=True)
-        counts, rates = np.array(list(map(len, pairs))), np.zeros((self.period, len(edges)))
-        rates[np.repeat(np.arange(self.period), counts), column] = np.repeat(
-            self.n * rate / 2 / np.maximum(counts, 1), counts
-        )
+        counts = np.array(list(map(len, pairs)))
+        rates = np.zeros((self.period, len(edges)))
+        round_index = np.repeat(np.arange(self.period), counts)
+        rates[round_index, column] = self.n * rate / 2 / counts[round_index]
         return edges, rates
+
+
+def _as_rounds(matrices: Any) -> Iterable:
+    """Return one or several dense or sparse matrices as a sequence."""
+    if sp.issparse(matrices):
+        return [matrices]
+    if isinstance(matrices, list | tuple) and any(map(sp.issparse, matrices)):
+        return matrices
+    try:
+        dense = np.asarray(matrices, dtype=np.float64)
+    except (TypeError, ValueError):
+        dense = np.empty(0)
+    if dense.ndim not in (2, 3) or not dense.size:
+        allowed = (
+            "the name of a mixing schedule, a Schedule object, a file, or a numeric matrix of shape (n, n)"
+        )
+        raise InvalidInput("protocol.mixing", matrices, allowed)
+    return [dense] if dense.ndim == 2 else dense
 
 
 def _sums_to_one(matrix: sp.csr_matrix, axis: int) -> bool:
@@ -321,7 +331,7 @@ def _workers(topology: Topology | DirectedTopology | int) -> int:
 
 
 def _edges(topology: Topology) -> np.ndarray:
-    """Return a topology's edges that have a positive exchange rate. Raise ``InvalidInput`` unless the topology is undirected."""
+    """Return the edges in use of a topology, which must be undirected."""
     if not isinstance(topology, Topology):
         raise InvalidInput(
             "topology",
@@ -363,11 +373,7 @@ def laplacian(topology: Topology) -> Schedule:
 
 @lru_cache(maxsize=32)
 def _laplacian(n: int, edges: bytes) -> Schedule:
-    """Return a gossip schedule that mixes with ``W = I - L / lambda_max(L)`` in every round, where L is a graph's Laplacian.
-
-    The graph is unweighted and has ``n`` nodes. ``edges`` is its int64 edge array of shape ``(E, 2)``, converted to bytes. Bytes
-    are hashable, which lets this function cache its result instead of computing the eigenvalue again.
-    """
+    """Cache :func:`laplacian` by the bytes of the int64 edges, because eigenvalues are slow."""
     pairs = np.frombuffer(edges, np.int64).reshape(-1, 2)
     matrix = spectra.weighted_laplacian(n, pairs, np.ones(len(pairs)))
     weights = sp.identity(n) - matrix / spectra.largest_eigenvalue(matrix)
@@ -390,43 +396,50 @@ def push_sum(topology: DirectedTopology) -> Schedule:
 
 
 def _matchings(topology: Topology) -> list[np.ndarray]:
-    """Partition the edges that a topology uses into matchings by edge coloring, and return each as an array of worker pairs."""
+    """Partition the edges in use into matchings by edge coloring."""
     edges = _edges(topology)
-    colors = int(topology.degrees.max())
-    partner: list[dict[int, int]] = [
-        {} for _ in range(topology.n)
-    ]  # partner[worker][color] is the other end of that edge.
-
-    def swap(v: int, c: int, d: int, avoid: int) -> bool:
-        """Try to make the color ``c`` available at node ``v`` in an edge coloring, and return whether this succeeded.
-
-        Node ``v`` must have no edge of color ``d``. The function follows the path from ``v`` whose edges alternate between ``c``
-        and ``d``, and swaps the two colors along it. It gives up without changing anything if the path ends at the node
-        ``avoid``.
-        """
-        path, color = [v], c
-        while (following := partner[path[-1]].get(color)) is not None:
-            path.append(following)
-            color = d if color == c else c
-        if path[-1] == avoid:
-            return False
-        for node in path:
-            kept = {new: partner[node].pop(old, None) for old, new in ((c, d), (d, c))}
-            partner[node].update({color: other for color, other in kept.items() if other is not None})
-        return True
-
+    n_colors = int(topology.degrees.max())
+    # partner[worker][color] is the other end of that edge.
+    partner: list[dict[int, int]] = [{} for _ in range(topology.n)]
     for u, v in edges.tolist():
-        free_u, free_v = ([c for c in range(colors) if c not in partner[w]] for w in (u, v))
-        shared = next((c for c in free_u if c in set(free_v)), None)
-        if shared is None:
-            # Color c is free at u, and d is free at v. Recolor a path so that c is free at both. This always succeeds in a
-            # bipartite graph, which therefore gets the minimum number of colors.
-            shared = next((c for c in free_u for d in free_v if swap(v, c, d, u)), None)
-        if shared is None:
-            shared, colors = colors, colors + 1
-        partner[u][shared], partner[v][shared] = v, u
-    found = [[(u, e[c]) for u, e in enumerate(partner) if u < e.get(c, -1)] for c in range(colors)]
-    return [np.array(pairs, dtype=np.int64) for pairs in found if pairs]
+        color = _free_color(partner, u, v, n_colors)
+        n_colors = max(n_colors, color + 1)
+        partner[u][color] = v
+        partner[v][color] = u
+
+    by_color = [[] for _ in range(n_colors)]
+    for u in range(topology.n):
+        for color, v in partner[u].items():
+            if u < v:
+                by_color[color].append((u, v))
+    return [np.array(pairs, dtype=np.int64) for pairs in by_color if pairs]
+
+
+def _free_color(partner: list[dict[int, int]], u: int, v: int, n_colors: int) -> int:
+    """Return a color for the edge (u, v), recoloring a path if that avoids a new color."""
+    free_at_u = [color for color in range(n_colors) if color not in partner[u]]
+    free_at_v = [color for color in range(n_colors) if color not in partner[v]]
+    for color in free_at_u:
+        if color not in partner[v]:
+            return color
+    # This always succeeds in a bipartite graph, which therefore gets the minimum number of colors.
+    for color, spare in itertools.product(free_at_u, free_at_v):
+        path = _alternating_path(partner, v, color, spare)
+        if path[-1] != u:
+            swapped = {color: spare, spare: color}
+            for node in path:
+                partner[node] = {swapped.get(old, old): peer for old, peer in partner[node].items()}
+            return color
+    return n_colors
+
+
+def _alternating_path(partner: list[dict[int, int]], start: int, color: int, next_color: int) -> list[int]:
+    """Follow edges of two alternating colors from a node that has none of ``next_color``."""
+    path = [start]
+    while color in partner[path[-1]]:
+        path.append(partner[path[-1]][color])
+        color, next_color = next_color, color
+    return path
 
 
 def matchings(topology: Topology) -> Schedule:
@@ -452,13 +465,15 @@ def one_peer_exponential(topology: Topology | DirectedTopology | int, directed: 
             n and has ``ceil(log2(n))`` rounds. With False, workers i and ``i XOR 2**k`` exchange, and n must be a power of two.
     """
     n = _workers(topology)
-    nodes, hops = np.arange(n), [1 << k for k in range((n - 1).bit_length())]
+    nodes = np.arange(n)
+    hops = [1 << k for k in range((n - 1).bit_length())]
     check_flag("schedule.directed", directed)
     if n & (n - 1) and not directed:
         advice = "For other numbers of workers, set directed = true or use the schedule base_k."
         raise InvalidInput("topology.n", n, "a power of two for one_peer_exponential", advice)
     peers = [(nodes - hop) % n if directed else nodes ^ hop for hop in hops]
-    half, rows = np.full(2 * n, 0.5), np.tile(nodes, 2)
+    half = np.full(2 * n, 0.5)
+    rows = np.tile(nodes, 2)
     rounds = [sp.csr_matrix((half, (rows, np.concatenate([nodes, peer]))), (n, n)) for peer in peers]
     return Schedule("one_peer_exponential", n, tuple(rounds))
 
@@ -499,7 +514,8 @@ def matcha(topology: Topology, budget: float = 0.5, rounds: int = 100, seed: int
         seed: The seed of the random draws.
     """
     budget = check_number("schedule.budget", budget, 0, 1, above=True)
-    rounds, seed = check_integer("schedule.rounds", rounds, 1), check_integer("schedule.seed", seed, 0, SEEDS)
+    rounds = check_integer("schedule.rounds", rounds, 1)
+    seed = check_integer("schedule.seed", seed, 0, SEEDS)
     parts = _matchings(topology)
     none = np.empty((0, 2), dtype=np.int64)
     active = np.random.default_rng(seed).random((rounds, len(parts))) < budget
@@ -522,7 +538,8 @@ def random_geometric(
         radius: The largest distance between adjacent workers. See :func:`decentral.topology.random_geometric`.
         seed: The seed of the graphs.
     """
-    n, rounds = _workers(topology), check_integer("schedule.rounds", rounds, 1)
+    n = _workers(topology)
+    rounds = check_integer("schedule.rounds", rounds, 1)
     seeds = np.random.SeedSequence(check_integer("schedule.seed", seed, 0, SEEDS)).generate_state(rounds)
     drawn = [graphs.random_geometric(n, radius, seed=int(s)) for s in seeds]
     return dataclasses.replace(from_graphs(n, drawn), name="random_geometric")
@@ -544,23 +561,12 @@ def from_graphs(
     Raises:
         InvalidInput: An edge does not join two different workers, or directed and undirected graphs are mixed.
     """
-    n, rounds, directed = _workers(topology), [], set()
-    worker: dict[Any, int] = {label: k for k, label in enumerate(getattr(topology, "labels", ()))}
+    n = _workers(topology)
+    rounds = []
+    directed = set()
+    worker_of_label: dict[Any, int] = {label: k for k, label in enumerate(getattr(topology, "labels", ()))}
     for k, graph in enumerate(graphs):
-        name, allowed = (
-            f"schedule.graphs[{k}]",
-            f"a graph or a list of edges (i, j), each between two different workers from 0 to {n - 1}",
-        )
-        try:
-            pairs = list(graph.edges() if isinstance(graph, nx.Graph) else graph)
-            edges = np.array(
-                [(worker.get(u, u), worker.get(v, v)) for u, v in pairs] or np.empty((0, 2), int)
-            )
-        except (TypeError, ValueError):
-            raise InvalidInput(name, graph, allowed) from None
-        is_integer = np.issubdtype(edges.dtype, np.integer)
-        if not is_integer or np.any((edges < 0) | (edges >= n)) or np.any(edges[:, 0] == edges[:, 1]):
-            raise InvalidInput(name, edges[:5].tolist(), allowed)
+        edges = _round_edges(f"schedule.graphs[{k}]", graph, n, worker_of_label)
         directed.add(isinstance(graph, nx.DiGraph))
         if True in directed:
             rounds.append(push_sum_weights(n, np.unique(edges, axis=0)))
@@ -572,10 +578,35 @@ def from_graphs(
     return Schedule("list", n, tuple(rounds))
 
 
+def _round_edges(
+    name: str, graph: nx.Graph | Sequence[tuple[int, int]], n: int, worker_of_label: dict[Any, int]
+) -> np.ndarray:
+    """Check the edges of one round, and return them as worker indices of shape ``(E, 2)``."""
+    allowed = f"a graph or a list of edges (i, j), each between two different workers from 0 to {n - 1}"
+    try:
+        labeled = graph.edges() if isinstance(graph, nx.Graph) else graph
+        pairs = [(worker_of_label.get(u, u), worker_of_label.get(v, v)) for u, v in labeled]
+        edges = np.array(pairs) if pairs else np.empty((0, 2), int)
+    except (TypeError, ValueError):
+        raise InvalidInput(name, graph, allowed) from None
+    is_integer = np.issubdtype(edges.dtype, np.integer)
+    if not is_integer or np.any((edges < 0) | (edges >= n)) or np.any(edges[:, 0] == edges[:, 1]):
+        raise InvalidInput(name, edges[:5].tolist(), allowed)
+    return edges
+
+
 SCHEDULES: dict[str, Callable[..., Schedule]] = {
     schedule.__name__: schedule
     for schedule in (
-        metropolis, uniform_neighbors, laplacian, push_sum, matchings, one_peer_exponential, base_k, matcha, random_geometric,
+        metropolis,
+        uniform_neighbors,
+        laplacian,
+        push_sum,
+        matchings,
+        one_peer_exponential,
+        base_k,
+        matcha,
+        random_geometric,
     )
-} | {"list": from_graphs}  # fmt: skip
+} | {"list": from_graphs}
 """The functions that build mixing schedules, keyed by their names in a spec."""

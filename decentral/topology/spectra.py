@@ -29,9 +29,10 @@ _SEED = 20240229
 
 
 def weighted_laplacian(n: int, edges: np.ndarray, weights: np.ndarray) -> sp.csr_matrix:
-    """Return the sparse (CSR) Laplacian of a graph on ``n`` nodes with the given edge weights. Edges of weight 0 are left out."""
+    """Return the Laplacian of a weighted graph, without the edges of weight 0."""
     used = weights > 0
-    (i, j), weights = edges[used].T, weights[used]
+    i, j = edges[used].T
+    weights = weights[used]
     diagonal = np.bincount(i, weights, n) + np.bincount(j, weights, n)
     nodes = np.arange(n)
     entries = np.concatenate([diagonal, -weights, -weights])
@@ -40,7 +41,7 @@ def weighted_laplacian(n: int, edges: np.ndarray, weights: np.ndarray) -> sp.csr
 
 
 def nearly_disconnected(laplacian: sp.csr_matrix) -> InvalidInput:
-    """Return an exception that reports a numerically disconnected graph, which results from very uneven edge rates."""
+    """Return the error for edge rates so uneven that the graph is numerically disconnected."""
     rates = -laplacian.data[laplacian.data < 0]
     return Conflict(
         "edge_rates",
@@ -59,7 +60,7 @@ def metropolis(n: int, edges: np.ndarray) -> sp.csr_matrix:
 
 
 def mixing(n: int, edges: np.ndarray, weights: np.ndarray) -> sp.csr_matrix:
-    """Return the symmetric mixing matrix that has ``weights`` on the edges, and a diagonal that makes each row sum to 1."""
+    """Return the symmetric matrix with ``weights`` on the edges whose rows sum to 1."""
     return sp.csr_matrix(sp.identity(n) - weighted_laplacian(n, edges, weights))
 
 
@@ -70,14 +71,14 @@ def second_eigenvalue(laplacian: sp.csr_matrix) -> float:
     the Laplacian itself. For other graphs, it is applied to the Laplacian's pseudo-inverse, whose largest eigenvalue 1/lambda_2
     is well separated from the rest.
     """
-    n, diagonal = laplacian.shape[0], laplacian.diagonal()
+    n = laplacian.shape[0]
+    diagonal = laplacian.diagonal()
     start = np.random.default_rng(_SEED).standard_normal(n)
     if n <= DENSE_EIGENVALUES_MAX_N:
         value = np.linalg.eigvalsh(laplacian.toarray())[1]
     elif _expands(laplacian):
-        shift = (
-            2 * diagonal.max()
-        )  # This moves the constant vector's eigenvalue from 0 to the top of the spectrum.
+        # This moves the constant vector's eigenvalue from 0 to the top of the spectrum.
+        shift = 2 * diagonal.max()
         lifted = sla.LinearOperator((n, n), matvec=lambda x: laplacian @ x + shift * x.mean(), dtype=float)
         value = sla.eigsh(lifted, 1, which="SA", v0=start, ncv=40, tol=1e-9, return_eigenvectors=False)[0]
     else:
@@ -91,7 +92,7 @@ def second_eigenvalue(laplacian: sp.csr_matrix) -> float:
 
 
 def largest_eigenvalue(laplacian: sp.csr_matrix) -> float:
-    """Return the largest eigenvalue of a Laplacian. For large graphs, the Lanczos method gives a relative accuracy of 1e-7."""
+    """Return the largest eigenvalue, with a relative accuracy of 1e-7 on large graphs."""
     n = laplacian.shape[0]
     if n <= DENSE_EIGENVALUES_MAX_N:
         return float(np.linalg.eigvalsh(laplacian.toarray())[-1])
@@ -102,27 +103,32 @@ def largest_eigenvalue(laplacian: sp.csr_matrix) -> float:
 
 
 def largest_ratio(numerator: sp.csr_matrix, laplacian: sp.csr_matrix) -> float:
-    """Return the largest generalized eigenvalue of two graph Laplacians, ``max_x (x^T numerator x) / (x^T laplacian x)``.
-
-    The graph of ``laplacian`` must be connected. For graphs with more than ``DENSE_EIGENVALUES_MAX_N`` nodes, an iterative method
-    is used, which is accurate to about 1%.
-    """
+    """Return ``max_x (x^T numerator x) / (x^T laplacian x)``, to about 1% on large graphs."""
     n = laplacian.shape[0]
     if n <= DENSE_EIGENVALUES_MAX_N:
         # Removing one node removes the constant vector, which is in the kernel of both matrices.
         return float(scipy.linalg.eigvalsh(numerator.toarray()[1:, 1:], laplacian.toarray()[1:, 1:])[-1])
-    eliminated = None if _expands(laplacian) else eliminate(laplacian)
+    solve = _solver(laplacian)
 
     def apply(x: np.ndarray) -> np.ndarray:
-        right = numerator @ x.reshape(n, 1)
-        found = conjugate_gradients(laplacian, right, 1e-6) if eliminated is None else eliminated(right)
-        return (eliminate(laplacian)(right) if found is None else found)[:, 0]
+        return solve(numerator @ x.reshape(n, 1), 1e-6)[:, 0]
 
-    start, operator = (
-        np.random.default_rng(_SEED).standard_normal(n),
-        sla.LinearOperator((n, n), apply, dtype=float),
-    )
+    start = np.random.default_rng(_SEED).standard_normal(n)
+    operator = sla.LinearOperator((n, n), apply, dtype=float)
     return float(sla.eigs(operator, 1, which="LR", v0=start, tol=1e-2, return_eigenvectors=False)[0].real)
+
+
+def _solver(laplacian: sp.csr_matrix) -> Callable[[np.ndarray, float], np.ndarray]:
+    """Return ``solve(right, tolerance)`` for a Laplacian, using the method that suits its graph."""
+    factorized = None if _expands(laplacian) else eliminate(laplacian)
+
+    def solve(right: np.ndarray, tolerance: float) -> np.ndarray:
+        if factorized is not None:
+            return factorized(right)
+        solution = conjugate_gradients(laplacian, right, tolerance)
+        return eliminate(laplacian)(right) if solution is None else solution
+
+    return solve
 
 
 def eliminate(laplacian: sp.csr_matrix) -> Callable[[np.ndarray], np.ndarray]:
@@ -144,30 +150,26 @@ def eliminate(laplacian: sp.csr_matrix) -> Callable[[np.ndarray], np.ndarray]:
 def conjugate_gradients(
     laplacian: sp.csr_matrix, right: np.ndarray, tolerance: float, max_iterations: int = 10_000
 ) -> np.ndarray | None:
-    """Solve linear systems with a graph Laplacian by conjugate gradients, or return None if the method does not converge.
-
-    For each column b of ``right``, which has the shape ``(n, k)``, the result has a column x with
-    ``laplacian @ x = b - mean(b)``.
-    """
-    right, diagonal = right - right.mean(axis=0), laplacian.diagonal()[:, None]
+    """Solve ``laplacian @ x = b - mean(b)`` for each column b of ``right``, or return None."""
+    right = right - right.mean(axis=0)
+    diagonal = laplacian.diagonal()[:, None]
 
     def stacked(function: Callable) -> sla.LinearOperator:
         size = right.size, right.size
         return sla.LinearOperator(size, lambda x: function(x.reshape(right.shape)).ravel(), dtype=float)
 
-    product, scale = stacked(laplacian.__matmul__), stacked(lambda x: x / diagonal)
-    found, failed = sla.cg(product, right.ravel(), rtol=tolerance, maxiter=max_iterations, M=scale)
-    return None if failed else found.reshape(right.shape)
+    product = stacked(laplacian.__matmul__)
+    preconditioner = stacked(lambda x: x / diagonal)
+    solution, failed = sla.cg(
+        product, right.ravel(), rtol=tolerance, maxiter=max_iterations, M=preconditioner
+    )
+    return None if failed else solution.reshape(right.shape)
 
 
 def _expands(laplacian: sp.csr_matrix) -> bool:
-    """Return whether conjugate gradients converge quickly on a graph's Laplacian, as they do for expander graphs.
+    """Return whether conjugate gradients converge quickly, as they do on expanders.
 
-    The caller uses the result to choose between conjugate gradients and a sparse factorization for solving linear systems:
-
-    - On expanders, conjugate gradients need only about 30 iterations. A factorization fills in and is slow. It takes 30 s for
-      10,000 nodes of degree 18.
-    - On graphs that resemble paths or planar grids, the factorization is faster.
+    There, a factorization fills in: it takes 30 s for 10,000 nodes of degree 18. On paths and grids it is faster.
     """
     right = np.random.default_rng(_SEED).standard_normal((laplacian.shape[0], 1))
     return conjugate_gradients(laplacian, right, 1e-7, 60) is not None
@@ -180,9 +182,7 @@ def exact_resistances(laplacian: sp.csr_matrix, edges: np.ndarray) -> np.ndarray
     """
     n = laplacian.shape[0]
     dense = laplacian.toarray(order="F")
-    dense += (
-        np.trace(dense) / n**2
-    )  # Any c > 0 gives the same resistances. This one matches the matrix's scale.
+    dense += np.trace(dense) / n**2  # This constant matches the matrix's scale.
     factor, failed = dpotrf(dense, overwrite_a=1)
     if failed:
         raise nearly_disconnected(laplacian)
@@ -238,46 +238,42 @@ def estimated_resistances(
     The method is that of Spielman and Srivastava 2011, SIAM J. Comput. 40(6). The basic estimator, without our variance
     reduction, is checked against Spielman's code, https://github.com/danspielman/Laplacians.jl (``src/sparsify.jl``).
     """
-    (n, _), count, (i, j) = laplacian.shape, len(edges), edges.T
-    rng, degree = np.random.default_rng(_SEED), laplacian.diagonal()
-    eliminated = None if _expands(laplacian) else eliminate(laplacian)
+    n = laplacian.shape[0]
+    n_edges = len(edges)
+    i, j = edges.T
+    degree = laplacian.diagonal()
+    rng = np.random.default_rng(_SEED)
+    solve = _solver(laplacian)
 
-    def solve(right: np.ndarray, tolerance: float) -> np.ndarray:
-        if eliminated is not None:
-            return eliminated(right)
-        found = conjugate_gradients(laplacian, right, tolerance)
-        return eliminate(laplacian)(right) if found is None else found
-
-    def differences(chosen: np.ndarray) -> sp.csr_matrix:
-        """Return a sparse incidence matrix with one row per chosen edge. The row of the edge (i, j) has +1 at i and -1 at j."""
-        rows, ones = np.tile(np.arange(len(chosen)), 2), np.ones(len(chosen))
-        return sp.csr_matrix((np.append(ones, -ones), (rows, chosen.T.ravel())), shape=(len(chosen), n))
-
-    weighted = (sp.diags_array(np.sqrt(weights)) @ differences(edges)).T
+    weighted = (sp.diags_array(np.sqrt(weights)) @ _incidence(n, edges)).T
     walk_transposed = sp.identity(n, format="csr") - sp.diags_array(1 / degree) @ laplacian  # D^{-1} A
-    projections = int(
-        np.clip(5e7 / count, 16, 1_000)
-    )  # Denser graphs have a smaller remainder and need fewer.
-    width = int(
-        np.clip(2e7 / count, 1, 64)
-    )  # The number of projections per batch, which bounds the memory of G.
-    remainder = np.zeros(count)
-    for start in range(0, projections, width):
-        gaussian = rng.standard_normal((count, min(width, projections - start)))
+    projections = int(np.clip(5e7 / n_edges, 16, 1_000))  # Denser graphs have a smaller remainder.
+    batch_size = int(np.clip(2e7 / n_edges, 1, 64))  # This bounds the memory of G.
+    remainder = np.zeros(n_edges)
+    for start in range(0, projections, batch_size):
+        gaussian = rng.standard_normal((n_edges, min(batch_size, projections - start)))
         potentials = walk_transposed @ solve(weighted @ gaussian, 1e-4)
         remainder += np.square(potentials[i] - potentials[j]).sum(axis=1) / projections
     local = 1 / degree[i] + 1 / degree[j] - 2 * weights / (degree[i] * degree[j])
     # By a union bound over the edges, every true remainder is below its estimate divided by this quantile.
     # The p-quantile of chi^2_q is 2 gammaincinv(q/2, p).
-    quantile = 2 / projections * gammaincinv(projections / 2, (1 - ESTIMATE_CONFIDENCE) / count)
-    values, upper = local + remainder, np.where(weights > 0, local + remainder / quantile, 0.0)
-    order = np.argsort(upper)[::-1]
+    quantile = 2 / projections * gammaincinv(projections / 2, (1 - ESTIMATE_CONFIDENCE) / n_edges)
+    values = local + remainder
+    upper_bounds = np.where(weights > 0, local + remainder / quantile, 0.0)
+    order = np.argsort(upper_bounds)[::-1]
     chosen = order[: min(candidates, np.count_nonzero(weights))]
-    right = differences(edges[chosen]).T.toarray()
+    right = _incidence(n, edges[chosen]).T.toarray()
     values[chosen] = (right * solve(right, 1e-7)).sum(axis=0)
     largest = float(values[chosen].max())
-    rest = upper[order[len(chosen)]] if len(chosen) < count else 0.0
-    return Resistances(values, largest, max(float(rest) / largest - 1, 1e-6))
+    bound_of_others = upper_bounds[order[len(chosen)]] if len(chosen) < n_edges else 0.0
+    return Resistances(values, largest, max(float(bound_of_others) / largest - 1, 1e-6))
+
+
+def _incidence(n: int, edges: np.ndarray) -> sp.csr_matrix:
+    """Return the matrix whose row for the edge (i, j) has +1 at i and -1 at j."""
+    rows = np.tile(np.arange(len(edges)), 2)
+    signs = np.repeat([1.0, -1.0], len(edges))
+    return sp.csr_matrix((signs, (rows, edges.T.ravel())), shape=(len(edges), n))
 
 
 def is_edge_transitive(n: int, edges: np.ndarray) -> bool:
@@ -286,16 +282,18 @@ def is_edge_transitive(n: int, edges: np.ndarray) -> bool:
     These graphs are edge-transitive, which means that all their edges are equivalent by symmetry. Other edge-transitive graphs
     are not recognized. Hypercubes and tori are recognized only in the node order of :mod:`decentral.topology.graphs`.
     """
-    count, (i, j) = len(edges), edges.T
-    if count == n * (n - 1) // 2:
+    n_edges = len(edges)
+    i, j = edges.T
+    if n_edges == n * (n - 1) // 2:
         return True
-    if count == n:
+    if n_edges == n:
         return bool(np.all(np.bincount(edges.ravel(), minlength=n) == 2))
     bits = n.bit_length() - 1
-    if n == 1 << bits and 2 * count == n * bits and not np.any((i ^ j) & ((i ^ j) - 1)):
+    if n == 1 << bits and 2 * n_edges == n * bits and not np.any((i ^ j) & ((i ^ j) - 1)):
         return True
     side = math.isqrt(n)
-    if side < 3 or side * side != n or count != 2 * n:
+    if side < 3 or side * side != n or n_edges != 2 * n:
         return False
-    rows, columns = (j // side - i // side) % side, (j - i) % side
+    rows = (j // side - i // side) % side
+    columns = (j - i) % side
     return bool(np.all(((rows == 0) | (columns == 0)) & np.isin(rows + columns, (1, side - 1))))

@@ -57,90 +57,76 @@ class Groups:
 
     @classmethod
     def of(cls, tables: Sequence[tuple]) -> Groups:
-        """Create a ``Groups`` object, which lists the workers and weights of all-reduces and mixing steps.
-
-        Each item of ``tables`` describes one weighted sum, as a tuple of arrays ``(receiver, sender, weight)`` with one entry per
-        term. An optional fourth array holds the compute time of each term in seconds.
-        """
+        """Concatenate tables ``(receiver, sender, weight)``, each with an optional ``duration_s``."""
         sizes = [len(table[1]) for table in tables]
         padded = [(*table, np.zeros(size))[:4] for table, size in zip(tables, sizes, strict=True)]
-        columns = (
-            np.concatenate([np.asarray(table[k], kind) for table in padded]) if tables else np.zeros(0, kind)
-            for k, kind in enumerate((np.int32, np.int32, np.float64, np.float64))
-        )
-        return cls(np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64), *columns)
+        columns = []
+        for position, dtype in enumerate((np.int32, np.int32, np.float64, np.float64)):
+            parts = [np.asarray(table[position], dtype) for table in padded]
+            columns.append(np.concatenate(parts) if parts else np.zeros(0, dtype))
+        return cls(_offsets(sizes), *columns)
 
     @classmethod
     def means(cls, sizes: np.ndarray, sender: np.ndarray, duration_s: np.ndarray) -> Groups:
-        """Create the tables of participants for all-reduces that average their gradients with equal weights.
-
-        Args:
-            sizes: The number of gradients in each table, shape ``(tables,)``.
-            sender: The worker that computed each gradient, for all tables in order, shape ``(entries,)``.
-            duration_s: The compute time of each gradient in seconds, shape ``(entries,)``.
-        """
-        start = np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64)
-        receiver, weight = np.full(len(sender), -1, np.int32), np.repeat(1 / np.maximum(sizes, 1), sizes)
+        """Create tables of the given sizes that average their gradients with equal weights."""
+        start = _offsets(sizes)
+        receiver = np.full(len(sender), -1, np.int32)
+        weight = np.repeat(1 / np.maximum(sizes, 1), sizes)
         return cls(start, receiver, sender.astype(np.int32), weight, duration_s)
 
     @property
     def sizes(self) -> np.ndarray:
-        """The number of terms (weighted gradients or messages) of each all-reduce or mixing step that this object describes."""
+        """The number of entries of each table."""
         return np.diff(self.start)
 
     @cached_property
     def digests(self) -> np.ndarray:
-        """A hash of each table of participants and weights, used to find equal tables, uint64 of shape ``(tables,)``."""
+        """A uint64 hash of each table's participants and weights."""
         return _digests(self.start, self.receiver, self.sender, self.weight.view(np.uint64))
 
-    def taken(self, tables: np.ndarray) -> Groups:
-        """Return a new :class:`Groups` with only the tables at the indices ``tables``, in that order.
-
-        Each table lists the workers and weights of an all-reduce or a mixing step.
-        """
+    def entries_of(self, tables: np.ndarray) -> np.ndarray:
+        """Return the indices of all entries of the given tables, table by table."""
         sizes = self.sizes[tables]
-        start = np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64)
-        entries = np.arange(start[-1]) + np.repeat(self.start[tables] - start[:-1], sizes)
-        return Groups(start, *(getattr(self, name)[entries] for name, _ in GROUP_COLUMNS[1:]))
+        offsets = _offsets(sizes)
+        return np.arange(offsets[-1]) + np.repeat(self.start[tables] - offsets[:-1], sizes)
+
+    def taken(self, tables: np.ndarray) -> Groups:
+        """Return the tables at the given indices, in that order."""
+        entries = self.entries_of(tables)
+        columns = [getattr(self, name)[entries] for name, _ in GROUP_COLUMNS[1:]]
+        return Groups(_offsets(self.sizes[tables]), *columns)
 
     def used(self, tables: np.ndarray) -> tuple[Groups, np.ndarray]:
-        """Return a compact copy of this collection, without the tables that no event uses and without duplicates.
-
-        A table lists the workers and weights of an all-reduce or a mixing step. Events refer to tables by index.
-
-        Args:
-            tables: For each all-reduce or mixing step of a trace, the index of its table in this collection.
-
-        Returns:
-            The new collection, ordered by first use, and the array ``tables`` translated to indices into it.
-        """
-        durations = _digests(self.start, self.receiver, self.sender, self.duration_s.view(np.uint64))
-        both = (self.digests ^ (durations >> np.uint64(1)))[tables]
-        _, first, same = np.unique(both, return_index=True, return_inverse=True)
-        order = np.argsort(first)
-        return self.taken(tables[first[order]]), np.argsort(order)[same]
+        """Return the distinct tables among ``tables`` by first use, and the indices into them."""
+        duration_digests = _digests(self.start, self.receiver, self.sender, self.duration_s.view(np.uint64))
+        digests = (self.digests ^ (duration_digests >> np.uint64(1)))[tables]
+        _, first_use, distinct_index = np.unique(digests, return_index=True, return_inverse=True)
+        order = np.argsort(first_use)
+        return self.taken(tables[first_use[order]]), np.argsort(order)[distinct_index]
 
     def messages(self, op: Op) -> np.ndarray:
-        """Return the number of messages that are sent in each of the all-reduces or mixing steps that this object describes.
+        """Return the number of messages that each table causes in an event of the type ``op``.
 
-        The result has one value per stored table of participants. ``op`` is the event type, which selects the formula:
-
-        * A mixing step sends one message for each off-diagonal entry of its mixing matrix.
-        * A ring or tree all-reduce sends the equivalent of 2 (k - 1) full messages.
-        * An all-gather sends k (k - 1) messages.
-
-        Here k is the number of workers that contribute a value. Workers that only receive the result are not counted.
+        A mixing step sends one per off-diagonal entry. With k contributing workers, an all-reduce sends the
+        equivalent of 2 (k - 1), and an all-gather k (k - 1).
         """
         if op.pattern == MIX.pattern:
-            away = np.concatenate([[0], np.cumsum((self.receiver != self.sender) & (self.receiver >= 0))])
-            return away[self.start[1:]] - away[self.start[:-1]]
+            return self._count((self.receiver != self.sender) & (self.receiver >= 0))
         if not op.is_reduction:
-            senders = np.diff(np.concatenate([[0], np.cumsum(self.weight != 0)])[self.start])
+            senders = self._count(self.weight != 0)
             return (senders if op.name == GATHER.name else 2) * np.maximum(senders - 1, 0)
         table = np.repeat(np.arange(len(self)), self.sizes)
         pairs = np.unique(np.stack([table, self.sender]), axis=1)[0] if table.size else table
         distinct = np.bincount(pairs, minlength=len(self))
         return 2 * np.maximum(distinct - 1, 0)
+
+    def _count(self, is_counted: np.ndarray) -> np.ndarray:
+        """Return how many entries of each table a mask selects."""
+        return np.diff(_offsets(is_counted)[self.start])
+
+
+def _offsets(sizes: Sequence[int] | np.ndarray) -> np.ndarray:
+    return np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64)
 
 
 NO_GROUPS = Groups.of([])
@@ -148,12 +134,12 @@ NO_GROUPS = Groups.of([])
 
 @njit
 def _digests(start, receiver, sender, value):
-    found = np.empty(start.size - 1, np.uint64)
-    for table in range(found.size):
+    digests = np.empty(start.size - 1, np.uint64)
+    for table in range(digests.size):
         digest = np.uint64(start[table + 1] - start[table])
-        for k in range(start[table], start[table + 1]):
-            for word in (np.uint64(receiver[k]), np.uint64(sender[k]), value[k]):
+        for entry in range(start[table], start[table + 1]):
+            for word in (np.uint64(receiver[entry]), np.uint64(sender[entry]), value[entry]):
                 digest = (digest ^ word) * np.uint64(0x9E3779B97F4A7C15)
                 digest ^= digest >> np.uint64(32)
-        found[table] = digest
-    return found
+        digests[table] = digest
+    return digests

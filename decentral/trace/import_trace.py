@@ -55,12 +55,14 @@ from __future__ import annotations
 import codecs
 import csv
 import io
+import math
 import os
 from collections import deque
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -109,18 +111,29 @@ _ROW_OPS = {
 }
 _REPLIES = (ANSWER, RESPOND, DOWNLOAD)
 _OPENERS = {
-    GRADIENT_COMMIT: (GRADIENT_START,), EVALUATE: (PULL,), PUSH: (PULL,), ABANDON: (GRADIENT_START, PULL),
-    EXCHANGE_COMMIT: (EXCHANGE_START,), CANCEL: (EXCHANGE_START,), RECEIVE: (SEND,), DROP: (SEND,),
-    ANSWER: (UPLOAD,), UPLOAD_AGAIN: (UPLOAD,), ACCEPT: _REPLIES, ANSWER_AGAIN: _REPLIES, DISCARD: _REPLIES,
-    COLLECT: (UPLOAD,), RESPOND: (COLLECT,),
-}  # fmt: skip
+    GRADIENT_COMMIT: (GRADIENT_START,),
+    EVALUATE: (PULL,),
+    PUSH: (PULL,),
+    ABANDON: (GRADIENT_START, PULL),
+    EXCHANGE_COMMIT: (EXCHANGE_START,),
+    CANCEL: (EXCHANGE_START,),
+    RECEIVE: (SEND,),
+    DROP: (SEND,),
+    ANSWER: (UPLOAD,),
+    UPLOAD_AGAIN: (UPLOAD,),
+    ACCEPT: _REPLIES,
+    ANSWER_AGAIN: _REPLIES,
+    DISCARD: _REPLIES,
+    COLLECT: (UPLOAD,),
+    RESPOND: (COLLECT,),
+}
 """For each event type that continues or ends a gradient or a message, the event types that can have started it."""
 _MESSAGES = {"pair", "message", "held", "reply"}
 """The names of the arrays of buffer slots that hold messages, as opposed to gradients."""
 
 
-def _banks(op: Op) -> set[str]:
-    return {operand.bank for operand in op.operands}
+def _banks(op: Op) -> list[str]:
+    return [operand.bank for operand in op.operands]
 
 
 _COLUMNS = ("time_s", "op", "worker", "peer", "id", "duration_s")
@@ -154,42 +167,48 @@ def import_trace(path: str | os.PathLike[str], n_workers: int | None = None) -> 
 
 
 def read_log(path: str | os.PathLike[str], n_workers: int | None = None) -> tuple[Trace, float]:
-    """Read a log like :func:`import_trace`, and return the trace and its start time in seconds on the log's own clock."""
+    """Return the trace of a log, and its start in seconds on the log's own clock."""
     if profile_files(Path(path)):
         return read_profiles(Path(path), n_workers)
     columns = _read(Path(path))
     columns["time_s"], start_s = _from_beginning(columns)
-    n_workers = _count(columns["worker"], columns["peer"], columns["op"], n_workers)
-    reader = _Joining(columns)
-    for row in range(int(columns["op"][:1].tolist() == ["start"]), len(columns["op"])):
-        reader.add(row)
-    names = [name for name in OPS if name in set(reader.op)]
-    duration_s = np.array(reader.duration_s)
+    n_workers = _count_workers(columns["worker"], columns["peer"], n_workers)
+    events = _EventBuilder()
+    for number, cells in enumerate(zip(*(columns[name].tolist() for name in _COLUMNS), strict=True)):
+        row = _Row(number, *cells)
+        if number > 0 or row.op != "start":
+            events.add(row)
+    names = [name for name in OPS if name in set(events.op)]
+    duration_s = np.array(events.duration_s)
     trace = Trace.from_arrays(
-        reader.time_s, np.array(reader.op, "U16"), np.array(reader.operands, np.int64).reshape(-1, 4),
-        n_workers=n_workers, ops=names or ("gradient", "exchange"),
+        events.time_s,
+        np.array(events.op, "U16"),
+        np.array(events.operands, np.int64).reshape(-1, 4),
+        n_workers=n_workers,
+        ops=names or ("gradient", "exchange"),
         duration_s=duration_s if duration_s.any() else None,
-    )  # fmt: skip
+    )
     return trace, start_s
 
 
 def _from_beginning(columns: dict[str, np.ndarray]) -> tuple[np.ndarray, float]:
-    """Shift the times of an event log so that the log begins at 0, and check that they are valid and in order.
-
-    Returns:
-        The shifted times in seconds, and the time of the beginning on the log's original clock.
-    """
-    shown, time_s = columns["time_s"], _numbers(columns["time_s"], "time_s", None)
-    for bad in np.flatnonzero(~(np.isfinite(time_s) & (time_s >= 0)))[:1]:
-        raise InvalidInput("time_s", float(time_s[bad]), "a finite time of at least 0 seconds", _at(bad))
-    if not len(shown):
+    """Check the times, and return them since the log's beginning, and that beginning."""
+    cells = columns["time_s"]
+    time_s = _numbers(columns["time_s"], "time_s", None)
+    is_invalid = ~(np.isfinite(time_s) & (time_s >= 0))
+    if is_invalid.any():
+        row = int(is_invalid.argmax())
+        raise InvalidInput("time_s", float(time_s[row]), "a finite time of at least 0 seconds", _at(row))
+    if not len(cells):
         return time_s, 0.0
     # Subtract before rounding, because a Unix time in float64 has no digits left for nanoseconds.
-    exact = np.array(list(map(Decimal, shown.tolist())), object) if shown.dtype.kind in "UO" else time_s
+    exact = np.array(list(map(Decimal, cells.tolist())), object) if cells.dtype.kind in "UO" else time_s
     since_s = (exact - exact[0]).astype(np.float64)
-    for bad in np.flatnonzero(np.diff(since_s) < 0)[:1] + 1:
-        message = f"The time {time_s[bad]} is earlier than the preceding time {time_s[bad - 1]}."
-        raise Conflict("time_s", f"{message} {_at(bad)} Sort the rows by time.")
+    is_invalid = np.diff(since_s, prepend=0.0) < 0
+    if is_invalid.any():
+        row = int(is_invalid.argmax())
+        message = f"The time {time_s[row]} is earlier than the preceding time {time_s[row - 1]}."
+        raise Conflict("time_s", f"{message} {_at(row)} Sort the rows by time.")
     earlier_s = 0.0
     if columns["op"][0] != "start":
         earlier_s = float(np.nanmax(columns["duration_s"] - since_s, initial=0.0))
@@ -215,65 +234,52 @@ class _Slot:
     evaluated: bool = False
 
 
-class _Joining:
-    """A converter from the rows of an event log to the events of a trace.
+class _Row(NamedTuple):
+    """One row of a log. A missing peer is -1, a missing ID is empty, and a missing duration is NaN."""
 
-    It matches the row that ends each gradient or message with the row that started it.
-    """
+    number: int
+    time_s: float
+    op: str
+    worker: int
+    peer: int
+    id: str
+    duration_s: float
 
-    def __init__(self, columns: dict[str, np.ndarray]) -> None:
-        self.columns = {name: column.tolist() for name, column in columns.items()}
+
+class _EventBuilder:
+    """A converter of rows to events, which matches the end of each activity with its start."""
+
+    def __init__(self) -> None:
         self.time_s: list[float] = []
         self.op: list[str] = []
         self.operands: list[list[int]] = []
         self.duration_s: list[float] = []
-        self.elements = 0
-        self.in_progress: dict[Hashable, deque[_Slot]] = {}
+        self._n_opened = 0
+        self._in_progress: dict[Hashable, deque[_Slot]] = {}
 
-    def add(self, row: int) -> None:
-        """Convert the log's row with the index ``row`` to an event, and append it to the trace that is being built."""
-        name, worker, peer, identifier = (
-            self.columns[column][row] for column in ("op", "worker", "peer", "id")
-        )
-        if name not in _ROW_OPS:
-            raise InvalidInput(
-                "op", name, "an event type of the log format", f"{_at(row)} {suggest(name, _ROW_OPS)}"
-            )
-        op = _ROW_OPS[name]
-        workers = [operand.bank for operand in op.operands].count("worker")
-        if peer < 0 and (workers > 1 or (_banks(op) & _MESSAGES and not identifier)):
-            raise Conflict(
-                "peer",
-                f"An event of the type {name} involves a second worker. Enter its index in the column 'peer'. {_at(row)}",
-            )
-        if peer == worker:
-            raise InvalidInput(
-                "peer",
-                peer,
-                f"the index of another worker, because worker {worker} cannot communicate with itself",
-                _at(row),
-            )
-        at_s, slots, lasted_s = self.columns["time_s"][row], [], 0.0
+    def add(self, row: _Row) -> None:
+        """Append the event of the next row."""
+        op = _checked_op(row)
+        banks = _banks(op)
+        operands = [row.worker]
+        if banks.count("worker") > 1:
+            operands.append(row.peer)
+        elif "server" in banks:
+            operands.append(0)
+
+        duration_s = 0.0
         if op in _OPENERS:
-            slot = self._ended(row, op, worker, peer, identifier)
-            slots, since_s = [slot.element], slot.since_s
-            if op == PUSH and not slot.evaluated:
-                self._append(at_s, EVALUATE.name, [worker, slot.element], at_s - since_s)
-                since_s = at_s
-            if op.opens_slots:
-                slots.append(self._opened(row, op, worker, peer, identifier))
-            if op.computes:
-                slot.evaluated = True
-            lasted_s = 0.0 if op in (CANCEL, ABANDON) else at_s - since_s
-            slot.since_s = at_s
-        elif op.opens_slots:
-            ends = [(worker, peer), (peer, worker)][: 2 if op == EXCHANGE_START else 1]
-            slots = [self._opened(row, op, *end, identifier) for end in ends]
-        elif "unit" in _banks(op):
-            slots = [int(_integers(np.array([identifier]), "id", None)[0])]
-        second = [peer] if workers > 1 else [0] if "server" in _banks(op) else []
-        given_s = self.columns["duration_s"][row]
-        self._append(at_s, name, [worker, *second, *slots], lasted_s if given_s != given_s else given_s)
+            element, duration_s = self._continue(row, op)
+            operands.append(element)
+        if op.opens_slots:
+            operands.append(self._open(row, op, row.worker, row.peer))
+        if op == EXCHANGE_START:
+            operands.append(self._open(row, op, row.peer, row.worker))
+        if "unit" in banks:
+            operands.append(int(_integers(np.array([row.id]), "id", None)[0]))
+        if not math.isnan(row.duration_s):
+            duration_s = row.duration_s
+        self._append(row.time_s, op.name, operands, duration_s)
 
     def _append(self, time_s: float, name: str, operands: list[int], duration_s: float) -> None:
         self.time_s.append(time_s)
@@ -281,113 +287,135 @@ class _Joining:
         self.operands.append(operands + [-1] * (4 - len(operands)))
         self.duration_s.append(duration_s)
 
-    @staticmethod
-    def _key(opener: Op, worker: int, peer: int, identifier: str) -> Hashable:
-        """Return the dictionary key under which a gradient or message of an event log is remembered until it is complete.
+    def _open(self, row: _Row, op: Op, worker: int, peer: int) -> int:
+        """Start a gradient or message, and return its ID in the trace."""
+        queue = self._in_progress.setdefault(_matching_key(op, worker, peer, row.id), deque())
+        if row.id and queue:
+            message = f"The id {row.id!r} belongs to a gradient or message that has not ended yet, so it cannot be reused."
+            raise Conflict("id", f"{message} {_at(row.number)} Give this row another id.", got=row.id)
+        queue.append(_Slot(self._n_opened, op, row.time_s, (worker, peer)))
+        self._n_opened += 1
+        return queue[-1].element
 
-        A log has separate rows for a start and an end, such as the sending and the arrival of a message. Both rows lead to the
-        same key, which is how the importer pairs them.
+    def _continue(self, row: _Row, op: Op) -> tuple[int, float]:
+        """Advance a gradient or message, and return its ID and the seconds that this step took."""
+        slot = self._match(row, op)
+        elapsed_s = row.time_s - slot.since_s
+        slot.since_s = row.time_s
+        if op == PUSH and not slot.evaluated:
+            self._append(row.time_s, EVALUATE.name, [row.worker, slot.element], elapsed_s)
+            elapsed_s = 0.0
+        elif op in (CANCEL, ABANDON):
+            elapsed_s = 0.0
+        if op.computes:
+            slot.evaluated = True
+        return slot.element, elapsed_s
 
-        Args:
-            opener: The event type of the starting row.
-            worker: The worker that starts the gradient or sends the message.
-            peer: The other worker, or a negative number if the log names none.
-            identifier: The value in the log's column ``id``, which may be empty.
-        """
-        bank = next(operand.bank for operand in opener.operands if operand.opens)
-        if bank not in _MESSAGES:
-            return bank, worker, identifier
-        if not identifier:
-            return bank, worker, peer
-        return (bank, identifier) if opener in (SEND, UPLOAD) else (bank, worker, None, identifier)
-
-    def _opened(self, row: int, op: Op, worker: int, peer: int, identifier: str) -> int:
-        queue = self.in_progress.setdefault(self._key(op, worker, peer, identifier), deque())
-        if identifier and queue:
-            message = f"The id {identifier!r} belongs to a gradient or message that has not ended yet, so it cannot be reused."
-            raise Conflict("id", f"{message} {_at(row)} Give this row another id.", got=identifier)
-        queue.append(_Slot(self.elements, op, self.columns["time_s"][row], (worker, peer)))
-        self.elements += 1
-        return self.elements - 1
-
-    def _ended(self, row: int, op: Op, worker: int, peer: int, identifier: str) -> _Slot:
+    def _match(self, row: _Row, op: Op) -> _Slot:
+        """Return the oldest slot that a row can continue, and forget it if the row closes it."""
         openers = _OPENERS[op]
-        ends = (peer, worker) if op in (RECEIVE, DROP) else (worker, peer)
-        key = self._key(openers[0], *ends, identifier)
-        queue = self.in_progress.get(key)
-        slot = next((slot for slot in queue or () if op.closes_slots or not slot.evaluated), None)
-        # If both the start and the end name a peer, the two events must agree.
-        same = slot and all(a in (b, -1) or b == -1 for a, b in zip(ends, slot.ends, strict=True))
-        if not slot or not same or slot.opener not in openers:
-            whom = (
-                f"worker {worker}"
-                + (f", peer {peer}" if peer >= 0 else "")
-                + (f", id {identifier}" if identifier else "")
-            )
-            starts = " or ".join(opener.name for opener in openers)
-            raise Conflict(
-                "op",
-                f"The event {op.name} ({whom}) has no matching gradient computation or message in progress. "
-                f"{_at(row)} Add an earlier {starts} event, or correct the worker, peer or id of this row.",
-                got=op.name,
-            )
+        ends = (row.peer, row.worker) if op in (RECEIVE, DROP) else (row.worker, row.peer)
+        key = _matching_key(openers[0], *ends, row.id)
+        queue = self._in_progress.get(key) or deque()
+        slot = next((slot for slot in queue if op.closes_slots or not slot.evaluated), None)
+        if slot is None or slot.opener not in openers:
+            raise _unmatched(row, openers)
+        for named_now, named_at_start in zip(ends, slot.ends, strict=True):
+            if named_now != named_at_start and -1 not in (named_now, named_at_start):
+                raise _unmatched(row, openers)
         if op.closes_slots:
-            self.in_progress[key].popleft()
+            queue.popleft()
             if not queue:
-                del self.in_progress[key]
+                del self._in_progress[key]
         return slot
 
 
+def _checked_op(row: _Row) -> Op:
+    """Return the op of a row, after checking that its peer suits that op."""
+    if row.op not in _ROW_OPS:
+        advice = f"{_at(row.number)} {suggest(row.op, _ROW_OPS)}"
+        raise InvalidInput("op", row.op, "an event type of the log format", advice)
+    op = _ROW_OPS[row.op]
+    banks = _banks(op)
+    needs_peer = banks.count("worker") > 1 or (_MESSAGES.intersection(banks) and not row.id)
+    if needs_peer and row.peer < 0:
+        message = f"An event of the type {row.op} involves a second worker."
+        raise Conflict("peer", f"{message} Enter its index in the column 'peer'. {_at(row.number)}")
+    if row.peer == row.worker:
+        allowed = f"the index of another worker, because worker {row.worker} cannot communicate with itself"
+        raise InvalidInput("peer", row.peer, allowed, _at(row.number))
+    return op
+
+
+def _matching_key(opener: Op, worker: int, peer: int, identifier: str) -> Hashable:
+    """Return the key that all rows of one gradient or message share. ``worker`` is its origin."""
+    bank = next(operand.bank for operand in opener.operands if operand.opens)
+    if bank not in _MESSAGES:
+        return bank, worker, identifier
+    if not identifier:
+        return bank, worker, peer
+    if opener in (SEND, UPLOAD):
+        return bank, identifier
+    return bank, worker, None, identifier
+
+
+def _unmatched(row: _Row, openers: Sequence[Op]) -> Conflict:
+    cells = f"worker {row.worker}"
+    if row.peer >= 0:
+        cells += f", peer {row.peer}"
+    if row.id:
+        cells += f", id {row.id}"
+    starts = " or ".join(opener.name for opener in openers)
+    message = (
+        f"The event {row.op} ({cells}) has no matching gradient computation or message in progress. "
+        f"{_at(row.number)} Add an earlier {starts} event, or correct the worker, peer or id of this row."
+    )
+    return Conflict("op", message, got=row.op)
+
+
 def _at(row: int) -> str:
-    """Return the sentence that locates an error in a log file. Rows are counted from 1, without the header."""
+    """Return the sentence that locates an error in a log."""
     return f"See row {int(row) + 1} of the log (not counting the header)."
 
 
-def _count(worker: np.ndarray, peer: np.ndarray, op: np.ndarray, n_workers: int | None) -> int:
+def _count_workers(worker: np.ndarray, peer: np.ndarray, n_workers: int | None) -> int:
     """Check the worker indices of a log, and return the number of workers."""
     for name, column, least in (("worker", worker, 0), ("peer", peer, -1)):
-        for bad in np.flatnonzero(column < least)[:1]:
-            raise InvalidInput(name, int(column[bad]), "a worker index of at least 0", _at(bad))
-    top = int(max(worker.max(initial=-1), peer.max(initial=-1)))
+        is_invalid = column < least
+        if is_invalid.any():
+            row = int(is_invalid.argmax())
+            raise InvalidInput(name, int(column[row]), "a worker index of at least 0", _at(row))
+    highest = int(max(worker.max(initial=-1), peer.max(initial=-1)))
     if n_workers is not None:
-        if n_workers <= top:
-            row = np.flatnonzero((worker == top) | (peer == top))[0]
+        if n_workers <= highest:
+            row = np.flatnonzero((worker == highest) | (peer == highest))[0]
             raise InvalidInput(
-                "n_workers", n_workers, f"more than {top}, the highest worker index in the log", _at(row)
+                "n_workers", n_workers, f"more than {highest}, the highest worker index in the log", _at(row)
             )
         return n_workers
-    there = np.unique(np.concatenate([worker, peer, [-1]]))[1:]  # Drop the -1 that marks a missing peer.
-    if len(there) <= top:
-        gap = int(np.flatnonzero(there != np.arange(len(there)))[0])
+    present = np.unique(np.concatenate([worker, peer, [-1]]))[1:]  # Drop the -1 that marks a missing peer.
+    if len(present) <= highest:
+        gap = int(np.flatnonzero(present != np.arange(len(present)))[0])
         raise Conflict(
             "worker",
-            f"The log has worker indices up to {top}, but worker {gap} never occurs. Number the workers from 0 without gaps, "
+            f"The log has worker indices up to {highest}, but worker {gap} never occurs. Number the workers from 0 without gaps, "
             "or pass n_workers if some workers have no events.",
         )
-    return top + 1
+    return highest + 1
 
 
 def _read(path: Path) -> dict[str, np.ndarray]:
     """Read the columns of a CSV or npz event log, with defaults for the optional columns that are missing."""
-    kind = path.suffix.lower()
-    if kind not in (".csv", ".npz"):
+    suffix = path.suffix.lower()
+    if suffix not in (".csv", ".npz"):
         raise InvalidInput(
             "trace file", str(path), "a .csv or .npz file, or logs of the PyTorch profiler (.json, .json.gz)"
         )
-    if kind == ".npz":
+    if suffix == ".npz":
         arrays = files.read_arrays(path, "trace file", "a CSV or npz file")
         columns = {name.strip().lower(): array for name, array in arrays.items()}
     else:
-        with files.reading(path, "trace file", "a CSV or npz file") as file:
-            text = io.TextIOWrapper(file, "utf-8-sig", newline="")
-            header, *lines = [line for line in csv.reader(text) if line] or [[]]
-            short = next((row for row, line in enumerate(lines) if len(line) != len(header)), None)
-            if short is not None:
-                message = f"A row has {len(lines[short])} values, but the header has {len(header)} columns."
-                raise Conflict("trace file", f"{message} {_at(short)} Give every row one value per column.")
-            cells = zip(*lines, strict=True) if lines else [()] * len(header)
-            named = zip(header, cells, strict=True)
-            columns = {name.strip().lower(): np.array([*map(str.strip, x)], np.str_) for name, x in named}
+        columns = _read_csv(path)
     if "time" in columns:
         columns.setdefault("time_s", columns["time"])
     for name in ("time_s", "op", "worker"):
@@ -396,25 +424,41 @@ def _read(path: Path) -> dict[str, np.ndarray]:
             raise Conflict("columns", message, got=sorted(columns))
     rows = len(columns["op"])
     defaults = {"peer": np.full(rows, -1), "id": np.full(rows, ""), "duration_s": np.full(rows, np.nan)}
-    whole = {name: np.asarray(columns.get(name, defaults.get(name))) for name in _COLUMNS}
-    for name, column in whole.items():
+    complete = {name: np.asarray(columns.get(name, defaults.get(name))) for name in _COLUMNS}
+    for name, column in complete.items():
         if column.shape != (rows,):
             message = f"This column has the shape {column.shape}, but needs one value per event, so the shape must be ({rows},)."
             raise Conflict(f"column {name!r}", message)
     return {
-        "time_s": whole["time_s"],
-        "op": whole["op"].astype(np.str_),
-        "worker": _integers(whole["worker"], "worker", None),
-        "peer": _integers(whole["peer"], "peer", -1),
-        "id": _ids(whole["id"]),
-        "duration_s": _durations(whole["duration_s"]),
+        "time_s": complete["time_s"],
+        "op": complete["op"].astype(np.str_),
+        "worker": _integers(complete["worker"], "worker", None),
+        "peer": _integers(complete["peer"], "peer", -1),
+        "id": _ids(complete["id"]),
+        "duration_s": _durations(complete["duration_s"]),
     }
 
 
+def _read_csv(path: Path) -> dict[str, np.ndarray]:
+    """Return the columns of a CSV file as strings, by their headers in lower case."""
+    with files.reading(path, "trace file", "a CSV or npz file") as file:
+        text = io.TextIOWrapper(file, "utf-8-sig", newline="")
+        lines = [line for line in csv.reader(text) if line]
+        header = lines.pop(0) if lines else []
+        for row, line in enumerate(lines):
+            if len(line) != len(header):
+                message = f"A row has {len(line)} values, but the header has {len(header)} columns."
+                raise Conflict("trace file", f"{message} {_at(row)} Give every row one value per column.")
+        return {
+            name.strip().lower(): np.array([line[position].strip() for line in lines], np.str_)
+            for position, name in enumerate(header)
+        }
+
+
 def _numbers(column: np.ndarray, name: str, empty: float | None) -> np.ndarray:
-    """Convert a column of a log to float64, with ``empty`` for empty cells. An error names the first non-numeric cell."""
-    if column.dtype.kind in "UO":
-        column = column if empty is None else np.where(column == "", str(empty), column)
+    """Convert a column to float64, with ``empty`` for empty cells."""
+    if column.dtype.kind in "UO" and empty is not None:
+        column = np.where(column == "", str(empty), column)
     try:
         return column.astype(np.float64)
     except ValueError:
@@ -428,28 +472,29 @@ def _numbers(column: np.ndarray, name: str, empty: float | None) -> np.ndarray:
 
 def _integers(column: np.ndarray, name: str, empty: int | None) -> np.ndarray:
     numbers = _numbers(column, name, empty)
-    for bad in np.flatnonzero(~(np.abs(numbers) < 2**31) | (numbers != np.round(numbers)))[:1]:
-        raise InvalidInput(name, column[bad].item(), "an integer", _at(bad))
+    is_invalid = ~(np.abs(numbers) < 2**31) | (numbers != np.round(numbers))
+    if is_invalid.any():
+        row = int(is_invalid.argmax())
+        raise InvalidInput(name, column[row].item(), "an integer", _at(row))
     return numbers.astype(np.int64)
 
 
 def _ids(column: np.ndarray) -> np.ndarray:
-    """Convert the ``id`` column of an event log to strings.
-
-    An npz file marks a missing ID with -1 or NaN, and such an ID becomes an empty string.
-    """
+    """Convert IDs to strings, which are empty where an npz file has -1 or NaN."""
     ids = column.astype(np.str_)
     return ids if column.dtype.kind in "UO" else np.where((ids == "-1") | (ids == "nan"), "", ids)
 
 
 def _durations(column: np.ndarray) -> np.ndarray:
     seconds = _numbers(column, "duration_s", np.nan)
-    for bad in np.flatnonzero((seconds < 0) | np.isinf(seconds))[:1]:
+    is_invalid = (seconds < 0) | np.isinf(seconds)
+    if is_invalid.any():
+        row = int(is_invalid.argmax())
         raise InvalidInput(
             "duration_s",
-            float(seconds[bad]),
+            float(seconds[row]),
             "a finite duration of at least 0 seconds, or an empty cell",
-            _at(bad),
+            _at(row),
         )
     return seconds
 
@@ -470,41 +515,44 @@ def export_csv(trace: Trace, path: str | os.PathLike[str]) -> Path:
         InvalidInput: The trace has several replicas or servers, or contains event types that the CSV format cannot express.
     """
     path = Path(path)
-    wrong = [op.name for op in trace.ops if trace.counts[op.name] and op.name not in _ROW_OPS]
-    if wrong or len(trace.replicas) != 1 or trace.banks:
-        found = f"the event types {wrong}" if wrong else f"{len(trace.replicas)} replicas (seeds)"
-        found = found if wrong or not trace.banks else f"{trace.persistent['server']} servers"
+    unsupported = [op.name for op in trace.ops if trace.counts[op.name] and op.name not in _ROW_OPS]
+    if unsupported or len(trace.replicas) != 1 or trace.banks:
+        if unsupported:
+            obstacle = f"the event types {unsupported}"
+        elif trace.banks:
+            obstacle = f"{trace.persistent['server']} servers"
+        else:
+            obstacle = f"{len(trace.replicas)} replicas (seeds)"
         raise Conflict(
             "trace",
-            f"A trace with {found} cannot be written as CSV. The CSV format supports only one seed and at most one server. "
+            f"A trace with {obstacle} cannot be written as CSV. The CSV format supports only one seed and at most one server. "
             "It does not support all-reduces or mixing steps. Use Trace.save instead.",
         )
     with files.replacing(path) as file:
         writer = csv.writer(codecs.getwriter("utf-8")(file), lineterminator="\n")
-        writer.writerow(_COLUMNS if trace.duration_s is not None else _COLUMNS[:-1])
+        header = _COLUMNS if trace.duration_s is not None else _COLUMNS[:-1]
+        writer.writerow(header)
         if trace.time_s[:1].any():
-            writer.writerow((0.0, "start", 0, "", "", "")[: 5 + (trace.duration_s is not None)])
+            writer.writerow((0.0, "start", 0, "", "", "")[: len(header)])
         writer.writerows(_rows(trace))
     return path
 
 
 def _rows(trace: Trace) -> Iterator[Sequence]:
-    """Yield one CSV row for each event of a trace.
-
-    The column ``id`` holds the trace's ID of the gradient or message that the event involves, if there is one.
-    """
-    durations = trace.time_s[:, None][:, :0] if trace.duration_s is None else trace.duration_s[:, None]
+    """Yield one CSV row for each event of a trace."""
+    durations = np.empty((len(trace), 0)) if trace.duration_s is None else trace.duration_s[:, None]
     ids: dict[tuple[str, int], int] = {}  # The two slots of an exchange share one id.
     columns = (trace.time_s.tolist(), trace.op.tolist(), trace.operands.tolist(), durations.tolist())
     for time_s, code, operands, duration_s in zip(*columns, strict=True):
         op = trace.ops[code]
-        workers = [x for x, o in zip(operands, op.operands, strict=False) if o.bank == "worker"]
-        slots = [
-            (o.bank, x)
-            for x, o in zip(operands, op.operands, strict=False)
-            if o.bank not in ("worker", "server")
-        ]
-        if any(operand.opens for operand in op.operands):
-            ids.update(dict.fromkeys(slots, slots[0][1]))
+        elements = list(zip(_banks(op), operands, strict=False))
+        workers = [index for bank, index in elements if bank == "worker"]
+        slots = [(bank, index) for bank, index in elements if bank not in ("worker", "server")]
+        identifier = ""
+        if slots:
+            _, first_id = slots[0]
+            if op.opens_slots:
+                ids.update(dict.fromkeys(slots, first_id))
+            identifier = ids.get(slots[0], first_id)
         peer = workers[1] if len(workers) > 1 else ""
-        yield time_s, op.name, workers[0], peer, ids.get(slots[0], slots[0][1]) if slots else "", *duration_s
+        yield time_s, op.name, workers[0], peer, identifier, *duration_s

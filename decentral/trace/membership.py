@@ -13,9 +13,7 @@ class Membership:
 
     The members are the workers that are up. While all workers are down, they are those that left last.
 
-    Args:
-        part: Consecutive events of the run.
-        earlier: The membership during the preceding part, or None at the start of the run.
+    ``earlier`` is the membership during the preceding part, if there is one.
     """
 
     def __init__(self, part: Trace, earlier: Membership | None = None) -> None:

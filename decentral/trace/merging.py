@@ -21,78 +21,68 @@ from decentral.trace.trace import (
 
 
 def merge(traces: Sequence[Trace]) -> Trace:
-    """Combine the traces of independent runs, usually one per seed, into one trace with their events interleaved in time.
+    """Interleave the traces of independent runs as the replicas of one trace.
 
-    The r-th trace becomes replica r, and its workers are renumbered accordingly. The IDs of gradients and messages are unchanged.
+    Workers are renumbered, but the IDs of gradients and messages are not.
     """
     if len(traces) == 1:
         return traces[0]
     first = traces[0]
     for trace in traces:
         if (trace.n_workers, trace.ops, trace.banks) != (first.n_workers, first.ops, first.banks):
-            one, other = (
-                f"{each.n_workers} workers, the event types {[op.name for op in each.ops]} and the state arrays {each.persistent}"
-                for each in (first, trace)
-            )
             raise Conflict(
                 "traces",
-                f"Traces can be merged only if they have the same structure, but one has {one}, and another has {other}.",
+                "Traces can be merged only if they have the same structure, but one has "
+                f"{_describe_structure(first)}, and another has {_describe_structure(trace)}.",
             )
     replicas = tuple(replica for trace in traces for replica in trace.replicas)
-    before = np.cumsum([0, *(len(trace.replicas) for trace in traces)])
+    first_replicas = np.cumsum([0, *(len(trace.replicas) for trace in traces)])
     return in_order(
-        [among(trace, int(index), replicas) for trace, index in zip(traces, before, strict=False)]
+        [among(trace, int(index), replicas) for trace, index in zip(traces, first_replicas, strict=False)]
     )
 
 
-def among(trace: Trace, index: int, replicas: tuple[Replica, ...]) -> Trace:
-    """Return a copy of one seed's trace with its workers renumbered, so that it can be merged with the traces of other seeds.
+def _describe_structure(trace: Trace) -> str:
+    names = [op.name for op in trace.ops]
+    return f"{trace.n_workers} workers, the event types {names} and the state arrays {trace.persistent}"
 
-    Args:
-        trace: The events of one seed, with n workers.
-        index: The position of this seed among all seeds. Worker i becomes worker ``index * n + i``.
-        replicas: The descriptions of all seeds of the merged trace, which replace ``trace.replicas`` in the copy.
-    """
+
+def among(trace: Trace, index: int, replicas: tuple[Replica, ...]) -> Trace:
+    """Renumber a trace as the replica ``index`` of a trace with the given replicas."""
     return dataclasses.replace(as_replica(trace, index), replicas=replicas)
 
 
 def in_order(parts: Sequence[Trace]) -> Trace:
-    """Merge the traces of several replicas (seeds) into one trace, with the events in order of time.
-
-    The workers are not renumbered here. Call :func:`among` on each trace first, so that the replicas have distinct worker
-    indices.
-    """
+    """Interleave traces that :func:`among` has renumbered, in order of time."""
     whole = joined(parts)
     order = np.argsort(whole.time_s if whole.one_horizon else whole.progress, kind="stable")
     return select_events(whole, order)
 
 
 def joined(parts: Sequence[Trace]) -> Trace:
-    """Concatenate traces that hold consecutive ranges of one run's events into a single trace.
-
-    Duplicate and unused tables of participants of all-reduces and mixing steps are removed.
-    """
-    grouped = any(op.is_group for op in parts[0].ops)
-    if len(parts) == 1 and not grouped:
+    """Concatenate consecutive parts of a trace, without duplicate or unused group tables."""
+    has_groups = any(op.is_group for op in parts[0].ops)
+    if len(parts) == 1 and not has_groups:
         return parts[0]
-    names = (
-        *REQUIRED_COLUMNS,
-        *(("duration_s",) if all(part.duration_s is not None for part in parts) else ()),
-    )
+    names: list[str] = list(REQUIRED_COLUMNS)
+    if all(part.duration_s is not None for part in parts):
+        names.append("duration_s")
     columns = {name: np.concatenate([getattr(part, name) for part in parts]) for name in names}
     if any(part.lag_s is not None for part in parts):
         lags_s = [np.zeros(len(part)) if part.lag_s is None else part.lag_s for part in parts]
         columns["lag_s"] = np.concatenate(lags_s)
     whole = dataclasses.replace(parts[0], **{"duration_s": None} | columns)
-    if not grouped:
+    if not has_groups:
         return whole
-    groups = [part.groups for part in parts]
-    before = np.cumsum([0, *map(len, groups)])
-    starts = np.cumsum([0, *(each.start[-1] for each in groups)])
-    tables = bank_mask(whole, "group")
-    whole.operands[tables] += np.repeat(before[:-1], [int(bank_mask(part, "group").sum()) for part in parts])
-    everything = Groups(
-        np.concatenate([[0], *(each.start[1:] + start for each, start in zip(groups, starts, strict=False))]),
-        *(np.concatenate([getattr(each, name) for each in groups]) for name, _ in GROUP_COLUMNS[1:]),
-    )
-    return with_own_tables(dataclasses.replace(whole, groups=everything))
+
+    table_offsets = np.cumsum([0, *(len(part.groups) for part in parts[:-1])])
+    group_events = [int(bank_mask(part, "group").sum()) for part in parts]
+    whole.operands[bank_mask(whole, "group")] += np.repeat(table_offsets, group_events)
+    groups = _joined_groups([part.groups for part in parts])
+    return with_own_tables(dataclasses.replace(whole, groups=groups))
+
+
+def _joined_groups(parts: Sequence[Groups]) -> Groups:
+    start = np.cumsum(np.concatenate([[0], *(part.sizes for part in parts)]))
+    columns = [np.concatenate([getattr(part, name) for part in parts]) for name, _ in GROUP_COLUMNS[1:]]
+    return Groups(start, *columns)

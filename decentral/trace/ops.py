@@ -54,11 +54,10 @@ class Operand:
     closes: bool = False
 
 
-SERVER, UNKNOWN = -1, -2
-"""Special values for the sender or receiver of a message, used in place of an operand position or a worker index.
-
-``SERVER`` stands for the server, and ``UNKNOWN`` for a receiver that is known only when the message arrives.
-"""
+SERVER = -1
+"""The server as the sender or receiver of a message, in place of an operand position or a worker index."""
+UNKNOWN = -2
+"""A receiver that is known only when the message arrives."""
 
 
 class OpMessage(NamedTuple):
@@ -121,20 +120,32 @@ class Op:
     pattern: str = ""
 
     def __post_init__(self) -> None:
-        slots = [k for k, operand in enumerate(self.operands) if operand.opens or operand.closes]
         if self.computes is _DERIVED:
-            quiet = self.messages or slots or self.is_group or self.is_mark
-            object.__setattr__(self, "computes", "" if quiet and not self.gradients else "before")
+            object.__setattr__(self, "computes", self._default_computes())
         if self.sends is _DERIVED:
-            opened = [OpMessage(0, UNKNOWN, k) for k in slots if self.operands[k].opens]
-            workers = [k for k, operand in enumerate(self.operands) if operand.bank == "worker"]
-            pairs = [
-                OpMessage(one, other)
-                for one, other in itertools.permutations(workers, 2)
-                if self.operands[one].reads and self.operands[other].writes
+            object.__setattr__(self, "sends", self._default_sends())
+
+    def _default_computes(self) -> str:
+        if self.gradients:
+            return "before"
+        if self.messages or self.opens_slots or self.closes_slots or self.is_group or self.is_mark:
+            return ""
+        return "before"
+
+    def _default_sends(self) -> tuple[OpMessage, ...]:
+        """Infer the messages from the operands, or return none if their number does not match."""
+        if self.opens_slots or self.closes_slots:
+            sends = [
+                OpMessage(0, UNKNOWN, slot) for slot, operand in enumerate(self.operands) if operand.opens
             ]
-            sent = opened if slots else pairs
-            object.__setattr__(self, "sends", tuple(sent) if len(sent) == self.messages else ())
+        else:
+            workers = [position for position, operand in enumerate(self.operands) if operand.bank == "worker"]
+            sends = [
+                OpMessage(sender, receiver)
+                for sender, receiver in itertools.permutations(workers, 2)
+                if self.operands[sender].reads and self.operands[receiver].writes
+            ]
+        return tuple(sends) if len(sends) == self.messages else ()
 
     @property
     def is_group(self) -> bool:
@@ -158,7 +169,9 @@ class Op:
         """
         if self.is_group:
             return not self.is_reduction
-        return any(each.bank == "worker" and (each.reads or each.writes) for each in self.operands)
+        return any(
+            operand.bank == "worker" and (operand.reads or operand.writes) for operand in self.operands
+        )
 
     @property
     def is_mark(self) -> bool:
@@ -180,7 +193,7 @@ class Op:
     @property
     def discards(self) -> bool:
         """Whether events of this type throw away a stored gradient or message without using it, as when a message is lost."""
-        return self.closes_slots and not any(o.closes and o.reads for o in self.operands)
+        return self.closes_slots and not any(operand.closes and operand.reads for operand in self.operands)
 
     @property
     def communicates(self) -> bool:
@@ -242,10 +255,10 @@ class Op:
 
         A trace's hash depends on this dictionary. Attributes that are used only in charts and summaries are omitted.
         """
-        effect = [{name: getattr(o, name) for name in _OPERAND_FIELDS} for o in self.operands]
+        operands = [{name: getattr(operand, name) for name in _OPERAND_FIELDS} for operand in self.operands]
         return {
             "name": self.name,
-            "operands": effect,
+            "operands": operands,
             "gradients": self.gradients,
             "messages": self.messages,
         }
@@ -274,14 +287,21 @@ GRADIENT_START = Op(
 )
 GRADIENT_COMMIT = Op("gradient_commit", (_WORKER, _closes("gradient")), gradients=1)
 EXCHANGE_START = Op(
-    "exchange_start", (_WORKER, _WORKER, _opens("pair"), _opens("pair")), messages=2,
-    sends=(OpMessage(1, 0, slot=2), OpMessage(0, 1, slot=3)), pattern="exchange",
-)  # fmt: skip
+    "exchange_start",
+    (_WORKER, _WORKER, _opens("pair"), _opens("pair")),
+    messages=2,
+    sends=(OpMessage(1, 0, slot=2), OpMessage(0, 1, slot=3)),
+    pattern="exchange",
+)
 OFFER = Op("offer", (_WORKER, _opens("pair")))
 """The op in which one worker of a live exchange computes its message, independently of its partner."""
 MATCH = Op(
-    "match", (_OWNER, _OWNER, Operand("pair"), Operand("pair")), messages=2, sends=EXCHANGE_START.sends, pattern="exchange"
-)  # fmt: skip
+    "match",
+    (_OWNER, _OWNER, Operand("pair"), Operand("pair")),
+    messages=2,
+    sends=EXCHANGE_START.sends,
+    pattern="exchange",
+)
 """The op that pairs the two ``offer`` messages of a live exchange, which then continues as after ``exchange_start``."""
 EXCHANGE_COMMIT = Op("exchange_commit", (_WORKER, _closes("pair")))
 CANCEL = Op("cancel", (_OWNER, _closes("pair", reads=False)))
@@ -289,13 +309,19 @@ SEND = Op("send", (_WORKER, _opens("message")), messages=1, pattern="push")
 RECEIVE = Op("receive", (_WORKER, _closes("message")))
 DROP = Op("drop", (_OWNER, _closes("message", reads=False)))
 PULL = Op(
-    "pull", (_OWNER, Operand("server", writes=False), _opens("gradient")), messages=1,
-    sends=(OpMessage(SERVER, 0),), pattern="gradient",
-)  # fmt: skip
+    "pull",
+    (_OWNER, Operand("server", writes=False), _opens("gradient")),
+    messages=1,
+    sends=(OpMessage(SERVER, 0),),
+    pattern="gradient",
+)
 EVALUATE = Op(
-    "evaluate", (_OWNER, Operand("gradient")), messages=1,
-    computes="before", sends=(OpMessage(0, SERVER, slot=1),),
-)  # fmt: skip
+    "evaluate",
+    (_OWNER, Operand("gradient")),
+    messages=1,
+    computes="before",
+    sends=(OpMessage(0, SERVER, slot=1),),
+)
 PUSH = Op("push", (_OWNER, _SERVER, _closes("gradient")), gradients=1, computes="")
 ABANDON = Op("abandon", (_OWNER, _closes("gradient", reads=False)))
 STEP = Op("step", (_OWNER, _SERVER, _GROUP), pattern="gradient")
@@ -317,15 +343,21 @@ SYNC = Op(
 UPLOAD = Op("upload", (_WORKER, _opens("message")), messages=1, sends=(OpMessage(0, SERVER, slot=1),))
 """The op in which a worker with its own state sends a message that takes time to reach the server."""
 ANSWER = Op(
-    "answer", (_OWNER, _SERVER, _closes("message"), _opens("reply")), messages=1,
-    sends=(OpMessage(SERVER, 0, slot=3),), pattern="sync",
-)  # fmt: skip
+    "answer",
+    (_OWNER, _SERVER, _closes("message"), _opens("reply")),
+    messages=1,
+    sends=(OpMessage(SERVER, 0, slot=3),),
+    pattern="sync",
+)
 """The op of the server's reply: a worker's message arrives at the server, which applies it and sends the reply."""
 COLLECT = Op("collect", (_OWNER, _SERVER, _closes("message"), _opens("held")), pattern="sync")
 """The op in which a worker's message arrives at a server that waits for a quorum before it replies."""
 RESPOND = Op(
-    "respond", (_OWNER, _SERVER, _closes("held"), _opens("reply")), messages=1, sends=(OpMessage(SERVER, 0, slot=3),)
-)  # fmt: skip
+    "respond",
+    (_OWNER, _SERVER, _closes("held"), _opens("reply")),
+    messages=1,
+    sends=(OpMessage(SERVER, 0, slot=3),),
+)
 """The op in which a server that has reached its quorum sends the reply to a collected message."""
 ACCEPT = Op("accept", (_WORKER, _closes("reply")))
 """The op in which a worker applies the server's reply to its current state."""
@@ -336,21 +368,27 @@ ADOPT = Op("adopt", (_OWNER, _SERVER, _closes("reply")))
 DELIVER = Op("deliver", (_OWNER, _SERVER, _closes("message")), pattern="sync")
 """The op in which the server applies a worker's message and does not reply."""
 DOWNLOAD = Op(
-    "download", (Operand("worker", writes=False), Operand("server", writes=False), _opens("reply")), messages=1,
+    "download",
+    (Operand("worker", writes=False), Operand("server", writes=False), _opens("reply")),
+    messages=1,
     sends=(OpMessage(SERVER, 0, slot=2),),
-)  # fmt: skip
+)
 """The op in which the server sends its current model to an idle worker, which will ``accept`` it like a reply."""
 DISCARD = Op("discard", (_OWNER, _closes("reply", reads=False)))
 """The op in which a downloaded model is discarded, because it arrives at a worker that is down."""
 UPLOAD_AGAIN = Op(
-    "upload_again", (_OWNER, Operand("message", reads=False, writes=False)), messages=1,
+    "upload_again",
+    (_OWNER, Operand("message", reads=False, writes=False)),
+    messages=1,
     sends=(OpMessage(0, SERVER, slot=1),),
-)  # fmt: skip
+)
 """The op that marks the retransmission of a lost message from a worker to a server."""
 ANSWER_AGAIN = Op(
-    "answer_again", (_OWNER, Operand("reply", reads=False, writes=False)), messages=1,
+    "answer_again",
+    (_OWNER, Operand("reply", reads=False, writes=False)),
+    messages=1,
     sends=(OpMessage(SERVER, 0, slot=1),),
-)  # fmt: skip
+)
 """The op that marks the retransmission of a lost reply from a server to a worker."""
 COPY = Op("copy", (Operand("worker", reads=False), Operand("worker", writes=False)), computes="")
 RESET = Op("reset", (Operand("worker", reads=False),), computes="")
@@ -384,12 +422,53 @@ Requests are served in the order of their arrival.
 OPS = {
     op.name: op
     for op in (
-        *(GRADIENT, EXCHANGE, GRADIENT_START, GRADIENT_COMMIT, EXCHANGE_START, EXCHANGE_COMMIT, CANCEL, SEND, RECEIVE),
-        *(DROP, PULL, EVALUATE, PUSH, ABANDON, STEP, LOAD, REDUCE, AVERAGE, MIX, COPY, RESET, SUBMIT, WORK),
-        *(REQUEST, SERVE, SYNC, UPLOAD, ANSWER, ACCEPT, RELAY, ADOPT, UPLOAD_AGAIN, ANSWER_AGAIN),
-        *(COLLECT, RESPOND, GATHER, HOP, OFFER, MATCH, DELIVER, DOWNLOAD, DISCARD, LEAVE, JOIN, FETCH),
+        GRADIENT,
+        EXCHANGE,
+        GRADIENT_START,
+        GRADIENT_COMMIT,
+        EXCHANGE_START,
+        EXCHANGE_COMMIT,
+        CANCEL,
+        SEND,
+        RECEIVE,
+        DROP,
+        PULL,
+        EVALUATE,
+        PUSH,
+        ABANDON,
+        STEP,
+        LOAD,
+        REDUCE,
+        AVERAGE,
+        MIX,
+        COPY,
+        RESET,
+        SUBMIT,
+        WORK,
+        REQUEST,
+        SERVE,
+        SYNC,
+        UPLOAD,
+        ANSWER,
+        ACCEPT,
+        RELAY,
+        ADOPT,
+        UPLOAD_AGAIN,
+        ANSWER_AGAIN,
+        COLLECT,
+        RESPOND,
+        GATHER,
+        HOP,
+        OFFER,
+        MATCH,
+        DELIVER,
+        DOWNLOAD,
+        DISCARD,
+        LEAVE,
+        JOIN,
+        FETCH,
     )
-}  # fmt: skip
+}
 """All event types (ops) that the executors implement, by name, except those that :func:`pipeline_ops` creates for pipelines."""
 
 
@@ -435,9 +514,9 @@ def pipeline_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
         stage = Operand(f"stage:{kind}")
         if gives:
             ops.append(_forward(shape))
-            goes = (_opens(f"cotoken:{takes}"),) if takes else ()
-            operands = (_OWNER, stage, _closes(f"cotoken:{gives}"), _closes(f"stash:{kind}"), *goes)
-            ops.append(_stage_op(f"backward:{kind}", operands, messages=len(goes)))
+            outgoing = (_opens(f"cotoken:{takes}"),) if takes else ()
+            operands = (_OWNER, stage, _closes(f"cotoken:{gives}"), _closes(f"stash:{kind}"), *outgoing)
+            ops.append(_stage_op(f"backward:{kind}", operands, messages=len(outgoing)))
         else:
             operands = (_OWNER, stage, _closes(f"token:{takes}"), _opens(f"cotoken:{takes}"))
             ops.append(_stage_op(f"turn:{kind}", operands, gradients=1, messages=1))
@@ -471,7 +550,8 @@ def feedback_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
         if gives:
             ops.append(_forward(shape))
         else:
-            read_only, error = Operand(f"stage:{kind}", writes=False), _opens("error")
+            read_only = Operand(f"stage:{kind}", writes=False)
+            error = _opens("error")
             operands = (_OWNER, read_only, _closes(f"token:{takes}"), _opens(f"stash:{kind}"), error)
             ops.append(_stage_op(f"error:{kind}", operands, messages=len(stages) - 1))
             ops.append(_stage_op(f"release:{kind}", (_OWNER, _closes("error", reads=False))))
@@ -484,9 +564,9 @@ def feedback_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
 
 def _forward(stage: StageShape) -> Op:
     kind, takes, gives = stage
-    comes = (_closes(f"token:{takes}"),) if takes else ()
+    incoming = (_closes(f"token:{takes}"),) if takes else ()
     read_only = Operand(f"stage:{kind}", writes=False)
-    operands = (_OWNER, read_only, *comes, _opens(f"token:{gives}"), _opens(f"stash:{kind}"))
+    operands = (_OWNER, read_only, *incoming, _opens(f"token:{gives}"), _opens(f"stash:{kind}"))
     return _stage_op(f"forward:{kind}", operands, messages=1)
 
 
@@ -496,11 +576,7 @@ def _stage_exchange(kind: str) -> Op:
 
 
 def _stage_op(name: str, operands: tuple[Operand, ...], gradients: int = 0, messages: int = 0) -> Op:
-    """Create an event type (op) of a pipeline stage, such as its forward pass, and derive the messages that it sends.
-
-    Every value that the event produces for another stage, such as an activation, is a message. The values that a forward pass
-    saves for its own stage (the stash) are not messages.
-    """
+    """Create an op of a pipeline stage. Every slot that it opens is a message, except the stash."""
     instruction = name.partition(":")[0]
     if instruction == "exchange":
         return Op(
@@ -512,31 +588,34 @@ def _stage_op(name: str, operands: tuple[Operand, ...], gradients: int = 0, mess
             pattern="exchange",
         )
     computes = {"forward": "after", "error": "after", "release": ""}.get(instruction, "before")
-    goes = [k for k, o in enumerate(operands) if o.opens and not o.bank.startswith("stash:")]
-    return Op(name, operands, gradients, messages, computes, tuple(OpMessage(0, UNKNOWN, k) for k in goes))
+    outgoing = [
+        slot
+        for slot, operand in enumerate(operands)
+        if operand.opens and not operand.bank.startswith("stash:")
+    ]
+    return Op(
+        name, operands, gradients, messages, computes, tuple(OpMessage(0, UNKNOWN, slot) for slot in outgoing)
+    )
 
 
 def read_op(entry: dict) -> Op:
-    """Convert the description of an event type in a trace file's JSON header (``entry``) to an ``Op``.
-
-    If the description has the name and the operands of a built-in event type, the built-in object is returned.
-    """
+    """Convert an op's description in a trace file, preferring the built-in op that it matches."""
     operands = tuple(Operand(**operand) for operand in entry["operands"])
     if any(type(flag) is not bool for operand in operands for flag in astuple(operand)[1:]):
         raise ValueError(f"The access flags of the operands of {entry['name']} must be true or false.")
     # Files in a format older than version 2 do not store the numbers of gradients and messages of an event.
-    given = entry["name"], operands, entry.get("gradients", 0), entry.get("messages", 0)
-    known = OPS.get(entry["name"])
-    if known is None and entry["name"].partition(":")[0] in STAGE_INSTRUCTIONS:
-        return _stage_op(*given)
-    if known is None:
+    arguments = entry["name"], operands, entry.get("gradients", 0), entry.get("messages", 0)
+    built_in = OPS.get(entry["name"])
+    if built_in is None and entry["name"].partition(":")[0] in STAGE_INSTRUCTIONS:
+        return _stage_op(*arguments)
+    if built_in is None:
         message = f"The file contains the event type (op) {entry['name']!r}, which this version of decentral does not know."
         raise Conflict("trace file", f"{message} {suggest(entry['name'], OPS)}", got=entry["name"])
-    return known if known.operands == operands else Op(*given)
+    return built_in if built_in.operands == operands else Op(*arguments)
 
 
 def op_of(name: str | Op) -> Op:
-    """Return the built-in event type with the given name, such as ``"gradient"``. An ``Op`` instance is returned unchanged."""
+    """Return the built-in op of this name. An ``Op`` is returned unchanged."""
     if isinstance(name, Op):
         return name
     if name not in OPS:
@@ -550,9 +629,5 @@ def group_position(op: Op) -> int:
 
 
 def closed_position(op: Op) -> int:
-    """Return which argument of an event is the stored gradient or message that the event uses up.
-
-    For example, an event that applies a stored gradient has the arguments (worker, gradient), so the result is 1. ``op`` is the
-    type of the event. If that type uses up nothing, the result is 0.
-    """
+    """Return the position of the operand whose slot the op closes, or 0 if there is none."""
     return next((k for k, operand in enumerate(op.operands) if operand.closes), 0)

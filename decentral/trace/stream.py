@@ -37,7 +37,7 @@ PIECE_EVENTS = 2**18
 
 
 def window_events(total_workers: int) -> int:
-    """Return the largest number of events in one chunk, for a trace that is generated and executed chunk by chunk."""
+    """Return the largest number of events in one window."""
     return max(WINDOW_EVENTS, 8 * total_workers)
 
 
@@ -56,21 +56,11 @@ class Marks(NamedTuple):
     kind: str
 
     def before(self, trace: Trace, first: int) -> np.ndarray:
-        """Locate the evaluations of the metrics within one chunk of a run's events.
-
-        Args:
-            trace: The chunk, which is a range of consecutive events.
-            first: The number of the run's events that precede the chunk.
-
-        Returns:
-            For each evaluation of the whole run, how many of the chunk's events come before it. This is 0 for an evaluation
-            before the chunk, and ``len(trace)`` for one after it.
-        """
+        """Count the events before each mark in a part of the trace that starts at the event ``first``."""
         if self.kind == "events":
             return np.clip(self.values - first, 0, len(trace))
-        return np.searchsorted(
-            trace.time_s if self.kind == "time" else trace.progress, self.values, side="right"
-        )
+        positions = trace.time_s if self.kind == "time" else trace.progress
+        return np.searchsorted(positions, self.values, side="right")
 
 
 class Window(NamedTuple):
@@ -96,14 +86,8 @@ class Stream:
     ``replicas``, ``ops``, ``n_workers``, ``banks``, ``counts``, ``gradients_of_workers``, ``hashes`` and ``pair_counts`` have the
     same meaning as in a trace.
 
-    Below, a *replica* is the set of workers of one seed, and an *evaluation point* is a moment at which the metrics are recorded.
-
-    Args:
-        sources: The event generator of each replica.
-        replicas: The seed and the end time of each replica.
-        marks: A function that returns the positions of the evaluation points. It receives the end time of each replica in
-            seconds, and whether these end times are all equal.
-        samples: The number of samples in one gradient of each worker, shape ``(total_workers,)``, or None not to count samples.
+    ``marks`` places the evaluation points, given the replicas' end times and whether these are equal.
+    ``samples`` is the argument of :func:`count_events`.
 
     Attributes:
         times_s: The time in seconds of each evaluation point, shape ``(replicas, evaluation points)``.
@@ -114,7 +98,8 @@ class Stream:
         sample: The first events of the trace, from which the size of the batches of events is chosen.
     """
 
-    persistent, has_stages = Trace.persistent, Trace.has_stages
+    persistent = Trace.persistent
+    has_stages = Trace.has_stages
     duration_s = None
 
     def __init__(
@@ -124,50 +109,69 @@ class Stream:
         marks: Callable[[np.ndarray, bool], Marks],
         samples: np.ndarray | None = None,
     ) -> None:
-        self._sources, self.replicas, self._samples = tuple(sources), replicas, samples
-        self._read(marks(np.array([replica.horizon_s for replica in self.replicas]), self.one_horizon))
+        self._sources = tuple(sources)
+        self.replicas = replicas
+        self._samples = samples
+        horizons_s = np.array([replica.horizon_s for replica in replicas])
+        points = marks(horizons_s, self.one_horizon)
+
+        self._length = 0
+        self.totals: dict[str, np.ndarray] = {}
+        self.events = np.zeros(len(points.values), np.int64)
+        self.gradients_of_workers = np.zeros(1, np.int64)
+        self.pair_counts = PairCounts()
+        self.group_entries: dict[str, int] = {}
+        self._read(points)
+
+        self.ops = self.sample.ops
+        self.n_workers = self.sample.n_workers
+        self.banks = self.sample.banks
+        counts = self.totals["ops"].sum((1, 2)).astype(int).tolist()
+        self.counts = {op.name: count for op, count in zip(self.ops, counts, strict=True)}
 
     def _read(self, marks: Marks) -> None:
-        """Generate all events once without storing them, to count them, hash them and locate the evaluations of the metrics."""
-        book, hashes, self.pair_counts = SlotBook(), [ColumnHash() for _ in self.replicas], PairCounts()
-        self.events = np.zeros(len(marks.values), np.int64)
-        self.gradients_of_workers = np.zeros(1, np.int64)
-        self.group_entries: dict[str, int] = {}
-        self._length, self.totals, times_s, sample = 0, {}, [], []
+        """Make the first pass, which counts and hashes the events and locates the evaluation points."""
+        slot_book = SlotBook()
+        hashers = [ColumnHash() for _ in self.replicas]
+        first_pieces = []
+        mark_times_s = []
         for piece in _interleaved(self._sources, self.replicas):
             if self.gradients_of_workers.sum() + self._length < 2 * sampled_events(piece.total_workers):
-                sample.append(piece)
-            before = marks.before(piece, self._length)
-            segment = np.searchsorted(before, np.arange(len(piece)), side="right")
-            counted = count_events(piece, segment, len(before) + 1, self._samples)
-            self.totals = {name: self.totals.get(name, 0) + values for name, values in counted.items()}
+                first_pieces.append(piece)
             if marks.kind == "events":
-                here = (marks.values > self._length) & (marks.values <= self._length + len(piece))
-                times_s.append(piece.time_s[marks.values[here] - self._length - 1])
-            self.events += before
-            self.gradients_of_workers = self.gradients_of_workers + piece.gradients_of_workers
-            self.pair_counts.add(piece)
-            book.assign(piece)
-            for name, entries in group_entries(piece).items():
-                self.group_entries[name] = max(self.group_entries.get(name, 0), entries)
-            for index, each in enumerate(hashes):
-                each.add(piece.replica(index))
-            self._length += len(piece)
-        self.sample, self.slots = joined(sample), dict(sorted(book.sizes.items()))
-        self.ops, self.n_workers, self.banks = self.sample.ops, self.sample.n_workers, self.sample.banks
-        numbers = self.totals["ops"].sum((1, 2)).astype(int).tolist()
-        self.counts = {op.name: number for op, number in zip(self.ops, numbers, strict=True)}
+                is_in_piece = (marks.values > self._length) & (marks.values <= self._length + len(piece))
+                mark_times_s.append(piece.time_s[marks.values[is_in_piece] - self._length - 1])
+            self._count(piece, marks)
+            slot_book.assign(piece)
+            for index, hasher in enumerate(hashers):
+                hasher.add(piece.replica(index))
+
+        self.sample = joined(first_pieces)
+        self.slots = dict(sorted(slot_book.sizes.items()))
         self.hashes = tuple(
-            each.hexdigest(self.sample, replica.horizon_s)
-            for each, replica in zip(hashes, self.replicas, strict=True)
+            hasher.hexdigest(self.sample, replica.horizon_s)
+            for hasher, replica in zip(hashers, self.replicas, strict=True)
         )
         if marks.kind == "events":
             at_zero = np.zeros(int((marks.values == 0).sum()))
-            found = np.concatenate([at_zero, *times_s])
-            self.times_s = np.broadcast_to(found, (len(self.replicas), len(found)))
+            times_s = np.concatenate([at_zero, *mark_times_s])
+            self.times_s = np.broadcast_to(times_s, (len(self.replicas), len(times_s)))
         else:
             assert marks.times_s is not None
             self.times_s = marks.times_s
+
+    def _count(self, piece: Trace, marks: Marks) -> None:
+        """Add the next piece of the trace to all totals."""
+        events_before = marks.before(piece, self._length)
+        segment = np.searchsorted(events_before, np.arange(len(piece)), side="right")
+        counts = count_events(piece, segment, len(events_before) + 1, self._samples)
+        self.totals = {name: self.totals.get(name, 0) + values for name, values in counts.items()}
+        self.events += events_before
+        self.gradients_of_workers = self.gradients_of_workers + piece.gradients_of_workers
+        self.pair_counts.add(piece)
+        for name, entries in group_entries(piece).items():
+            self.group_entries[name] = max(self.group_entries.get(name, 0), entries)
+        self._length += len(piece)
 
     # -- the interface shared with Trace -------------------------------------------------------------------------------
 
@@ -190,25 +194,22 @@ class Stream:
         return len({replica.horizon_s for replica in self.replicas}) == 1
 
     def realized_rates(self) -> dict[str, float]:
-        """Return the mean rates of gradients, exchanges and messages per worker and second, like :meth:`Trace.realized_rates`."""
-        span = sum(replica.horizon_s for replica in self.replicas) * self.n_workers or np.inf
+        """Return the rates that :meth:`Trace.realized_rates` describes."""
+        worker_seconds = sum(replica.horizon_s for replica in self.replicas) * self.n_workers or np.inf
         sums = {name: float(values.sum()) for name, values in self.totals.items()}
         return {
-            "gradient": sums["gradients"] / span,
-            "exchange": 2 * sums["exchanges"] / span,
-            "message": sums["messages"] / span,
+            "gradient": sums["gradients"] / worker_seconds,
+            "exchange": 2 * sums["exchanges"] / worker_seconds,
+            "message": sums["messages"] / worker_seconds,
         }
 
     def realized_topology(self, unit_s: float = 1.0, replica: int = 0) -> Topology | None:
-        """Return the graph of observed exchange rates, or None if it is disconnected, like :meth:`Trace.realized_topology`."""
+        """Return the graph that :meth:`Trace.realized_topology` describes."""
         return self.pair_counts.topology(self.n_workers, replica, self.replicas[replica].horizon_s, unit_s)
 
     @property
     def sections(self) -> int:
-        """One plus the largest number of all-reduces and mixing steps of a seed between two evaluations of the metrics.
-
-        This is the largest number of parts (sections) into which these steps cut the events between two evaluations.
-        """
+        """The largest number of parts into which all-reduces and mixing steps cut a segment."""
         groups = [op.is_group for op in self.ops]
         return int(self.totals["ops"][groups].sum(0).max(initial=0)) + 1
 
@@ -216,137 +217,126 @@ class Stream:
 
     @cached_property
     def cuts(self) -> np.ndarray:
-        """The event indices at which the trace is split into chunks (windows) that are executed one after the other.
-
-        The array holds the first event of each window, followed by the total number of events. It is int64 of shape
-        ``(windows + 1,)``. A window ends at an evaluation of the metrics, unless the evaluations are too far apart.
-        """
+        """The first event of each window, and then the number of events. Only long segments are cut."""
         gradients = int(self.gradients_of_workers.sum())
-        most = max(1, int(window_events(self.total_workers) * min(1.0, len(self) / max(1, gradients))))
-        cuts, ends = [0], [*np.unique(self.events).tolist(), len(self)]
-        for before, end in zip([0, *ends], ends, strict=False):
-            if end - cuts[-1] <= most:
+        events_per_gradient = min(1.0, len(self) / max(1, gradients))
+        max_events = max(1, int(window_events(self.total_workers) * events_per_gradient))
+        cuts = [0]
+        segment_ends = [*np.unique(self.events).tolist(), len(self)]
+        for start, end in zip([0, *segment_ends], segment_ends, strict=False):
+            if end - cuts[-1] <= max_events:
                 continue
-            if end - before <= most:
-                cuts.append(before)
+            if end - start <= max_events:
+                cuts.append(start)
                 continue
-            while end - cuts[-1] > most:
-                cuts.append(cuts[-1] + most)
+            while end - cuts[-1] > max_events:
+                cuts.append(cuts[-1] + max_events)
         return np.array([*cuts, len(self)], np.int64)
 
     def windows(self) -> Iterator[Window]:
-        """Generate the run's events, which are not stored, and yield them in consecutive chunks (windows) of bounded size."""
+        """Make the second pass, which generates the events again window by window."""
         cuts = self.cuts
         # An evaluation point belongs to the window of the last event before it.
-        of_window = np.searchsorted(cuts[1:-1], self.events, side="left")
-        held: list[Trace] = []
-        pieces, drawn = _interleaved(self._sources, self.replicas), 0
+        window_of_point = np.searchsorted(cuts[1:-1], self.events, side="left")
+        pending: list[Trace] = []
+        pieces = _interleaved(self._sources, self.replicas)
+        n_generated = 0
         for number, (first, end) in enumerate(zip(cuts[:-1].tolist(), cuts[1:].tolist(), strict=True)):
-            while drawn < end or not held:
-                held.append(next(pieces))
-                drawn += len(held[-1])
-            whole = joined(held)
-            held = [whole.part(end - first, None)] if drawn > end else []
-            mine = np.flatnonzero(of_window == number)
-            before = int(mine[0]) if mine.size else int((of_window < number).sum())
-            yield Window(whole.part(0, end - first), first, self.events[mine] - first, before)
+            while n_generated < end or not pending:
+                pending.append(next(pieces))
+                n_generated += len(pending[-1])
+            available = joined(pending)
+            pending = [available.part(end - first, None)] if n_generated > end else []
+            points = np.flatnonzero(window_of_point == number)
+            first_point = int(points[0]) if points.size else int((window_of_point < number).sum())
+            yield Window(available.part(0, end - first), first, self.events[points] - first, first_point)
 
 
 def _interleaved(sources: Sequence[Source], replicas: tuple[Replica, ...]) -> Iterator[Trace]:
-    """Generate the events of all replicas (seeds), and yield them in consecutive chunks, merged in order of time.
-
-    The order is the same as if the whole traces were combined with :func:`decentral.trace.merging.merge`.
-    """
-    count = len(replicas)
-
-    def drawn(index: int) -> Iterator[Trace]:
-        for piece in sources[index].pieces(max(1, PIECE_EVENTS // count)):
-            groups = dataclasses.replace(piece.groups, duration_s=np.zeros(len(piece.groups.sender)))
-            yield among(
-                dataclasses.replace(piece, groups=groups, duration_s=None, lag_s=None), index, replicas
-            )
-
-    if count == 1:
-        yield from drawn(0)
+    """Yield the events of all replicas in pieces, in the order that ``merge`` would give."""
+    generators = [_replica_pieces(source, index, replicas) for index, source in enumerate(sources)]
+    if len(replicas) == 1:
+        yield from generators[0]
         return
-    running = [drawn(index) for index in range(count)]
-    held = [next(each) for each in running]
-    ended = [False] * count
-    while True:
-        keys = [part.time_s if part.one_horizon else part.progress for part in held]
-        # An unfinished replica may have more events after its last generated one, so only earlier events can be yielded.
-        known = [keys[r][-1] if len(keys[r]) else -np.inf for r in range(count) if not ended[r]]
-        border = min(known, default=np.inf)
-        ready = [len(key) if not known else int(np.searchsorted(key, border, side="left")) for key in keys]
-        yield in_order([part.part(0, number) for part, number in zip(held, ready, strict=True)])
-        if not known:
-            return
-        for r in range(count):
-            held[r] = held[r].part(ready[r], None)
-            if not ended[r] and (not len(keys[r]) or keys[r][-1] == border):
-                more = next(running[r], None)
-                ended[r] = more is None
-                held[r] = held[r] if more is None else joined([held[r], more])
+    pending = [next(generator) for generator in generators]
+    unfinished = list(range(len(replicas)))
+    while unfinished:
+        keys = [part.time_s if part.one_horizon else part.progress for part in pending]
+        # An unfinished replica may have more events from its last key on, so only earlier events are ready.
+        last_keys = {index: keys[index][-1] if len(keys[index]) else -np.inf for index in unfinished}
+        border = min(last_keys.values())
+        ready = [int(np.searchsorted(key, border, side="left")) for key in keys]
+        yield in_order([part.part(0, count) for part, count in zip(pending, ready, strict=True)])
+
+        pending = [part.part(count, None) for part, count in zip(pending, ready, strict=True)]
+        for index, last_key in last_keys.items():
+            if last_key == border:
+                piece = next(generators[index], None)
+                if piece is None:
+                    unfinished.remove(index)
+                else:
+                    pending[index] = joined([pending[index], piece])
+    yield in_order(pending)
+
+
+def _replica_pieces(source: Source, index: int, replicas: tuple[Replica, ...]) -> Iterator[Trace]:
+    """Yield the pieces of one replica, renumbered for merging and without durations and lags."""
+    for piece in source.pieces(max(1, PIECE_EVENTS // len(replicas))):
+        groups = dataclasses.replace(piece.groups, duration_s=np.zeros(len(piece.groups.sender)))
+        yield among(dataclasses.replace(piece, groups=groups, duration_s=None, lag_s=None), index, replicas)
 
 
 def count_events(
     trace: Trace, segment: np.ndarray, segments: int, samples: np.ndarray | None = None
 ) -> dict[str, np.ndarray]:
-    """Count the events, gradients and messages in each segment of a trace, which is the range between two evaluation points.
+    """Return float64 counts of shape ``(replicas, segments)``, given the segment of each event.
 
-    Args:
-        trace: The events.
-        segment: The segment of each event, shape ``(events,)``.
-        segments: The number of segments.
-        samples: The number of samples in one gradient of each worker, shape ``(total_workers,)``, or None not to count samples.
+    Besides ``gradients``, ``exchanges`` and ``messages``, the keys are:
 
-    Returns:
-        A dictionary of float64 arrays. Their shape is ``(seeds, segments)`` unless another is given below.
-
-        * ``"gradients"``, ``"exchanges"`` and ``"messages"`` count the applied gradients, the exchanges and the messages.
-        * ``"ops"`` counts the events of each type, with the shape ``(event types, seeds, segments)``.
-        * ``"updates"`` counts the events that apply gradients. For a pipeline, the shape is ``(total_workers, segments)``.
-        * ``"samples"`` counts the samples in the applied gradients. It is present only if ``samples`` is given.
-        * ``"sent_samples"`` counts the samples in exchanged gradients, assuming that both workers of an exchange send one
-          gradient. It is also present only if ``samples`` is given.
+    * ``ops``: the events of each type, shape ``(ops, replicas, segments)``.
+    * ``updates``: the events that apply gradients. In a pipeline, the shape is ``(total_workers, segments)``.
+    * ``samples`` and ``sent_samples``: the samples in applied and in exchanged gradients. They are present if
+      the argument ``samples`` gives the samples per gradient of each worker.
     """
 
-    def summed(whose: np.ndarray, count: int, values: np.ndarray | None = None) -> np.ndarray:
-        flat = whose.astype(np.int64) * segments + segment
-        return np.bincount(flat, values, count * segments).astype(float).reshape(count, segments)
+    def summed(row: np.ndarray, n_rows: int, values: np.ndarray | None = None) -> np.ndarray:
+        flat = row.astype(np.int64) * segments + segment
+        return np.bincount(flat, values, n_rows * segments).astype(float).reshape(n_rows, segments)
 
-    replica, replicas = trace.replica_of_event, len(trace.replicas)
-    copy, copies = (trace.operands[:, 0], trace.total_workers) if trace.has_stages else (replica, replicas)
-    ops = summed(trace.op.astype(np.int64) * replicas + replica, len(trace.ops) * replicas).reshape(
-        -1, replicas, segments
-    )
-    exchange = np.array([op.pattern == EXCHANGE.pattern for op in trace.ops])
-    found = {
+    replica = trace.replica_of_event
+    replicas = len(trace.replicas)
+    is_update = np.minimum(trace.gradients_of_events, 1)
+    if trace.has_stages:
+        updates = summed(trace.operands[:, 0], trace.total_workers, is_update)
+    else:
+        updates = summed(replica, replicas, is_update)
+    op_and_replica = trace.op.astype(np.int64) * replicas + replica
+    ops = summed(op_and_replica, len(trace.ops) * replicas).reshape(-1, replicas, segments)
+    is_exchange = np.array([op.pattern == EXCHANGE.pattern for op in trace.ops])
+    totals = {
         "ops": ops,
         "gradients": summed(replica, replicas, trace.gradients_of_events),
-        "updates": summed(copy, copies, np.minimum(trace.gradients_of_events, 1)),
-        "exchanges": ops[exchange].sum(0),
+        "updates": updates,
+        "exchanges": ops[is_exchange].sum(0),
         "messages": summed(replica, replicas, trace.messages_of_events),
     }
     if samples is None:
-        return found
+        return totals
     event, worker = trace.applied
-    sent = np.zeros(len(trace))
+    sent_samples = np.zeros(len(trace))
     for code, op in enumerate(trace.ops):
         if op.pattern == EXCHANGE.pattern and not op.kind:  # These messages may contain a gradient.
             rows = trace.op == code
-            sent[rows] = samples[trace.operands[rows, :2]].sum(1)
-    used = np.bincount(event, samples[worker], len(trace))
-    return found | {
-        "samples": summed(replica, replicas, used), "sent_samples": summed(replica, replicas, sent)
-    }  # fmt: skip
+            sent_samples[rows] = samples[trace.operands[rows, :2]].sum(1)
+    applied_samples = np.bincount(event, samples[worker], len(trace))
+    return totals | {
+        "samples": summed(replica, replicas, applied_samples),
+        "sent_samples": summed(replica, replicas, sent_samples),
+    }
 
 
 def group_entries(trace: Trace) -> dict[str, int]:
-    """Return, for each type of all-reduce or mixing step in a trace, the largest number of terms in one such event.
-
-    A term is one weighted gradient or message. The executor pads all events of a type to this size.
-    """
+    """Return the size of the largest table of each group op, to which the executor pads."""
     largest = {}
     for code, op in enumerate(trace.ops):
         if op.is_group and trace.counts[op.name]:
@@ -356,7 +346,7 @@ def group_entries(trace: Trace) -> dict[str, int]:
 
 
 def sampled_events(total_workers: int) -> int:
-    """Return how many events from the start of a trace are examined to choose the size of the batches of events."""
+    """Return the number of initial events from which the size of batches is chosen."""
     return max(SAMPLED_EVENTS, 8 * total_workers)
 
 

@@ -23,7 +23,8 @@ from decentral.trace.groups import Groups
 from decentral.trace.ops import AVERAGE, GRADIENT, Op
 from decentral.trace.trace import Trace
 
-_NAME, _ALLOWED = "trace file", "a log of the PyTorch profiler"
+_NAME = "trace file"
+_ALLOWED = "a log of the PyTorch profiler"
 _FILE = re.compile(r"[^.].*\.json(\.gz)?", re.IGNORECASE)
 _STEP = "ProfilerStep#"
 _COLLECTIVE = re.compile(r"gloo:|(void )?[nr]ccl\w*Kernel")
@@ -91,10 +92,7 @@ class _Step(NamedTuple):
 
 
 class _Event(NamedTuple):
-    """An event that was derived from a PyTorch profile, which is either a gradient computation or an all-reduce.
-
-    ``workers`` holds the one rank that computed the gradient, or all ranks of the all-reduce.
-    """
+    """A gradient of one rank, or an all-reduce of all ranks."""
 
     time_s: float
     op: Op
@@ -103,30 +101,16 @@ class _Event(NamedTuple):
 
 
 def profile_files(path: Path) -> list[Path]:
-    """Return the files that may be PyTorch profiler logs (``.json`` or ``.json.gz``) at a path, which is a file or a folder.
-
-    The list is empty for a folder with the results of a decentral run or sweep, whose JSON files are not profiles.
-    """
+    """Return the possible profiles in a file or folder, or none in the folder of a run or sweep."""
     with files.blaming(path, _NAME, _ALLOWED):
-        found = sorted(path.iterdir()) if path.is_dir() else [path]
-    ours = {"manifest.json", "sweep.json"} & {each.name for each in found}
-    return [] if ours else [each for each in found if _FILE.fullmatch(each.name)]
+        candidates = sorted(path.iterdir()) if path.is_dir() else [path]
+    is_run_folder = {"manifest.json", "sweep.json"} & {file.name for file in candidates}
+    return [] if is_run_folder else [file for file in candidates if _FILE.fullmatch(file.name)]
 
 
 def read_profiles(path: Path, n_workers: int | None = None) -> tuple[Trace, float]:
-    """Convert logs of the PyTorch profiler to a trace.
-
-    Args:
-        path: A log file, or a folder with one file per rank.
-        n_workers: The expected number of ranks, or None to accept any number.
-
-    Returns:
-        The trace, and the time in seconds on the clock of rank 0 at which the trace begins.
-
-    Raises:
-        InvalidInput: A file is damaged or lacks timings, a rank is missing, or the training is not data-parallel.
-    """
-    logs = [_read(each) for each in sorted(profile_files(path), key=_natural_order)]
+    """Convert the profiles of all ranks to a trace, and return its start on the clock of rank 0."""
+    logs = [_read(file) for file in sorted(profile_files(path), key=_natural_order)]
     profiles = [log for log in logs if log is not None]
     if all(profile.rank is None for profile in profiles):
         profiles = [profile._replace(rank=rank) for rank, profile in enumerate(profiles)]
@@ -154,11 +138,7 @@ def _natural_order(path: Path) -> list[str]:
 
 
 def _elapsed_s(steps: Sequence[_Step]) -> float:
-    """Return the wall time in seconds from the start to the end of one rank's profiled training steps.
-
-    The time is measured twice, and the longer result is returned. One measurement uses the step markers that the CPU recorded,
-    and the other uses the computations and all-reduces themselves. They differ if the GPU lags behind the CPU.
-    """
+    """Return the wall time of a rank's steps on the host or on the device, whichever is longer."""
     work_s = np.concatenate([times_s for step in steps for times_s in (step.compute_s, step.all_reduces_s)])
     return float(max(steps[-1].host_s[1] - steps[0].host_s[0], np.ptp(work_s)))
 
@@ -167,10 +147,10 @@ def _trace(events: Iterable[_Event], n_workers: int, start_s: float) -> Trace:
     """Build a trace from profiled events, with times relative to ``start_s``. Simultaneous events keep their order."""
     time_s, ops, workers, duration_s = zip(*sorted(events, key=lambda event: event.time_s), strict=True)
     tables: dict[tuple[int, ...], int] = {}
-    operands = [
-        (ranks[0], tables.setdefault(tuple(ranks), len(tables)) if op.is_group else ranks[-1])
-        for op, ranks in zip(ops, workers, strict=True)
-    ]
+    operands = []
+    for op, ranks in zip(ops, workers, strict=True):
+        table = tables.setdefault(tuple(ranks), len(tables)) if op.is_group else -1
+        operands.append((ranks[0], table))
     return Trace.from_arrays(
         np.array(time_s) - start_s,
         [op.name for op in ops],
@@ -186,7 +166,7 @@ def _trace(events: Iterable[_Event], n_workers: int, start_s: float) -> Trace:
 
 
 def _read(path: Path) -> _Profile | None:
-    """Read one file of the PyTorch profiler, which may be gzipped. Return None for a JSON file that is not a profile."""
+    """Read a profile, which may be gzipped. Return None for any other JSON file."""
     with files.reading(path, _NAME, _ALLOWED) as file:
         data = file.read()
         if data.startswith(b"\x1f\x8b"):
@@ -205,8 +185,8 @@ def _span(name: str, place: str, start_us: float, duration_us: float, launched_u
         raise ValueError(
             f"The event {name[:80]!r} has an invalid start ({start_us}) or duration ({duration_us}) in microseconds."
         )
-    flat = _COLLECTIVE.match(name) and shapes and all(isinstance(size, int) for size in shapes[0])
-    elements = math.prod(shapes[0]) if flat else None
+    has_tensor = _COLLECTIVE.match(name) and shapes and all(isinstance(size, int) for size in shapes[0])
+    elements = math.prod(shapes[0]) if has_tensor else None
     return _Span(name, place, start_us / 1e6, (start_us + duration_us) / 1e6, launched_us / 1e6, elements)
 
 
@@ -226,22 +206,24 @@ def _kineto(log: dict[str, Any]) -> _Profile:
         for category, event, args in events
         if category in _LAUNCHES and "correlation" in args
     }
-    first, spans = min(launches_us, default=0), []
+    first_launch = min(launches_us, default=0)
+    spans = []
     for category, event, args in events:
-        place = _PLACES.get(category)
+        # Kernels that were launched before the profile began are skipped.
+        if category not in _PLACES or args.get("correlation", first_launch) < first_launch:
+            continue
+        sizes.add(args.get("Group size", 1))
+        name = event["name"]
+        start_us = float(event["ts"])
         if (
-            place and args.get("correlation", first) >= first
-        ):  # Skip kernels launched before the profile began.
-            sizes.add(args.get("Group size", 1))
-            name, start_us = event["name"], float(event["ts"])
-            if (
-                "Kernel_Generic" in name
-            ):  # One kernel serves all collectives, and an argument names the collective.
-                name += f" {args.get('Collective name', '')}"
-            launched_us = launches_us.get(args.get("correlation"), start_us)
-            shapes = args.get("Input Dims", args.get("Input dims"))
-            shapes = [[args["In msg nelems"]]] if "In msg nelems" in args else shapes
-            spans.append(_span(name, place, start_us, float(event["dur"]), launched_us, shapes))
+            "Kernel_Generic" in name
+        ):  # One kernel serves all collectives, and an argument names the collective.
+            name += f" {args.get('Collective name', '')}"
+        launched_us = launches_us.get(args.get("correlation"), start_us)
+        shapes = args.get("Input Dims", args.get("Input dims"))
+        if "In msg nelems" in args:
+            shapes = [[args["In msg nelems"]]]
+        spans.append(_span(name, _PLACES[category], start_us, float(event["dur"]), launched_us, shapes))
     zero_s = int(log.get("baseTimeNanoseconds", 0)) / 1e9
     return _Profile(int(info["rank"]) if "rank" in info else None, sizes, spans, zero_s)
 
@@ -250,15 +232,13 @@ def _kineto(log: dict[str, Any]) -> _Profile:
 
 
 def _steps(profile: _Profile) -> dict[str, _Step]:
-    """Split one rank's PyTorch profile into training steps, and return them in order, keyed by the step's name.
-
-    Steps without computation are left out.
-    """
-    spans, whose = sorted(profile.spans, key=lambda span: span.launched_s), f"rank {profile.rank}"
+    """Return a rank's training steps that have computations, in order and by name."""
+    spans = sorted(profile.spans, key=lambda span: span.launched_s)
+    rank_name = f"rank {profile.rank}"
     place = "device" if any(span.place == "device" for span in spans) else "host"
     if place == "host" and any(span.name.startswith("nccl:") for span in spans):
         raise Conflict(
-            whose,
+            rank_name,
             "The profile contains NCCL calls but no GPU kernels, so the times on the device are unknown. "
             "Add ProfilerActivity.CUDA to the profiler's activities.",
         )
@@ -266,37 +246,45 @@ def _steps(profile: _Profile) -> dict[str, _Step]:
     firsts = [bisect.bisect_left(spans, mark.start_s, key=lambda span: span.launched_s) for mark in marks]
     steps = {}
     for mark, first, last in zip(marks, firsts, [*firsts[1:], None], strict=False):
-        compute_s, all_reduces_s, inside = [], [], spans[first:last]
-        backward_s = next((span.start_s for span in inside if span.name.startswith("autograd::")), -math.inf)
-        for span in inside:
-            if not _COLLECTIVE.match(span.name):
-                if span.place == place and not span.name.startswith(_NO_WORK):
-                    compute_s.append((span.start_s, span.end_s))
-            elif span.elements != 1 and not re.search("(?i)broadcast|barrier", span.name):
-                if not re.search("(?i)all_?reduce", span.name):
-                    raise Conflict(
-                        whose,
-                        f"The profile contains the collective {span.name!r}, which is not an all-reduce. {_DATA_PARALLEL}",
-                        got=span.name,
-                    )
-                if span.launched_s < backward_s:
-                    raise Conflict(
-                        whose,
-                        "The profile contains an all-reduce before the backward pass. Such an all-reduce cannot be an "
-                        "average of gradients. "
-                        f"{_DATA_PARALLEL}",
-                    )
-                all_reduces_s.append((span.start_s, span.end_s))
+        inside = spans[first:last]
+        all_reduces_s = _all_reduces_s(inside, rank_name)
+        compute_s = [(span.start_s, span.end_s) for span in inside if _is_computation(span, place)]
         if compute_s:
             host_s = np.array([mark.start_s, mark.end_s])
-            steps[mark.name] = _Step(np.array(compute_s), np.reshape(all_reduces_s, (-1, 2)), host_s)
+            steps[mark.name] = _Step(np.array(compute_s), all_reduces_s, host_s)
     if not steps:
         advice = "Give the profiler a schedule, and call its step() after each training step."
         raise Conflict(
-            whose,
+            rank_name,
             f"The profile has no training steps (annotations named {_STEP}N) that contain computations. {advice}",
         )
     return steps
+
+
+def _is_computation(span: _Span, place: str) -> bool:
+    return span.place == place and not span.name.startswith(_NO_WORK) and not _COLLECTIVE.match(span.name)
+
+
+def _all_reduces_s(spans: Sequence[_Span], rank_name: str) -> np.ndarray:
+    """Return the start and end of each gradient all-reduce of a step, and reject other parallelism."""
+    backward_s = next((span.start_s for span in spans if span.name.startswith("autograd::")), -math.inf)
+    intervals_s = []
+    for span in spans:
+        if not _COLLECTIVE.match(span.name):
+            continue
+        if span.elements == 1 or re.search("(?i)broadcast|barrier", span.name):
+            continue
+        if not re.search("(?i)all_?reduce", span.name):
+            message = f"The profile contains the collective {span.name!r}, which is not an all-reduce."
+            raise Conflict(rank_name, f"{message} {_DATA_PARALLEL}", got=span.name)
+        if span.launched_s < backward_s:
+            raise Conflict(
+                rank_name,
+                "The profile contains an all-reduce before the backward pass. Such an all-reduce cannot be an "
+                f"average of gradients. {_DATA_PARALLEL}",
+            )
+        intervals_s.append((span.start_s, span.end_s))
+    return np.reshape(intervals_s, (-1, 2))
 
 
 def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
@@ -312,10 +300,12 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
             f"The profiles have process groups of different sizes, {sorted(sizes)}. {_DATA_PARALLEL}",
         )
     steps = [_steps(profile) for profile in profiles]
-    if len({len([*mine.values()][-1].all_reduces_s) for mine in steps}) > 1 and min(map(len, steps)) > 1:
-        for mine in steps:  # The recording ended before some rank had logged its last all-reduce.
-            mine.popitem()
-    counts = [{name: len(step.all_reduces_s) for name, step in mine.items()} for mine in steps]
+    last_steps = [list(rank_steps.values())[-1] for rank_steps in steps]
+    last_counts = {len(step.all_reduces_s) for step in last_steps}
+    if len(last_counts) > 1 and min(map(len, steps)) > 1:
+        for rank_steps in steps:  # The recording ended before some rank had logged its last all-reduce.
+            rank_steps.popitem()
+    counts = [{name: len(step.all_reduces_s) for name, step in rank_steps.items()} for rank_steps in steps]
     has_all_reduces = any(counts[0].values())
     n_ranks = max(sizes, default=max(len(ranks), 2 if has_all_reduces else 1))
     if len(ranks) != n_ranks or ranks != list(range(n_ranks)):
@@ -325,8 +315,11 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
             "per rank, because all ranks are needed to distinguish waiting time from communication time.",
             got=ranks,
         )
-    ends_s = [np.concatenate([step.all_reduces_s[:, 1] for step in mine.values()]) for mine in steps]
-    moved, starts_s = [], []
+    ends_s = [
+        np.concatenate([step.all_reduces_s[:, 1] for step in rank_steps.values()]) for rank_steps in steps
+    ]
+    aligned = []
+    starts_s = []
     for rank, profile in enumerate(profiles):
         if list(counts[rank].items()) != list(counts[0].items()):
             raise Conflict(
@@ -335,12 +328,12 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
                 "Profile the same steps on every rank.",
                 got=counts[rank],
             )
-        behind_s = (
-            np.median(ends_s[0] - ends_s[rank]) if has_all_reduces else profile.zero_s - profiles[0].zero_s
-        )
-        moved.append([_Step(*(times_s + behind_s for times_s in step)) for step in steps[rank].values()])
-        starts_s.append(moved[-1][0].compute_s.min())
-    return moved, float(min(starts_s))
+        behind_s = profile.zero_s - profiles[0].zero_s
+        if has_all_reduces:
+            behind_s = np.median(ends_s[0] - ends_s[rank])
+        aligned.append([_Step(*(times_s + behind_s for times_s in step)) for step in steps[rank].values()])
+        starts_s.append(aligned[-1][0].compute_s.min())
+    return aligned, float(min(starts_s))
 
 
 def _covered_s(intervals_s: np.ndarray, since_s: float, until_s: float) -> float:
@@ -351,24 +344,22 @@ def _covered_s(intervals_s: np.ndarray, since_s: float, until_s: float) -> float
 
 
 def _profiled(steps: list[list[_Step]], start_s: float) -> Iterator[_Event]:
-    """Convert the training steps of a PyTorch profile to events, and yield them.
+    """Yield one gradient per rank and one averaging for each step, although they really overlap.
 
-    In real training, communication overlaps with computation. The events describe a simpler step, in which every rank first
-    computes one gradient and all ranks then average once. That averaging stands for all the all-reduces of the step.
-
-    Args:
-        steps: For each rank, the timings of its training steps, on a clock that all ranks share.
-        start_s: The time in seconds at which the first step begins.
+    ``steps`` holds the steps of each rank on a common clock, on which they begin at ``start_s``.
     """
-    since_s, left_s = [start_s] * len(steps), [np.zeros((0, 2))] * len(steps)
-    for of_ranks in zip(*steps, strict=True):
-        seen_s = np.array([step.all_reduces_s for step in of_ranks])
+    since_s = [start_s] * len(steps)
+    carried_over_s = [np.zeros((0, 2))] * len(steps)
+    for rank_steps in zip(*steps, strict=True):
+        all_reduces_s = np.array([step.all_reduces_s for step in rank_steps])
         # The rank that arrived last did not wait, so the shortest duration of an all-reduce is its transfer time.
-        transfers_s = seen_s[(seen_s[..., 1] - seen_s[..., 0]).argmin(0), np.arange(seen_s.shape[1])]
-        ready_s, met_s = max(since_s), transfers_s.max(initial=max(since_s))
+        last_rank = (all_reduces_s[..., 1] - all_reduces_s[..., 0]).argmin(0)
+        transfers_s = all_reduces_s[last_rank, np.arange(len(last_rank))]
+        ready_s = max(since_s)
+        averaged_s = transfers_s.max(initial=ready_s)
         transfers_s = transfers_s.clip(ready_s, None)
-        transfer_s = _covered_s(transfers_s, ready_s, met_s)
-        for rank, step in enumerate(of_ranks):
+        transfer_s = _covered_s(transfers_s, ready_s, averaged_s)
+        for rank, step in enumerate(rank_steps):
             if since_s[rank] > (step.compute_s.min() + step.compute_s.max()) / 2:
                 raise Conflict(
                     f"rank {rank}",
@@ -376,8 +367,8 @@ def _profiled(steps: list[list[_Step]], start_s: float) -> Iterator[_Event]:
                     "so profile a run in which each step waits for its all-reduces.",
                 )
             # Kernels that run after the last all-reduce of a step count toward the gradient of the next step.
-            compute_s = np.concatenate([left_s[rank], step.compute_s])
-            until_s = met_s if transfers_s.size else compute_s.max()
+            compute_s = np.concatenate([carried_over_s[rank], step.compute_s])
+            until_s = averaged_s if transfers_s.size else compute_s.max()
             busy_s = _covered_s(compute_s, since_s[rank], until_s)
             active_s = np.concatenate([compute_s, transfers_s, step.all_reduces_s])
             # The gradient ends when the rank would have finished without communication: at the averaging, minus the time spent
@@ -385,6 +376,7 @@ def _profiled(steps: list[list[_Step]], start_s: float) -> Iterator[_Event]:
             # duration is the total time in which the rank's kernels ran.
             end_s = until_s - max(_covered_s(active_s, since_s[rank], until_s) - busy_s, 0)
             yield _Event(max(end_s, since_s[rank]), GRADIENT, [rank], busy_s)
-            since_s[rank], left_s[rank] = until_s, compute_s[compute_s[:, 1] > until_s]
+            since_s[rank] = until_s
+            carried_over_s[rank] = compute_s[compute_s[:, 1] > until_s]
         if transfers_s.size:
-            yield _Event(met_s, AVERAGE, range(len(steps)), transfer_s)
+            yield _Event(averaged_s, AVERAGE, range(len(steps)), transfer_s)

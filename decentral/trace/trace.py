@@ -11,7 +11,7 @@ import hashlib
 import json
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import Any
@@ -216,16 +216,7 @@ class Trace:
             )
         op = np.asarray(op)
         if op.dtype.kind in "UO":
-            codes = {entry.name: code for code, entry in enumerate(table)}
-            for name in np.unique(op):
-                if name not in codes:
-                    raise InvalidInput(
-                        "op",
-                        str(name),
-                        "the name of one of the event types that were passed as 'ops'",
-                        suggest(str(name), codes),
-                    )
-            op = np.array([codes[name] for name in op], np.uint8)
+            op = _op_codes(op, table)
         operands = np.asarray(operands)
         if operands.ndim == 1:
             operands = operands[:, None]
@@ -240,26 +231,19 @@ class Trace:
             names = [entry.name for entry in table]
             allowed = f"an index from 0 to {len(table) - 1} into the event types {names}"
             raise InvalidInput("op", op[bad].item(), allowed, f"This value is in event {bad}.")
-        arity = max((len(entry.operands) for entry in table), default=1)
-        width = operands.shape[1]
-        columns = np.full((len(time_s), arity), -1, np.int32)
-        for code, entry in enumerate(table):
-            rows = op == code
-            if len(entry.operands) > width:
-                if rows.any():
-                    raise Conflict(
-                        "operands",
-                        f"Events of the type {entry.name!r} need {len(entry.operands)} columns of operands, but the array "
-                        f"has the shape {operands.shape}. Add the missing columns, with -1 for events that do not use them.",
-                    )
-                continue
-            columns[rows, : len(entry.operands)] = operands[rows, : len(entry.operands)]
-        last = float(time_s[-1]) if time_s.size else 0.0
-        horizon_s = last if horizon_s is None else float(horizon_s)
-        replicas = (Replica(seed, horizon_s),)
+        operands = _padded_operands(operands, op, table)
+        if horizon_s is None:
+            horizon_s = float(time_s[-1]) if time_s.size else 0.0
         trace = cls(
-            *(time_s, op.astype(np.uint8), columns, table, int(n_workers), replicas, groups, duration_s),
-            tuple((str(name), int(elements)) for name, elements in banks),
+            time_s,
+            op.astype(np.uint8),
+            operands,
+            ops=table,
+            n_workers=int(n_workers),
+            replicas=(Replica(seed, float(horizon_s)),),
+            groups=groups,
+            duration_s=duration_s,
+            banks=tuple((str(name), int(size)) for name, size in banks),
         )
         trace.validate()
         return trace
@@ -270,12 +254,20 @@ class Trace:
         Raises:
             InvalidInput: The trace is inconsistent. The message names the first invalid event.
         """
-        time_s, groups = self.time_s, self.groups
+        self._check_shapes()
+        self._check_times()
+        self._check_replicas()
+        self._check_indices()
+        for code, op in enumerate(self.ops):
+            self._check_operands(op, np.flatnonzero(self.op == code))
+
+    def _check_shapes(self) -> None:
+        groups = self.groups
         for name, column in _event_columns(self).items():
-            if len(column) != len(time_s):
+            if len(column) != len(self):
                 raise Conflict(
                     name,
-                    f"The trace has {len(time_s)} events, but this array has {len(column)} values. Give one value per event.",
+                    f"The trace has {len(self)} events, but this array has {len(column)} values. Give one value per event.",
                 )
         arity = max((len(op.operands) for op in self.ops), default=0)
         if self.operands.shape[1] < arity:
@@ -293,6 +285,9 @@ class Trace:
                 "The array groups.start must begin at 0, "
                 "must not decrease, and must end at the common length of the other columns of groups.",
             )
+
+    def _check_times(self) -> None:
+        time_s = self.time_s
         if not np.isfinite(time_s).all():
             bad = int(np.flatnonzero(~np.isfinite(time_s))[0])
             raise InvalidInput(
@@ -310,6 +305,9 @@ class Trace:
                 f"Event {bad} occurs at {time_s[bad]} s, before the preceding event at {time_s[bad - 1]} s. "
                 "Sort the events by time.",
             )
+
+    def _check_replicas(self) -> None:
+        time_s = self.time_s
         for replica in self.replicas:
             if not 0 <= replica.horizon_s < math.inf:
                 raise InvalidInput("horizon_s", replica.horizon_s, "a finite end time of at least 0 seconds")
@@ -325,46 +323,54 @@ class Trace:
                     "labels",
                     f"The trace has {self.n_workers} workers, but {len(replica.labels)} labels. Give one per worker, or none.",
                 )
-        whats = {"worker": "a worker index", "server": "a server index"}
-        tops = {"group": (len(self.groups), "the index of a group table")} | {
-            name: (size * len(self.replicas), whats.get(name, f"an index into {name}"))
-            for name, size in self.persistent.items()
-        }
-        for name, column in (("sender", self.groups.sender), ("receiver", self.groups.receiver)):
-            if column.size and (
-                column.max() >= self.n_workers or column.min() < (0 if name == "sender" else -1)
-            ):
+
+    def _check_indices(self) -> None:
+        """Check the ranges of the workers in group tables, and of the codes of ops."""
+        for name, lowest in (("sender", 0), ("receiver", -1)):
+            column = getattr(self.groups, name)
+            if column.size and (column.max() >= self.n_workers or column.min() < lowest):
                 bad = int(column.max() if column.max() >= self.n_workers else column.min())
                 raise InvalidInput(f"groups.{name}", bad, f"a worker index from 0 to {self.n_workers - 1}")
         if self.op.size and self.op.max() >= len(self.ops):
             bad = int(np.flatnonzero(self.op >= len(self.ops))[0])
             allowed = f"the index of an event type, from 0 to {len(self.ops) - 1}"
             raise InvalidInput("op", int(self.op[bad]), allowed, f"This value is in event {bad}.")
-        for code, op in enumerate(self.ops):
-            rows = np.flatnonzero(self.op == code)
-            operands = self.operands[rows]
-            for position, operand in enumerate(op.operands):
-                column = operands[:, position]
-                top, what = tops.get(operand.bank, (np.iinfo(np.int32).max, ""))
-                wrong = np.flatnonzero((column < 0) | (column >= top))
-                if wrong.size:
-                    allowed = f"{what} from 0 to {top - 1}" if what else "an integer of at least 0"
-                    event = int(rows[wrong[0]])
-                    raise InvalidInput(
+
+    def _check_operands(self, op: Op, rows: np.ndarray) -> None:
+        """Check that the operands of the events ``rows`` of one op are in range and distinct."""
+        operands = self.operands[rows]
+        for position, operand in enumerate(op.operands):
+            column = operands[:, position]
+            limit, allowed = self._operand_limit(operand.bank)
+            wrong = np.flatnonzero((column < 0) | (column >= limit))
+            if wrong.size:
+                event = int(rows[wrong[0]])
+                raise InvalidInput(
+                    f"operands of {op.name}",
+                    int(column[wrong[0]]),
+                    allowed,
+                    f"This value is in event {event}.",
+                )
+            for other in range(position):
+                same = np.flatnonzero(column == operands[:, other])
+                if op.operands[other].bank == operand.bank and same.size:
+                    event = int(rows[same[0]])
+                    element = int(column[same[0]])
+                    raise Conflict(
                         f"operands of {op.name}",
-                        int(column[wrong[0]]),
-                        allowed,
-                        f"This value is in event {event}.",
+                        f"Event {event} lists {operand.bank} {element} twice, but the participants of an event must be "
+                        "distinct. Correct this row of the array operands.",
                     )
-                for other in range(position):
-                    same = np.flatnonzero(column == operands[:, other])
-                    if op.operands[other].bank == operand.bank and same.size:
-                        event, element = int(rows[same[0]]), int(column[same[0]])
-                        raise Conflict(
-                            f"operands of {op.name}",
-                            f"Event {event} lists {operand.bank} {element} twice, but the participants of an event must be "
-                            "distinct. Correct this row of the array operands.",
-                        )
+
+    def _operand_limit(self, bank: str) -> tuple[int, str]:
+        """Return the exclusive bound on the indices into a bank, and its wording for errors."""
+        if bank in self.persistent:
+            limit = self.persistent[bank] * len(self.replicas)
+            noun = f"a {bank} index" if bank in ("worker", "server") else f"an index into {bank}"
+            return limit, f"{noun} from 0 to {limit - 1}"
+        if bank == "group":
+            return len(self.groups), f"the index of a group table from 0 to {len(self.groups) - 1}"
+        return np.iinfo(np.int32).max, "an integer of at least 0"
 
     def __len__(self) -> int:
         return len(self.time_s)
@@ -394,13 +400,18 @@ class Trace:
         A synchronous update of the global model normally counts as such an all-reduce. If the trace records the transfers for the
         update as separate events, the messages are counted only at those events.
         """
-        served = any(op.sends for op in self.ops)
+        has_transfer_events = any(op.sends for op in self.ops)
         return self._per_event(
             lambda op: op.messages,
-            lambda op: self.groups.messages(op) * (not (served and op.is_reduction)) * max(1, op.messages),
+            lambda op: (
+                self.groups.messages(op)
+                * (not (has_transfer_events and op.is_reduction))
+                * max(1, op.messages)
+            ),
         )
 
-    def _per_event(self, plain, of_table) -> np.ndarray:
+    def _per_event(self, plain: Callable[[Op], int], of_table: Callable[[Op], np.ndarray]) -> np.ndarray:
+        """Return a count for each event, which depends on its op and, for group ops, on its table."""
         values = np.array([plain(op) for op in self.ops], np.int64)[self.op]
         for code, op in enumerate(self.ops):
             if op.is_group:
@@ -414,22 +425,22 @@ class Trace:
 
         ``event`` is the index of the event that applied the gradient, and ``worker`` is the worker that computed it.
         """
-        events, workers = [], []
+        events = []
+        workers = []
         for code, op in enumerate(self.ops):
-            rows = np.flatnonzero(self.op == code) if op.gradients or op.is_reduction else ()
             if op.gradients:
+                rows = np.flatnonzero(self.op == code)
                 events.append(rows)
                 workers.append(self.operands[rows, 0])
             elif op.is_reduction:
+                rows = np.flatnonzero(self.op == code)
                 tables = self.operands[rows, len(op.operands) - 1]
-                sizes = self.groups.sizes[tables]
-                # The k-th gradient of an event is the entry start + k of the group columns.
-                place = np.arange(sizes.sum()) - np.repeat(np.cumsum(sizes) - sizes, sizes)
-                events.append(np.repeat(rows, sizes))
-                sender = self.groups.sender[np.repeat(self.groups.start[tables], sizes) + place]
-                workers.append(self.replica_of_event[events[-1]] * self.n_workers + sender)
-        none = [np.zeros(0, np.int64)]
-        return np.concatenate(events or none), np.concatenate(workers or none)
+                event = np.repeat(rows, self.groups.sizes[tables])
+                sender = self.groups.sender[self.groups.entries_of(tables)]
+                events.append(event)
+                workers.append(self.replica_of_event[event] * self.n_workers + sender)
+        empty = [np.zeros(0, np.int64)]
+        return np.concatenate(events or empty), np.concatenate(workers or empty)
 
     @cached_property
     def gradients_of_workers(self) -> np.ndarray:
@@ -484,11 +495,14 @@ class Trace:
             A tuple ``(number of kept gradients, shortened trace)``. A trace with fewer gradients than requested
             is returned whole.
         """
-        done = np.cumsum(self.gradients_of_events)
-        last = int(np.searchsorted(done, gradients))
-        if last == len(done):
-            return (int(done[-1]) if last else 0), self
-        return int(done[last]), self.cut(self.end_of_communication(last + 1) if completes_round else last + 1)
+        applied = np.cumsum(self.gradients_of_events)
+        last = int(np.searchsorted(applied, gradients))
+        if last == len(applied):
+            return (int(applied[-1]) if last else 0), self
+        n_events = last + 1
+        if completes_round:
+            n_events = self.end_of_communication(n_events)
+        return int(applied[last]), self.cut(n_events)
 
     def end_of_communication(self, first: int) -> int:
         """Find the end of a phase of communication, so that the trace can be cut there without interrupting that phase.
@@ -521,9 +535,9 @@ class Trace:
         """
         if len(self.replicas) == 1 and index == 0:
             return self
-        mine = select_events(self, self.replica_of_event == index)
-        mine = dataclasses.replace(mine, replicas=(self.replicas[index],))
-        return with_own_tables(as_replica(mine, -index))
+        selected = select_events(self, self.replica_of_event == index)
+        selected = dataclasses.replace(selected, replicas=(self.replicas[index],))
+        return with_own_tables(as_replica(selected, -index))
 
     @cached_property
     def replica_of_event(self) -> np.ndarray:
@@ -554,12 +568,12 @@ class Trace:
             A dictionary with the keys ``"gradient"`` (applied gradients), ``"exchange"`` (each exchange counts for both of its
             workers) and ``"message"``.
         """
-        span = sum(replica.horizon_s for replica in self.replicas) * self.n_workers or np.inf
+        worker_seconds = sum(replica.horizon_s for replica in self.replicas) * self.n_workers or np.inf
         exchanges = sum(self.counts[op.name] for op in self.ops if op.pattern == EXCHANGE.pattern)
         return {
-            "gradient": float(self.gradients_of_events.sum() / span),
-            "exchange": float(2 * exchanges / span),
-            "message": float(self.messages_of_events.sum() / span),
+            "gradient": float(self.gradients_of_events.sum() / worker_seconds),
+            "exchange": float(2 * exchanges / worker_seconds),
+            "message": float(self.messages_of_events.sum() / worker_seconds),
         }
 
     def workers_at(self, rows: np.ndarray, place: int) -> np.ndarray:
@@ -581,8 +595,11 @@ class Trace:
         if bank == "worker":
             return column
         # Stages of one kind are ordered by pipeline, and operand 1 is the stage that the worker in operand 0 holds.
-        mine = self.operands[rows, :2].astype(np.int64)
-        return mine[:, 0] + (column - mine[:, 1]) * self.n_workers // dict(self.banks)[bank]
+        worker_and_stage = self.operands[rows, :2].astype(np.int64)
+        return (
+            worker_and_stage[:, 0]
+            + (column - worker_and_stage[:, 1]) * self.n_workers // dict(self.banks)[bank]
+        )
 
     def ends_of_exchanges(self, rows: np.ndarray) -> np.ndarray:
         """Return the indices of the two workers in each of the given exchanges, int64 of shape ``(len(rows), 2)``.
@@ -600,9 +617,9 @@ class Trace:
         Its array ``pairs`` lists the pairs, each encoded as the integer ``i << 32 | j`` for workers i < j. Its array ``times``
         holds the number of exchanges of each pair.
         """
-        found = PairCounts()
-        found.add(self)
-        return found
+        counts = PairCounts()
+        counts.add(self)
+        return counts
 
     def realized_topology(self, unit_s: float = 1.0, replica: int = 0) -> Topology | None:
         """Return the communication graph that was observed in this trace, with the measured exchange rate on each edge.
@@ -633,14 +650,7 @@ class Trace:
             "version": FORMAT_VERSION,
             "ops": [op.as_dict() for op in self.ops],
             "n_workers": self.n_workers,
-            "replicas": [
-                {
-                    key: value
-                    for key, value in asdict(replica).items()
-                    if key in ("seed", "horizon_s") or value
-                }
-                for replica in self.replicas
-            ],
+            "replicas": [_replica_entry(replica) for replica in self.replicas],
             "banks": self.banks,
         }
         columns = _event_columns(self) | {"header": np.array(json.dumps(header))}
@@ -669,34 +679,7 @@ class Trace:
                     f"The file has format {header['version']}, but this version of decentral reads only formats up to "
                     f"{FORMAT_VERSION}. Upgrade decentral.",
                 )
-            replicas = tuple(
-                Replica(
-                    replica["seed"],
-                    replica["horizon_s"],
-                    tuple(map(str, replica.get("labels", ()))),
-                    replica.get("unit_s"),
-                )
-                for replica in header[
-                    "replicas"
-                ]  # Older files also store a number of tables, which is ignored.
-            )
-            groups = [
-                _column(arrays, f"group_{name}", kind)
-                for name, kind in GROUP_COLUMNS
-                if "group_start" in arrays
-            ]
-            trace = cls(
-                _column(arrays, "time_s", "<f8"),
-                _column(arrays, "op", "<u1"),
-                _column(arrays, "operands", "<i4", axes=2),
-                ops=tuple(map(read_op, header["ops"])),
-                n_workers=header["n_workers"],
-                replicas=replicas,
-                groups=Groups(*groups) if groups else NO_GROUPS,
-                duration_s=_column(arrays, "duration_s", "<f8") if "duration_s" in arrays else None,
-                banks=tuple((str(name), int(size)) for name, size in header.get("banks", ())),
-                lag_s=_column(arrays, "lag_s", "<f8") if "lag_s" in arrays else None,
-            )
+            trace = cls._from_file(header, arrays)
             try:
                 trace.validate()
                 idle = trace.total_workers - trace.operands.size
@@ -711,6 +694,71 @@ class Trace:
                 raise InvalidInputs(str(path), [str(error)]) from None
             return trace
 
+    @classmethod
+    def _from_file(cls, header: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> Trace:
+        """Assemble the contents of a trace file, without validating the events."""
+        replicas = tuple(map(_read_replica, header["replicas"]))
+        groups = NO_GROUPS
+        if "group_start" in arrays:
+            groups = Groups(*(_column(arrays, f"group_{name}", dtype) for name, dtype in GROUP_COLUMNS))
+        return cls(
+            _column(arrays, "time_s", "<f8"),
+            _column(arrays, "op", "<u1"),
+            _column(arrays, "operands", "<i4", axes=2),
+            ops=tuple(map(read_op, header["ops"])),
+            n_workers=header["n_workers"],
+            replicas=replicas,
+            groups=groups,
+            duration_s=_column(arrays, "duration_s", "<f8") if "duration_s" in arrays else None,
+            banks=tuple((str(name), int(size)) for name, size in header.get("banks", ())),
+            lag_s=_column(arrays, "lag_s", "<f8") if "lag_s" in arrays else None,
+        )
+
+
+def _replica_entry(replica: Replica) -> dict[str, object]:
+    """Describe a replica for the header of a file, without the optional fields that are unset."""
+    return {key: value for key, value in asdict(replica).items() if key in ("seed", "horizon_s") or value}
+
+
+def _read_replica(entry: Mapping[str, Any]) -> Replica:
+    """Read a replica from the header of a file, ignoring the further keys of older formats."""
+    return Replica(
+        entry["seed"], entry["horizon_s"], tuple(map(str, entry.get("labels", ()))), entry.get("unit_s")
+    )
+
+
+def _op_codes(names: np.ndarray, ops: Sequence[Op]) -> np.ndarray:
+    """Convert the names of ops to their indices in ``ops``."""
+    codes = {op.name: code for code, op in enumerate(ops)}
+    for name in np.unique(names):
+        if name not in codes:
+            raise InvalidInput(
+                "op",
+                str(name),
+                "the name of one of the event types that were passed as 'ops'",
+                suggest(str(name), codes),
+            )
+    return np.array([codes[name] for name in names], np.uint8)
+
+
+def _padded_operands(operands: np.ndarray, codes: np.ndarray, ops: Sequence[Op]) -> np.ndarray:
+    """Return the operands as int32, with -1 in the columns that an event does not use."""
+    arity = max((len(op.operands) for op in ops), default=1)
+    width = operands.shape[1]
+    padded = np.full((len(codes), arity), -1, np.int32)
+    for code, op in enumerate(ops):
+        rows = codes == code
+        if len(op.operands) > width:
+            if rows.any():
+                raise Conflict(
+                    "operands",
+                    f"Events of the type {op.name!r} need {len(op.operands)} columns of operands, but the array "
+                    f"has the shape {operands.shape}. Add the missing columns, with -1 for events that do not use them.",
+                )
+            continue
+        padded[rows, : len(op.operands)] = operands[rows, : len(op.operands)]
+    return padded
+
 
 class PairCounts:
     """The number of exchanges between each pair of workers, accumulated over consecutive pieces of a trace.
@@ -723,60 +771,71 @@ class PairCounts:
     """
 
     def __init__(self) -> None:
-        self.pairs, self.times = np.zeros(0, np.int64), np.zeros(0)
+        self.pairs = np.zeros(0, np.int64)
+        self.times = np.zeros(0)
         # For each exchange message in flight: a key that encodes its replica, bank and slot, and its pair of workers.
         self._open = np.zeros((2, 0), np.int64)
 
     def add(self, piece: Trace) -> None:
-        """Add the exchanges in ``piece``, the next range of events of the trace, to the count of each pair of workers."""
-        counted, opened = [(self.pairs, self.times)], [self._open]
-        exchanges = [op for op in piece.ops if op.pattern == EXCHANGE.pattern]
-        slots = {op.operands[sent.slot].bank for op in exchanges for sent in op.sends if sent.slot >= 0}
-        banks = sorted(slots)
-        lost, done = [np.zeros(0, np.int64)], [np.zeros(0, np.int64)]
+        """Count the exchanges and mixing steps of the next piece of the trace."""
+        counted = [(self.pairs, self.times)]
+        exchange_pairs = {}
         for code, op in enumerate(piece.ops):
-            rows, pair = np.flatnonzero(piece.op == code), np.zeros(0, np.int64)
-            replica = piece.replica_of_event[rows].astype(np.int64)
-            if op in exchanges:
-                ends = np.sort(piece.ends_of_exchanges(rows), axis=1)
-                pair = (ends[:, 0] << 32) + ends[:, 1]
-                counted.append((pair, np.ones(len(pair))))
+            if op.pattern == EXCHANGE.pattern:
+                pairs = _pair_codes(piece.ends_of_exchanges(np.flatnonzero(piece.op == code)))
+                exchange_pairs[code] = pairs
+                counted.append((pairs, np.ones(len(pairs))))
             elif op.pattern == MIX.pattern:
-                counted.append(_mixed(piece, rows, replica))
-            for place, operand in enumerate(op.operands):
-                if operand.bank in banks:
-                    number = piece.operands[rows, place]
-                    slot = (replica * len(banks) + banks.index(operand.bank) << 32) + number
-                    if op in exchanges:
-                        opened.append(np.stack([slot, pair]))
-                    elif operand.closes:
-                        (lost if op.discards else done).append(slot)
-        if banks:
-            slot, pair = np.concatenate(opened, axis=1)
-            is_lost, is_done = (np.isin(slot, np.concatenate(closed)) for closed in (lost, done))
-            counted.append((pair[is_lost], np.full(int(is_lost.sum()), -0.5)))
-            self._open = np.stack([slot, pair])[:, ~is_lost & ~is_done]
+                counted.append(_mixed(piece, np.flatnonzero(piece.op == code)))
+        lost = self._lost_messages(piece, exchange_pairs)
+        counted.append((lost, np.full(len(lost), -0.5)))
+
         pairs, times = (np.concatenate(column) for column in zip(*counted, strict=True))
-        self.pairs, number = np.unique(pairs, return_inverse=True)
-        self.times = np.bincount(number, times, len(self.pairs))
+        self.pairs, pair_index = np.unique(pairs, return_inverse=True)
+        self.times = np.bincount(pair_index, times, len(self.pairs))
+
+    def _lost_messages(self, piece: Trace, exchange_pairs: Mapping[int, np.ndarray]) -> np.ndarray:
+        """Track the messages in flight, and return the pair of each one that is discarded.
+
+        ``exchange_pairs`` maps the code of each exchange op to the pairs of its events.
+        """
+        exchanges = [piece.ops[code] for code in exchange_pairs]
+        banks = sorted(
+            {op.operands[sent.slot].bank for op in exchanges for sent in op.sends if sent.slot >= 0}
+        )
+        opened = [self._open]
+        lost = [np.zeros(0, np.int64)]
+        delivered = [np.zeros(0, np.int64)]
+        for code, op in enumerate(piece.ops):
+            for position, operand in enumerate(op.operands):
+                if operand.bank not in banks:
+                    continue
+                rows = np.flatnonzero(piece.op == code)
+                replica = piece.replica_of_event[rows].astype(np.int64)
+                replica_and_bank = replica * len(banks) + banks.index(operand.bank)
+                keys = (replica_and_bank << 32) + piece.operands[rows, position]
+                if code in exchange_pairs:
+                    opened.append(np.stack([keys, exchange_pairs[code]]))
+                elif operand.closes and op.discards:
+                    lost.append(keys)
+                elif operand.closes:
+                    delivered.append(keys)
+
+        messages = np.concatenate(opened, axis=1)
+        keys, pairs = messages
+        is_lost = np.isin(keys, np.concatenate(lost))
+        is_delivered = np.isin(keys, np.concatenate(delivered))
+        self._open = messages[:, ~is_lost & ~is_delivered]
+        return pairs[is_lost]
 
     def edges(self, n: int, replica: int) -> tuple[np.ndarray, np.ndarray]:
-        """Return the pairs of workers that communicated in one replica (seed) of ``n`` workers, and how often they did.
-
-        Returns:
-            The sorted pairs of worker indices, shape ``(pairs, 2)``, and the number of exchanges of each pair, shape
-            ``(pairs,)``.
-        """
+        """Return one replica's sorted pairs, shape ``(pairs, 2)``, and their numbers of exchanges."""
         first, last = np.searchsorted(self.pairs, np.array([replica, replica + 1]) * n << 32)
         ends = np.stack([self.pairs[first:last] >> 32, self.pairs[first:last] & (2**32 - 1)], 1) - replica * n
         return ends, self.times[first:last]
 
     def topology(self, n: int, replica: int, horizon_s: float, unit_s: float) -> Topology | None:
-        """Return the communication graph of one replica (seed) of ``n`` workers, with the observed exchange rate on each edge.
-
-        The rate of an edge is its number of exchanges, divided by the run's duration ``horizon_s`` and multiplied by the time
-        unit ``unit_s``. Both are in seconds. The result is None if the graph is not connected.
-        """
+        """Return one replica's graph of exchanges per ``unit_s``, or None if it is disconnected."""
         ends, times = self.edges(n, replica)
         if not len(ends) or not horizon_s:
             return None
@@ -786,48 +845,41 @@ class PairCounts:
             return None
 
 
-def _mixed(trace: Trace, rows: np.ndarray, replica: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Count how much each pair of workers communicates in some of a trace's gossip mixing steps.
+def _pair_codes(ends: np.ndarray) -> np.ndarray:
+    """Encode int64 pairs of workers as ``lower << 32 | higher``."""
+    lower, higher = np.sort(ends, axis=1).T
+    return (lower << 32) + higher
 
-    Args:
-        trace: The events.
-        rows: The indices of the mixing steps in the trace.
-        replica: The index of the seed to which each of these steps belongs.
 
-    Returns:
-        Two arrays ``(pairs, counts)`` of equal length. A pair of workers i < j is encoded as the integer ``i << 32 | j``. A pair
-        can occur several times, and its counts add up to its number of exchanges. A message in one direction counts as half an
-        exchange.
-    """
-    groups, table = trace.groups, trace.operands[rows, 1]
+def _mixed(trace: Trace, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the pairs of the mixing steps ``rows``, with repeats, and half their numbers of messages."""
+    groups = trace.groups
+    table = trace.operands[rows, 1]
+    replica = trace.replica_of_event[rows].astype(np.int64)
     used, times = np.unique(replica * len(groups) + table, return_counts=True)
     replica, table = np.divmod(used, max(1, len(groups)))
     sizes = groups.sizes[table]
-    entry = np.arange(sizes.sum()) + np.repeat(groups.start[table] - np.cumsum(sizes) + sizes, sizes)
-    ends = np.sort(np.stack([groups.receiver[entry], groups.sender[entry]], 1).astype(np.int64), axis=1)
+    entry = groups.entries_of(table)
+    ends = np.stack([groups.receiver[entry], groups.sender[entry]], 1).astype(np.int64)
     ends += np.repeat(replica * trace.n_workers, sizes)[:, None]
-    away = ends[:, 0] != ends[:, 1]
-    return ((ends[:, 0] << 32) + ends[:, 1])[away], np.repeat(times / 2, sizes)[away]
+    is_message = ends[:, 0] != ends[:, 1]
+    return _pair_codes(ends)[is_message], np.repeat(times / 2, sizes)[is_message]
 
 
 class ColumnHash:
-    """A hash of a trace (a run's sequence of events) that is computed chunk by chunk, so that the trace need not fit into memory.
-
-    Call :meth:`add` with each chunk in order, and then :meth:`hexdigest`. The event times, the event types and the participants
-    are hashed separately, so the result does not depend on where the chunks are cut.
-    """
+    """A running hash of a trace. Columns are hashed apart, so the cuts between pieces do not matter."""
 
     def __init__(self) -> None:
         self._digests: dict[str, Any] = {}
 
     def copy(self) -> ColumnHash:
-        """Return a copy of this running hash, to which further events can be added without changing the original."""
+        """Return an independent copy."""
         other = ColumnHash()
         other._digests = {name: digest.copy() for name, digest in self._digests.items()}
         return other
 
     def add(self, piece: Trace) -> None:
-        """Update the running hash with ``piece``, the next range of consecutive events of the trace."""
+        """Hash the next piece of the trace."""
         columns = {
             "time_s": (piece.time_s, "<f8"),
             "op": (piece.op, "<u1"),
@@ -836,34 +888,28 @@ class ColumnHash:
         if any(op.is_group for op in piece.ops):
             # An all-reduce or a mixing step refers to its table of participants by an index. The table is hashed instead of the
             # index, so that the hash does not depend on how the tables are numbered.
-            tables = bank_mask(piece, "group")
-            columns["operands"] = np.where(tables, 0, piece.operands), "<i4"
-            columns["groups"] = piece.groups.digests[piece.operands[tables]], "<u8"
-        for name, (column, kind) in columns.items():
-            self._digests.setdefault(name, hashlib.sha256()).update(np.ascontiguousarray(column, kind).data)
+            is_table = bank_mask(piece, "group")
+            columns["operands"] = np.where(is_table, 0, piece.operands), "<i4"
+            columns["groups"] = piece.groups.digests[piece.operands[is_table]], "<u8"
+        for name, (column, dtype) in columns.items():
+            self._digests.setdefault(name, hashlib.sha256()).update(np.ascontiguousarray(column, dtype).data)
 
     def hexdigest(self, trace: Trace, horizon_s: float) -> str:
-        """Return the hash of all events added so far, as a hexadecimal string.
-
-        The hash also covers the end time ``horizon_s`` and the structure of ``trace``. That structure consists of the event types
-        and the numbers of workers, servers and pipeline stages.
-        """
+        """Return the hash of the events so far, the end time, and the ops and sizes of ``trace``."""
         header = {
             "version": FORMAT_VERSION,
             "ops": [op.as_dict() for op in trace.ops],
             "n_workers": trace.n_workers,
             "horizon_s": float(horizon_s).hex(),
             "columns": {name: digest.hexdigest() for name, digest in self._digests.items()},
-        } | ({"banks": trace.banks} if trace.banks else {})
+        }
+        if trace.banks:
+            header["banks"] = trace.banks
         return hashlib.sha256(json.dumps(header, sort_keys=True).encode()).hexdigest()
 
 
 def with_own_tables(trace: Trace) -> Trace:
-    """Return the trace without the unused and the duplicate entries of ``trace.groups``.
-
-    ``trace.groups`` is a list of tables. Each gives the workers and weights of an all-reduce or a mixing step, and events refer
-    to a table by its index. These indices are renumbered in place, so the trace that was passed in must not be used afterward.
-    """
+    """Drop unused and duplicate group tables. This renumbers the argument's operands in place."""
     tables = bank_mask(trace, "group")
     if not tables.any():
         return dataclasses.replace(trace, groups=NO_GROUPS)
@@ -872,14 +918,10 @@ def with_own_tables(trace: Trace) -> Trace:
 
 
 def as_replica(trace: Trace, index: int) -> Trace:
-    """Return a copy of a trace whose workers, servers and pipeline stages are renumbered for use in a trace of several seeds.
-
-    ``index`` is the number of seeds that come before this one. With n workers per seed, ``index * n`` is added to every worker
-    index, and likewise for servers and stages.
-    """
+    """Return a copy whose workers, servers and stages are shifted by ``index`` replicas."""
     operands = trace.operands.copy()
-    for bank, size in trace.persistent.items():
-        if index:
+    if index:
+        for bank, size in trace.persistent.items():
             operands[bank_mask(trace, bank)] += index * size
     return dataclasses.replace(trace, operands=operands)
 
@@ -900,11 +942,7 @@ def select_events(trace: Trace, events: slice | np.ndarray) -> Trace:
 
 
 def bank_mask(trace: Trace, bank: str) -> np.ndarray:
-    """Return a boolean mask that selects all indices of one kind, such as all worker indices, from ``trace.operands``.
-
-    That array has one row per event, with the indices of the workers, servers and messages on which the event acts. The meaning
-    of a column depends on the event type, so a mask is needed. ``bank`` names the kind, such as ``"worker"`` or ``"server"``.
-    """
+    """Return a mask of the entries of ``trace.operands`` that index a bank."""
     mask = np.zeros(trace.operands.shape, bool)
     for code, op in enumerate(trace.ops):
         for position, operand in enumerate(op.operands):
@@ -913,9 +951,9 @@ def bank_mask(trace: Trace, bank: str) -> np.ndarray:
     return mask
 
 
-def _column(arrays: Mapping[str, np.ndarray], name: str, kind: str, axes: int = 1) -> np.ndarray:
-    """Return one array of a trace file with the dtype ``kind``, after checking its number of axes."""
+def _column(arrays: Mapping[str, np.ndarray], name: str, dtype: str, axes: int = 1) -> np.ndarray:
+    """Return one array of a trace file, after checking its number of axes."""
     column = arrays[name]
     if column.ndim != axes:
         raise ValueError(f"{name} has shape {column.shape}.")
-    return column.astype(kind, casting="same_kind", copy=False)
+    return column.astype(dtype, casting="same_kind", copy=False)
