@@ -3,6 +3,8 @@
 The k-th time of worker i is a pure function of (seed, ``Purpose.COMPUTE``, i, k). Most models apply their quantile function
 to the k-th uniform number of the worker's random stream. Runs with different means or models therefore use common random
 numbers. All times are in seconds and refer to a worker of speed 1.
+
+To add a distribution, subclass :class:`IndependentTimes`, list it in ``COMPUTE`` and export it in ``__init__.pyi``.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The values are stored in ``devices.json`` as dense TFLOP/s, decimal GB and one-way GB/s. The classes here convert them to FLOP/s,
 bytes and seconds. Each entry has a provenance tag: "read" if its values were read in the listed sources, "partly read" if only
 some were, and "not checked" if they were not checked against the source.
+
+To add a GPU, add an entry to ``devices`` in that file. If it has block-scaled formats, also extend ``BLOCK_SCALED``.
 """
 
 from __future__ import annotations

@@ -174,6 +174,7 @@ def _spec(
     sites = tuple(_site(name, tables, problems) for name in site_names)
     has_hardware = any(site.hardware for site in (default_site, *sites))
     derives_times = has_hardware and ("model" in tables or not _gives_mean_time(tables))
+
     links = attempt(lambda: _links(link_table, default_site, sites, problems), problems)
     faults = attempt(lambda: _faults(tables.get("faults", {}), problems), problems)
     compute = attempt(lambda: _compute(tables, derives_times), problems)
@@ -181,6 +182,7 @@ def _spec(
     job = attempt(lambda: _job(tables, problems), problems, in_cluster)
     if problems:
         return None
+
     messages = [f"cluster.{warning.message}" for warning in caught]
     if isinstance(link_table, dict):
         if has_hardware or tables["graph"]:

@@ -137,10 +137,10 @@ class ClusterSpec:
         if not self.has_nodes:
             return [ranks]
         nodes = math.ceil(ranks / self._node_size)
-        small = [count for count in range(1, math.isqrt(ranks) + 1) if ranks % count == 0]
-        divisors = sorted({*small, *(ranks // count for count in small)}, reverse=True)
-        even = [count for count in divisors if nodes % count == 0 or count % nodes == 0]
-        return sorted(even, key=lambda count: count > nodes > 1)
+        small_divisors = [count for count in range(1, math.isqrt(ranks) + 1) if ranks % count == 0]
+        divisors = sorted({*small_divisors, *(ranks // count for count in small_divisors)}, reverse=True)
+        aligned_with_nodes = [count for count in divisors if nodes % count == 0 or count % nodes == 0]
+        return sorted(aligned_with_nodes, key=lambda count: count > nodes > 1)
 
     def cluster(self, workers: int | None = None, *, graph_used: bool = False) -> Cluster:
         """Return the cluster on which a number of workers run.
@@ -230,19 +230,20 @@ class ClusterSpec:
 
     def _ranks(self) -> int:
         """Return the number of ranks that the description gives."""
-        of_devices = self.devices and self.devices // self._rank_devices
+        ranks_from_devices = self.devices and self.devices // self._rank_devices
         if self.has_nodes:
-            ranks = of_devices or self.graph_spec.n or self.workers
-        elif of_devices and self.default_site.devices_per_worker:
-            ranks = of_devices
+            ranks = ranks_from_devices or self.graph_spec.n or self.workers
+        elif ranks_from_devices and self.default_site.devices_per_worker:
+            ranks = ranks_from_devices
         else:
-            ranks = self._placed or self.workers or self.graph_spec.n or len(self.sites) or of_devices
+            ranks = self._placed or self.workers or self.graph_spec.n or len(self.sites) or ranks_from_devices
         if not ranks:
             message = "The size of the cluster is not given. Set cluster.workers or cluster.devices."
             raise Conflict("cluster.workers", message)
         return ranks
 
     def _ranks_per_worker(self, workers: int) -> int:
+        """Return the size of a worker, which is 1 unless the workers divide a cluster of nodes."""
         if not (self.has_nodes and (self.devices or self.graph_spec.n)):
             return 1
         counts = self.worker_counts()

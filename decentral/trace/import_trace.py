@@ -194,7 +194,7 @@ def read_log(path: str | os.PathLike[str], n_workers: int | None = None) -> tupl
 def _from_beginning(columns: dict[str, np.ndarray]) -> tuple[np.ndarray, float]:
     """Check the times, and return them since the log's beginning, and that beginning."""
     cells = columns["time_s"]
-    time_s = _numbers(columns["time_s"], "time_s", None)
+    time_s = _numbers(cells, "time_s", None)
     is_invalid = ~(np.isfinite(time_s) & (time_s >= 0))
     if is_invalid.any():
         row = int(is_invalid.argmax())

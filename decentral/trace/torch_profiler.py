@@ -292,7 +292,6 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
 
     The clocks are aligned by assuming that an all-reduce ends at the same time on all ranks.
     """
-    ranks = [profile.rank for profile in profiles]
     sizes = {size for profile in profiles for size in profile.group_sizes if size > 1}
     if len(sizes) > 1:
         raise Conflict(
@@ -300,14 +299,38 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
             f"The profiles have process groups of different sizes, {sorted(sizes)}. {_DATA_PARALLEL}",
         )
     steps = [_steps(profile) for profile in profiles]
+    _drop_incomplete_step(steps)
+    counts = [{name: len(step.all_reduces_s) for name, step in rank_steps.items()} for rank_steps in steps]
+    has_all_reduces = any(counts[0].values())
+    fewest_ranks = 2 if has_all_reduces else 1
+    n_ranks = max(sizes, default=max(len(profiles), fewest_ranks))
+    _check_ranks([profile.rank for profile in profiles], n_ranks, counts)
+
+    ends_s = [
+        np.concatenate([step.all_reduces_s[:, 1] for step in rank_steps.values()]) for rank_steps in steps
+    ]
+    aligned = []
+    starts_s = []
+    for rank, profile in enumerate(profiles):
+        behind_s = profile.zero_s - profiles[0].zero_s
+        if has_all_reduces:
+            behind_s = np.median(ends_s[0] - ends_s[rank])
+        aligned.append([_Step(*(times_s + behind_s for times_s in step)) for step in steps[rank].values()])
+        starts_s.append(aligned[-1][0].compute_s.min())
+    return aligned, float(min(starts_s))
+
+
+def _drop_incomplete_step(steps: list[dict[str, _Step]]) -> None:
+    """Remove the last step of all ranks if they disagree on its number of all-reduces."""
     last_steps = [list(rank_steps.values())[-1] for rank_steps in steps]
     last_counts = {len(step.all_reduces_s) for step in last_steps}
     if len(last_counts) > 1 and min(map(len, steps)) > 1:
         for rank_steps in steps:  # The recording ended before some rank had logged its last all-reduce.
             rank_steps.popitem()
-    counts = [{name: len(step.all_reduces_s) for name, step in rank_steps.items()} for rank_steps in steps]
-    has_all_reduces = any(counts[0].values())
-    n_ranks = max(sizes, default=max(len(ranks), 2 if has_all_reduces else 1))
+
+
+def _check_ranks(ranks: list[int | None], n_ranks: int, counts: list[dict[str, int]]) -> None:
+    """Check that all ranks are present and have the same numbers of all-reduces per step."""
     if len(ranks) != n_ranks or ranks != list(range(n_ranks)):
         raise Conflict(
             "ranks",
@@ -315,12 +338,7 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
             "per rank, because all ranks are needed to distinguish waiting time from communication time.",
             got=ranks,
         )
-    ends_s = [
-        np.concatenate([step.all_reduces_s[:, 1] for step in rank_steps.values()]) for rank_steps in steps
-    ]
-    aligned = []
-    starts_s = []
-    for rank, profile in enumerate(profiles):
+    for rank in range(n_ranks):
         if list(counts[rank].items()) != list(counts[0].items()):
             raise Conflict(
                 f"all-reduces of rank {rank}",
@@ -328,12 +346,6 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
                 "Profile the same steps on every rank.",
                 got=counts[rank],
             )
-        behind_s = profile.zero_s - profiles[0].zero_s
-        if has_all_reduces:
-            behind_s = np.median(ends_s[0] - ends_s[rank])
-        aligned.append([_Step(*(times_s + behind_s for times_s in step)) for step in steps[rank].values()])
-        starts_s.append(aligned[-1][0].compute_s.min())
-    return aligned, float(min(starts_s))
 
 
 def _covered_s(intervals_s: np.ndarray, since_s: float, until_s: float) -> float:

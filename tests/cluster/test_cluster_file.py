@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import dataclasses
 import json
 import math
 import re
@@ -16,7 +17,8 @@ import tomli_w
 import decentral
 from decentral import InvalidInput, load_cluster
 from decentral.cli.main import main
-from decentral.cluster import cluster_names, read_cluster
+from decentral.cluster import COMPUTE, cluster_names, read_cluster
+from decentral.cluster.compute import IndependentTimes
 from decentral.config.overrides import flat, set_in
 from decentral.cost import price
 from decentral.errors import InvalidInputs
@@ -257,3 +259,15 @@ def test_any_value_of_any_key_is_accepted_or_rejected_with_a_message(name):
                 with contextlib.suppress(InvalidInput), warnings.catch_warnings():
                     warnings.simplefilter("ignore", UserWarning)
                     load(tables)
+
+
+def test_a_new_distribution_takes_its_mean_from_the_hardware(monkeypatch):
+    @dataclasses.dataclass(frozen=True)
+    class Uniform(IndependentTimes):
+        mean_s: float
+        width: float
+
+    monkeypatch.setitem(COMPUTE, "uniform", Uniform)
+    spec = read_cluster("wan_five", compute={"kind": "uniform", "width": 0.5})
+    assert spec.derives_times
+    assert spec.base.compute == Uniform(mean_s=1.0, width=0.5)
