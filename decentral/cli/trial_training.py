@@ -17,8 +17,8 @@ import optax
 from decentral.algorithm import Gossip
 from decentral.arrays import host_device
 from decentral.errors import described
-from decentral.problem.adapters import from_equinox, from_flax, from_torch
-from decentral.problem.training import ModelProblem, from_loss
+from decentral.problem.adapters import from_equinox, from_flax, from_loss, from_torch
+from decentral.problem.training import ModelProblem
 from decentral.results.record import Record
 from decentral.simulation.api import simulate
 

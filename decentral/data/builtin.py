@@ -15,12 +15,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from decentral import files
 from decentral.data.checks import random_generator, scikit_datasets, scikit_table
+from decentral.data.markov_language import MarkovLanguage
 from decentral.data.partitions import partition
 from decentral.errors import Conflict, InvalidInput, MissingExtra, check_choice, check_integer, check_number
 
@@ -339,70 +340,8 @@ def labeled(
     return replace(build(**arguments), name=data)
 
 
-# -- Markov languages, whose lowest possible loss is known -------------------------------------------------------------
-
 LARGEST = 2048
 """The maximum number of contexts of a Markov language, whose stationary distribution is found with a dense linear solver."""
-
-
-class MarkovLanguage(NamedTuple):
-    """A synthetic language in which the distribution of each token depends only on the ``order`` preceding tokens (its context).
-
-    Attributes:
-        table: The probability of each token after each context, of shape ``(vocabulary,) * order + (vocabulary,)``.
-        contexts: The stationary distribution of the contexts, of shape ``(vocabulary,) * order``.
-        entropy_rate: The entropy rate in nats per token, which is the lowest expected loss that any predictor can reach.
-    """
-
-    table: np.ndarray
-    contexts: np.ndarray
-    entropy_rate: float
-
-    @classmethod
-    def of(cls, table: np.ndarray) -> MarkovLanguage:
-        """Create a Markov language from its transition probabilities, and compute its stationary distribution and entropy rate.
-
-        ``table[a, ..., c, d]`` is the positive probability that token ``d`` follows the tokens ``a, ..., c``.
-        """
-        vocabulary, order = table.shape[-1], table.ndim - 1
-        size = vocabulary**order
-        rows = table.reshape(size, vocabulary)
-        # Token d leads from the context (a, b, ..., c) to the context (b, ..., c, d).
-        after = (vocabulary * np.arange(size)[:, None] + np.arange(vocabulary)) % size
-        moves = np.zeros((size, size))
-        np.add.at(moves, (np.arange(size)[:, None], after), rows)
-        # Solve pi (P - I) = 0. One of these equations is redundant, and is replaced by sum(pi) = 1.
-        system = moves.T - np.eye(size)
-        system[-1] = 1.0
-        try:
-            stationary = np.linalg.solve(system, np.eye(size)[-1]).clip(0)
-        except np.linalg.LinAlgError:
-            raise Conflict(
-                "problem.concentration",
-                "The random Markov chain has no unique stationary distribution, because some contexts cannot be reached "
-                "from others. Use a larger concentration or another seed.",
-            ) from None
-        stationary /= stationary.sum()
-        entropies = -np.where(rows > 0, rows * np.log(np.where(rows > 0, rows, 1.0)), 0.0).sum(1)
-        return cls(table, stationary.reshape(table.shape[:-1]), float(stationary @ entropies))
-
-    def sequences(self, number: int, length: int, rng: np.random.Generator) -> np.ndarray:
-        """Draw ``number`` random sequences of ``length`` tokens from the language, as an int32 array ``(number, length)``.
-
-        In a Markov chain of order ``k``, each token depends on the ``k`` preceding tokens. The first ``k`` tokens of a sequence
-        are drawn from the stationary distribution, so ``length`` must be at least ``k``.
-        """
-        vocabulary, order = self.table.shape[-1], self.table.ndim - 1
-        size = vocabulary**order
-        cumulative = self.table.reshape(size, vocabulary).cumsum(1)
-        context = rng.choice(size, number, p=self.contexts.ravel())
-        tokens = np.empty((number, length), np.int32)
-        tokens[:, :order] = np.stack(np.unravel_index(context, self.contexts.shape), axis=1)
-        for t in range(order, length):
-            drawn = (rng.random((number, 1)) >= cumulative[context, :-1]).sum(1)
-            tokens[:, t] = drawn
-            context = (vocabulary * context + drawn) % size
-        return tokens
 
 
 def markov(

@@ -14,7 +14,7 @@ from decentral.model.stage_functions import Stage, reversible
 from decentral.model.stages import StageOutput, Stages
 from decentral.model.zoo.convnet import ConvNet
 from decentral.model.zoo.transformer import CausalTransformer
-from decentral.problem.adapters import Reversible, from_equinox, from_flax, from_torch
+from decentral.problem.adapters import Reversible, from_equinox, from_flax, from_loss, from_torch
 from decentral.problem.base import PROBLEMS, Problem, stack_shards
 from decentral.problem.datasets import breast_cancer, digits
 from decentral.problem.drift import Drifting, drifting
@@ -28,7 +28,7 @@ from decentral.problem.proxies import proxy
 from decentral.problem.quadratics import Quadratic, quadratic
 from decentral.problem.stages import from_stages
 from decentral.problem.synthetic import least_squares, logistic
-from decentral.problem.training import ModelProblem, from_loss
+from decentral.problem.training import ModelProblem
 from decentral.problem.vision import image_classifier
 
 PROBLEMS |= {

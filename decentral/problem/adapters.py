@@ -1,4 +1,4 @@
-"""Problems from PyTorch, Flax and Equinox models. A framework is imported only when its adapter is called."""
+"""Problems from JAX, PyTorch, Flax and Equinox models. Optional frameworks are imported on first use."""
 
 from __future__ import annotations
 
@@ -6,8 +6,13 @@ import importlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import jax
+
 from decentral.errors import InvalidInput, MissingExtra
+from decentral.model.jax_adapter import JaxModel
+from decentral.model.stage_functions import declare_stages
 from decentral.problem.training import ModelProblem
+from decentral.pytrees import PyTree
 
 _FRAMEWORKS = ("torch", "flax", "equinox")
 """The packages that have an adapter. Each has an extra of the same name."""
@@ -19,6 +24,82 @@ def _adapter(framework: str, caller: str, part: str = "adapter") -> Any:
     except ModuleNotFoundError as error:
         raise MissingExtra(caller, framework, framework) from error
     return importlib.import_module(f"decentral.model.{framework}_{part}")
+
+
+def from_loss(
+    loss: Callable,
+    params: PyTree | Callable[[jax.Array], PyTree],
+    data: Any,
+    *,
+    state: PyTree = None,
+    frozen: PyTree = None,
+    evaluate: Callable | None = None,
+    dtype: Any = None,
+    compute_dtype: Any = None,
+    mup_base: PyTree | Callable[[jax.Array], PyTree] = None,
+    stages: Any = None,
+    output_loss: Callable | None = None,
+    **options: Any,
+) -> ModelProblem:
+    """Create a problem from a JAX loss on mini-batches. This function is also available as ``Problem.from_loss``.
+
+    Args:
+        loss: A pure function ``loss(params, state, batch, key) -> (loss, state)``. It returns the mean loss of the batch and the
+            updated non-trainable state. The key is new for every batch, and serves for dropout and augmentation. A model that
+            needs neither may pass ``loss(params, batch) -> loss``. A mean over anything but the samples, such as the
+            labeled tokens, must be returned as a :class:`WeightedMean`.
+        params: The initial trainable parameters, as a pytree of floating-point arrays or as a function of a JAX key. To tie
+            parameters, store them once and use them twice in the loss.
+        data: The training data, see :class:`ModelProblem`.
+        state: The initial non-trainable state, such as BatchNorm statistics, as a pytree of arrays.
+        frozen: Parameters that are not trained. They are stored once, are never sent, and get no weight decay. If they are
+            given, ``loss`` and ``evaluate`` receive them as an additional last argument.
+        evaluate: A pure function ``evaluate(params, state, batch)`` that runs the model in evaluation mode. It returns the mean
+            loss, or a dictionary of mean metrics that includes ``"loss"``. If it is omitted, the function ``loss`` is used, and
+            no perplexity is reported. The perplexity follows from the metric ``"log_perplexity"``, or else from ``"loss"``.
+        dtype: The type of the stored parameters, ``"float32"`` or ``"float64"``. The default is that of ``params``, but at least
+            float32.
+        compute_dtype: The precision of the forward and backward passes. With ``"bfloat16"``, the parameters and the
+            floating-point data are cast to bfloat16 before ``loss`` is called. The stored parameters, the optimizer and the
+            non-trainable state still use ``dtype``. If ``params`` are bfloat16, the default is ``"bfloat16"``.
+        mup_base: A narrower copy of the model's ``params``. It puts the model in the maximal update
+            parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
+        stages: The layers, for pipelines and direct feedback alignment (see :doc:`/stages`). They are a list or a dictionary of
+            functions ``stage(params, x)`` from input to output. Each takes its own entry of ``params``, or each takes all of
+            ``params``. They must reproduce ``loss``, which is checked on one batch.
+        output_loss: The function ``(output of the last stage, batch) -> mean loss``. By default it is derived from ``loss``,
+            which is impossible if stages have auxiliary losses.
+        **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
+
+    Returns:
+        The problem, for :func:`decentral.simulate`.
+
+    Raises:
+        InvalidInput: A function has the wrong arguments or return values, or an option is invalid.
+
+    Warns:
+        UserWarning: ``evaluate`` is missing, although ``loss`` draws random numbers or updates the state. The model is then
+            evaluated in training mode.
+
+    Example:
+        >>> import numpy as np
+        >>> from decentral import Problem
+        >>> def loss(params, state, batch, key):
+        ...     return ((batch["x"] @ params - batch["y"]) ** 2).mean(), state
+        >>> x = np.random.default_rng(0).normal(size=(256, 3))
+        >>> Problem.from_loss(loss, np.zeros(3, np.float32), {"x": x, "y": x.sum(1)}, n=4, batch_size=16)
+        <ModelProblem model: 3 trainable parameters, 4 workers, 256 samples>
+    """
+    model = JaxModel(
+        loss, params, state=state, frozen=frozen, evaluate=evaluate, dtype=dtype, compute_dtype=compute_dtype
+    )
+    if mup_base is not None:
+        options["mup_base"] = lambda _: JaxModel(
+            loss, mup_base, state=state, frozen=frozen, evaluate=evaluate, dtype=dtype
+        )
+    if stages is not None or output_loss is not None:
+        declare_stages(model, stages, params, output_loss)
+    return ModelProblem(model, data, **options)
 
 
 def from_torch(
@@ -236,7 +317,7 @@ def _packages(module: Any) -> set[str]:
     return {base.__module__.partition(".")[0] for base in type(module).__mro__ if base.__name__ == "Module"}
 
 
-def load_into(model: Any, params: Any, state: Any) -> Any:
+def load_into(model: Any, params: PyTree, state: PyTree) -> Any:
     """Load trained parameters and non-trainable state into a PyTorch, Flax or Equinox model, and return the loaded model.
 
     This implements :meth:`decentral.Result.load_into`.

@@ -13,7 +13,8 @@ from decentral.model.conventions import classification_metrics
 from decentral.model.losses import WeightedMean, sample_count, weighted
 from decentral.model.stage_functions import Stage, as_output, call_stage
 from decentral.model.stages import reporting_errors, shown
-from decentral.problem.training import ModelProblem, from_loss
+from decentral.problem.adapters import from_loss
+from decentral.problem.training import ModelProblem
 
 
 def from_stages(

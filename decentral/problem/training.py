@@ -14,25 +14,22 @@ import jax.core
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.arrays import host_device
+from decentral.data.batch_sizes import SizeClass, size_classes
+from decentral.data.batches import BatchReader, model_key
 from decentral.data.datasets import as_dataset
-from decentral.data.prefetch import BatchRequest, Prefetcher
-from decentral.data.sampling import SAMPLINGS, batch_rows
+from decentral.data.sampling import SAMPLINGS
 from decentral.data.shards import Shard, make_shards, merged
 from decentral.data.stacked import stack_padded
 from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, check_integer
 from decentral.jaxpr.external import external_call
-from decentral.jaxpr.kernel import QUICK_COMPILATION
 from decentral.jaxpr.packing import Packed
 from decentral.model.base import Model, array_digest
 from decentral.model.flops import Operations
 from decentral.model.jax_adapter import JaxModel
 from decentral.model.layouts import observed_layouts
-from decentral.model.losses import sample_count
 from decentral.model.mup import check_roles
 from decentral.model.mup_inference import convert_to_mup
 from decentral.model.sharing import local_arrays
-from decentral.model.stage_functions import declare_stages
 from decentral.model.stages import Stages
 from decentral.model.state import MODEL_ORACLE, ModelTensors
 from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
@@ -55,12 +52,6 @@ DEVICE_DATA_BYTES = 2**26
 """The size in bytes of the largest data set that the batched executor copies to the device. Larger ones are read by index."""
 LARGE_GRADIENT_FLOPS = 10**7
 """The FLOPs at or above which a gradient takes longer than the dispatch of an event."""
-SURVEYED_BATCHES = 128
-"""The number of random micro-batches from which the distribution of their sizes is estimated."""
-SIZE_CLASS_RATIO = 1.5
-"""The ratio of sizes within which the cost of a micro-batch is taken to be proportional to its size."""
-_MODEL_STREAM, _AUGMENTATION_STREAM = 2**32 - 1, 2**32 - 2
-"""The tags of the random streams for the model and for augmentation. They are larger than any step that ``batch_rows`` uses."""
 
 
 class ModelProblem(Problem):
@@ -189,24 +180,8 @@ class ModelProblem(Problem):
         self.derived = derived
         self.best_loss = best_loss
         self.is_full_batch = batch_size == "full"
-        if self.is_full_batch and accumulate > 1:
-            message = (
-                'With batch_size="full" there is only one batch. Remove accumulate, or give a batch size.'
-            )
-            raise Conflict("problem.accumulate", message, got=accumulate)
-        smallest = int(self.shard_sizes.min())
-        if self.is_full_batch:
-            batch_size = int(self.shard_sizes.max())
-        self.batch_size = (
-            min(32, smallest) if batch_size is None else check_integer("problem.batch_size", batch_size)
-        )
-        if sampling == "shuffle" and self.is_stochastic and self.batch_size > smallest:
-            raise Conflict(
-                "problem.batch_size",
-                f"The batch size is {batch_size}, but one worker has only {smallest} samples, so shuffling cannot fill a batch. "
-                'Use a smaller batch size, or sampling="replacement".',
-                got=batch_size,
-            )
+        self._set_batch_size(batch_size)
+
         self.validation = None if validation is None else as_dataset(validation, "validation", collate)
         if self.validation is not None and not len(self.validation):
             raise Conflict(
@@ -220,25 +195,50 @@ class ModelProblem(Problem):
         for key, value in optional.items():
             if value is not None:
                 check_integer(f"problem.{key}", value)
-        self.eval_batch_size, self.eval_samples = eval_batch_size or self.batch_size, eval_samples
+        self.eval_batch_size = eval_batch_size or self.batch_size
+        self.eval_samples = eval_samples
         self.tokens_per_sample = tokens_per_sample or self.data[0].dataset.tokens_per_sample
-        self.evaluate_training = (
-            (exact_loss or validation is None) if evaluate_training is None else evaluate_training
-        )
-        check_flag("problem.evaluate_training", self.evaluate_training)
-        if not self.evaluate_training and validation is None:
-            raise Conflict(
-                "problem.evaluate_training",
-                "evaluate_training is False and there is no validation set, so there is nothing to evaluate. "
-                "Pass validation=, or skip evaluation by passing record=Record(evaluate=False) to the run.",
-                got=False,
-            )
+        self._set_evaluate_training(evaluate_training)
+
         model.check(self._example_batch)
         self.local_arrays = local_arrays(model, local, self.model_state)
         self._set_roles(roles, mup_base)
         self._partition = partition
         if model.declares_stages:
             self.stages = self._model_stages()
+
+    def _set_batch_size(self, batch_size: int | str | None) -> None:
+        if self.is_full_batch and self.accumulate > 1:
+            message = (
+                'With batch_size="full" there is only one batch. Remove accumulate, or give a batch size.'
+            )
+            raise Conflict("problem.accumulate", message, got=self.accumulate)
+        smallest = int(self.shard_sizes.min())
+        if self.is_full_batch:
+            batch_size = int(self.shard_sizes.max())
+        elif batch_size is None:
+            batch_size = min(32, smallest)
+        self.batch_size = check_integer("problem.batch_size", batch_size)
+        if self.sampling == "shuffle" and self.is_stochastic and self.batch_size > smallest:
+            raise Conflict(
+                "problem.batch_size",
+                f"The batch size is {batch_size}, but one worker has only {smallest} samples, so shuffling cannot fill a batch. "
+                'Use a smaller batch size, or sampling="replacement".',
+                got=batch_size,
+            )
+
+    def _set_evaluate_training(self, evaluate_training: bool | None) -> None:
+        if evaluate_training is None:
+            evaluate_training = self.exact_loss or self.validation is None
+        self.evaluate_training = evaluate_training
+        check_flag("problem.evaluate_training", self.evaluate_training)
+        if not self.evaluate_training and self.validation is None:
+            raise Conflict(
+                "problem.evaluate_training",
+                "evaluate_training is False and there is no validation set, so there is nothing to evaluate. "
+                "Pass validation=, or skip evaluation by passing record=Record(evaluate=False) to the run.",
+                got=False,
+            )
 
     def _set_roles(self, roles: PyTree, mup_base: Callable[[PyTree], Model] | None) -> None:
         if roles is not None and mup_base is not None:
@@ -264,9 +264,9 @@ class ModelProblem(Problem):
             )
 
     def layer_outputs(self, params: PyTree) -> Mapping[str, Any]:  # noqa: D102
-        shard = (
-            self.data[0] if self.validation is None else Shard(self.validation, range(len(self.validation)))
-        )
+        shard = self.data[0]
+        if self.validation is not None:
+            shard = Shard(self.validation, range(len(self.validation)))
         # All outputs are kept, so a much larger batch than in training might not fit in memory.
         count = min(len(shard), PROBED_SAMPLES, 4 * self.batch_size)
         return self.model.named_activations(params, shard.read(np.arange(count)))
@@ -281,10 +281,8 @@ class ModelProblem(Problem):
         """Return a copy of the problem without its derived values and compiled code."""
         problem = copy.copy(self)
         for name in vars(self):
-            if isinstance(getattr(type(self), name, None), cached_property) or name in (
-                "_compiled",
-                "_gradient_s",
-            ):
+            is_cached = isinstance(getattr(type(self), name, None), cached_property)
+            if is_cached or name in ("_compiled", "_gradient_s"):
                 del vars(problem)[name]
         if self.workers_per_model > 1:
             problem.stages = self.stages  # They are grouped, unlike those of the model.
@@ -354,14 +352,14 @@ class ModelProblem(Problem):
         return {}
 
     def _data_of_pipelines(self, stages: int) -> list[Shard]:
-        count = self.n_workers // stages
-        if count > 1 and self.weights == "samples":
+        pipelines = self.n_workers // stages
+        if pipelines > 1 and self.weights == "samples":
             message = "Several pipelines cannot be weighted by their samples. Set weights to 'workers'."
             raise Conflict("problem.weights", message, got=self.weights)
         if callable(self._partition):
-            return make_shards(self.data[0].dataset, count, self._partition, 0, None)
+            return make_shards(self.data[0].dataset, pipelines, self._partition, 0, None)
         if len(self._distinct_shards) == 1:
-            return self.data[:count]
+            return self.data[:pipelines]
         return [merged(self.data[first : first + stages]) for first in range(0, self.n_workers, stages)]
 
     # -- sizes ---------------------------------------------------------------------------------------------------------
@@ -426,35 +424,13 @@ class ModelProblem(Problem):
         return operations
 
     @cached_property
-    def typical_batches(self) -> list[tuple[PyTree, float, float]]:
+    def typical_batches(self) -> list[SizeClass]:
         """One micro-batch for each class of similar sizes among all workers' padded micro-batches, in ascending order.
 
         Each entry holds the largest micro-batch of the class, the frequency of the class, and the mean size in the class divided
         by the largest.
         """
-        generator = np.random.default_rng(0)
-        largest: dict[int, PyTree] = {}
-        sizes: dict[int, list[int]] = {}
-        per_worker = math.ceil(SURVEYED_BATCHES / len(self.data))
-        for shard in self.data:
-            # Arrays have one shape, whereas a collate function may pad each micro-batch differently.
-            reads = per_worker if shard.dataset.array_bytes is None else 1
-            order = generator.choice(len(shard), min(len(shard), reads * self.batch_size), replace=False)
-            for rows in np.resize(order, (reads, self.batch_size)):
-                batch = shard.read(rows)
-                size = sum(leaf.size for leaf in jax.tree.leaves(batch))
-                size_class = int(math.log(size, SIZE_CLASS_RATIO))
-                if size > max(sizes.setdefault(size_class, []), default=0):
-                    largest[size_class] = batch
-                sizes[size_class] += [size] * (per_worker // reads)
-        return [
-            (
-                largest[size_class],
-                len(members) / (per_worker * len(self.data)),
-                float(np.mean(members)) / max(members),
-            )
-            for size_class, members in sorted(sizes.items())
-        ]
+        return size_classes(self.data, self.batch_size)
 
     @cached_property
     def first_batch_flops(self) -> float:
@@ -489,10 +465,19 @@ class ModelProblem(Problem):
             for shard in self.data
         ]
         settings = [
-            self.batch_size, self.accumulate, self.model_state, self.sampling, self.weights, self.eval_batch_size,
-            self.eval_samples, self.evaluate_training, self.tokens_per_sample, self.is_full_batch, self.exact_loss,
+            self.batch_size,
+            self.accumulate,
+            self.model_state,
+            self.sampling,
+            self.weights,
+            self.eval_batch_size,
+            self.eval_samples,
+            self.evaluate_training,
+            self.tokens_per_sample,
+            self.is_full_batch,
+            self.exact_loss,
             self.initial_per_worker,
-        ]  # fmt: skip
+        ]
         if any(self.local_arrays):
             settings.append(self.local_arrays)
         parts = (
@@ -545,45 +530,21 @@ class ModelProblem(Problem):
         check_integer("worker", worker, 0, self.n_workers - 1)
         worker //= self.workers_per_model  # The stages of a pipeline share their batches.
         key = worker_keys([jax.random.key(check_integer("seed", seed, 0))], self.n_workers)[worker]
-        return self._read(worker, jax.random.fold_in(key, int(Draw.GRADIENT)), check_integer("step", step, 0))
+        stream = jax.random.fold_in(key, int(Draw.GRADIENT))
+        return self._batch_reader.read(worker, stream, check_integer("step", step, 0))
 
     def model_key(self, stream: jax.Array, step: jax.Array) -> jax.Array:
         """Return the key for dropout in gradient number ``step`` of the worker whose random key is ``stream``."""
-        return _step_key(stream, _MODEL_STREAM, step)
-
-    def _read(self, worker: int, stream: jax.Array, step: Any) -> tuple[list[PyTree], jax.Array]:
-        """Return the micro-batches and the key of one gradient, and start reading those of the worker's next one."""
-        request, key = self._request(worker, stream, int(step))
-        batches = self._prefetcher.read(request)
-        if self.data[worker].dataset.prefetch:
-            self._read_next(worker, stream, step)
-        return batches, key
-
-    def _read_next(self, worker: int, stream: jax.Array, step: Any) -> None:
-        if self.is_stochastic:
-            self._prefetcher.start(self._request(worker, stream, int(step) + 1)[0])
-
-    def _request(self, worker: int, stream: jax.Array, step: int) -> tuple[BatchRequest, jax.Array]:
-        # The indices are drawn on the CPU, so that reading data does not wait for an accelerator.
-        if stream.devices() != {host_device()}:
-            stream = jax.device_put(stream, host_device())
-        size = np.int32(self.shard_sizes[worker])
-        rows, seeds, key = _host_draws(
-            self.sampling, self.batch_size, self.accumulate, stream, np.uint32(step), size
-        )
-        shard = self.data[worker].at_step(step)
-        rows = np.arange(size)[None] if self.is_full_batch else np.asarray(rows)
-        return BatchRequest(shard.dataset, list(map(shard.indices_at, rows)), np.asarray(seeds).tolist()), key
+        return model_key(stream, step)
 
     @cached_property
-    def _prefetcher(self) -> Prefetcher:
-        return Prefetcher()
+    def _batch_reader(self) -> BatchReader:
+        return BatchReader(self.data, self.sampling, self.batch_size, self.accumulate, self.is_full_batch)
 
     def reader(self) -> Callable:
         """Return a function ``(worker, stream, step) -> (micro-batches, key)`` that is pickled without the model."""
-        problem = self.without_caches()
-        del problem.model
-        return lambda worker, stream, step: problem._read(int(worker), stream, step)
+        reader = self.without_caches()._batch_reader
+        return lambda worker, stream, step: reader.read(int(worker), stream, int(step))
 
     def portable_oracle(self) -> Callable:
         """Return ``oracle("model")`` with what JAX cannot trace in an external call, which a live run can pickle."""
@@ -610,7 +571,7 @@ class ModelProblem(Problem):
     def _has_one_batch_shape(self) -> bool:
         if self.is_full_batch and np.ptp(self.shard_sizes):
             return False
-        return [mean_size for _, _, mean_size in self.typical_batches] == [1.0]
+        return [size_class.fill for size_class in self.typical_batches] == [1.0]
 
     def compute_gradient(
         self, point: ModelTensors, worker: int, stream: jax.Array, step: Any, device: Any
@@ -630,12 +591,14 @@ class ModelProblem(Problem):
         Returns:
             A ``ModelTensors`` tuple with the gradient, the updated non-trainable state and the mini-batch loss.
         """
-        batches, key = self._read(worker, stream, step)
+        batches, key = self._batch_reader.read(worker, stream, int(step))
         compute = self.model.gradient
         if isinstance(point.tensors, Packed):
             dataset = self.data[worker].dataset
             runs_user_code = dataset.array_bytes is None and not dataset.prefetch
-            read_next = partial(self._read_next, worker, stream, step) if runs_user_code else None
+            read_next = (
+                partial(self._batch_reader.read_next, worker, stream, int(step)) if runs_user_code else None
+            )
             compute = partial(self.model.packed_gradient, meanwhile=read_next)
         loss, gradient, state = compute(point.tensors, point.model_state, batches, key, device)
         return ModelTensors(gradient, state, loss, np.ones((), self.dtype))
@@ -654,7 +617,9 @@ class ModelProblem(Problem):
         if self.is_full_batch and np.ptp(self.shard_sizes) and not self.model.independent_samples:
             return "its workers' full batches differ in size"
         padded = len(self._distinct_shards) * self.shard_sizes.max()
-        return "" if self._fits_on_device(padded) else "its data are too large to be copied to the device"
+        if not self._fits_on_device(padded):
+            return "its data are too large to be copied to the device"
+        return ""
 
     def _fits_on_device(self, samples: int) -> bool:
         sample_bytes = self.gradient_bytes / (self.batch_size * self.accumulate)
@@ -666,7 +631,9 @@ class ModelProblem(Problem):
 
         With ``exact_loss`` it also holds the samples, like :attr:`device_shards`. Otherwise they are read on demand.
         """
-        return self._stacked_data() if self.exact_loss and not self.untraceable_reason else self._counts()
+        if self.exact_loss and not self.untraceable_reason:
+            return self._stacked_data()
+        return self._counts()
 
     def _counts(self) -> dict[str, np.ndarray]:
         return {"count": np.array([len(shard) for shard in self._distinct_shards], np.int32)}
@@ -768,17 +735,7 @@ class ModelProblem(Problem):
         self, shards: PyTree, worker: jax.Array, stream: jax.Array, step: jax.Array
     ) -> tuple[PyTree, jax.Array]:
         shards = shards if "samples" in shards else self.device_shards
-        size = take(shards["count"], worker)
-        sampling = "replacement" if self.is_full_batch else self.sampling
-        rows, _, key = _draws(sampling, self.batch_size, self.accumulate, stream, step, size)
-        if self.is_full_batch:
-            samples = take(shards["samples"], worker)
-            if "since" not in shards:
-                return jax.tree.map(lambda leaf: leaf[None], samples), key
-            rows = jnp.arange(sample_count(samples) // 2)[None]
-        if "since" in shards:
-            rows += size * (jnp.asarray(step, jnp.uint32) >= take(shards["since"], worker))
-        return jax.tree.map(lambda leaf: leaf.at[worker, rows].get(mode="clip"), shards["samples"]), key
+        return self._batch_reader.gather(shards, worker, stream, step)
 
     def value_and_gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
@@ -795,8 +752,8 @@ class ModelProblem(Problem):
             count: The number of gradients that the worker has computed before.
         """
         point = ModelTensors.at(params, self.model.initial_state(), self.dtype)
-        found = self._traced_gradient(point, shards, worker, key, count)
-        return found.loss, found.tensors
+        result = self._traced_gradient(point, shards, worker, key, count)
+        return result.loss, result.tensors
 
     def gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
@@ -883,9 +840,11 @@ class ModelProblem(Problem):
         ]
         sources = {ALL_TRAINING: complete, "train": complete}
         if self.eval_samples or not self.exact_loss:
-            most = math.ceil((self.eval_samples or TRAINING_EVAL_SAMPLES) / len(complete))
+            per_worker = math.ceil((self.eval_samples or TRAINING_EVAL_SAMPLES) / len(complete))
             if (self.eval_samples or 0) < self.samples_per_epoch:
-                sources["train"] = [source._replace(samples=min(source.samples, most)) for source in complete]
+                sources["train"] = [
+                    source._replace(samples=min(source.samples, per_worker)) for source in complete
+                ]
         if self.validation is not None:
             size = len(self.validation)
             sources["validation"] = [
@@ -903,113 +862,3 @@ class ModelProblem(Problem):
             return False
         forward_flops = self.first_batch_flops / self.samples_per_gradient / PASSES_PER_GRADIENT
         return samples / self.eval_batch_size >= LONG_BATCHES or samples * forward_flops >= LONG_FLOPS
-
-
-@partial(jax.jit, static_argnums=(0, 1, 2), inline=True)  # Every run traces it several times.
-def _draws(
-    sampling: str, batch_size: int, accumulate: int, stream: jax.Array, step: jax.Array, size: jax.Array
-) -> tuple[jax.Array, jax.Array, jax.Array]:
-    """Make all random choices for a worker's next gradient, which is accumulated over ``accumulate`` micro-batches.
-
-    Args:
-        sampling: The way in which samples are drawn, ``"replacement"`` or ``"shuffle"``.
-        batch_size: The number of samples per micro-batch.
-        accumulate: The number of micro-batches.
-        stream: The worker's random key.
-        step: The number of gradients that the worker has computed before.
-        size: The number of samples that the worker has.
-
-    Returns:
-        A tuple of three values:
-
-        - The indices into the worker's samples, of shape ``(accumulate, batch_size)``.
-        - The seed for the data augmentation of each micro-batch, of shape ``(accumulate,)``.
-        - The random key that the model receives, for example for dropout.
-    """
-    counts = jnp.asarray(step, jnp.uint32) * accumulate + jnp.arange(accumulate, dtype=jnp.uint32)
-    rows = jax.vmap(lambda count: batch_rows(sampling, batch_size, stream, count, size))(counts)
-    seeds = jax.random.bits(_step_key(stream, _AUGMENTATION_STREAM, step), (accumulate,), jnp.uint32)
-    return rows, seeds, _step_key(stream, _MODEL_STREAM, step)
-
-
-def _step_key(stream: jax.Array, purpose: int, step: jax.Array) -> jax.Array:
-    return jax.random.fold_in(jax.random.fold_in(stream, np.uint32(purpose)), step)
-
-
-_host_draws = jax.jit(_draws, static_argnums=(0, 1, 2), compiler_options=QUICK_COMPILATION)
-
-
-def from_loss(
-    loss: Callable,
-    params: PyTree | Callable[[jax.Array], PyTree],
-    data: Any,
-    *,
-    state: PyTree = None,
-    frozen: PyTree = None,
-    evaluate: Callable | None = None,
-    dtype: Any = None,
-    compute_dtype: Any = None,
-    mup_base: PyTree | Callable[[jax.Array], PyTree] = None,
-    stages: Any = None,
-    output_loss: Callable | None = None,
-    **options: Any,
-) -> ModelProblem:
-    """Create a problem from a JAX loss on mini-batches. This function is also available as ``Problem.from_loss``.
-
-    Args:
-        loss: A pure function ``loss(params, state, batch, key) -> (loss, state)``. It returns the mean loss of the batch and the
-            updated non-trainable state. The key is new for every batch, and serves for dropout and augmentation. A model that
-            needs neither may pass ``loss(params, batch) -> loss``. A mean over anything but the samples, such as the
-            labeled tokens, must be returned as a :class:`WeightedMean`.
-        params: The initial trainable parameters, as a pytree of floating-point arrays or as a function of a JAX key. To tie
-            parameters, store them once and use them twice in the loss.
-        data: The training data, see :class:`ModelProblem`.
-        state: The initial non-trainable state, such as BatchNorm statistics, as a pytree of arrays.
-        frozen: Parameters that are not trained. They are stored once, are never sent, and get no weight decay. If they are
-            given, ``loss`` and ``evaluate`` receive them as an additional last argument.
-        evaluate: A pure function ``evaluate(params, state, batch)`` that runs the model in evaluation mode. It returns the mean
-            loss, or a dictionary of mean metrics that includes ``"loss"``. If it is omitted, the function ``loss`` is used, and
-            no perplexity is reported. The perplexity follows from the metric ``"log_perplexity"``, or else from ``"loss"``.
-        dtype: The type of the stored parameters, ``"float32"`` or ``"float64"``. The default is that of ``params``, but at least
-            float32.
-        compute_dtype: The precision of the forward and backward passes. With ``"bfloat16"``, the parameters and the
-            floating-point data are cast to bfloat16 before ``loss`` is called. The stored parameters, the optimizer and the
-            non-trainable state still use ``dtype``. If ``params`` are bfloat16, the default is ``"bfloat16"``.
-        mup_base: A narrower copy of the model's ``params``. It puts the model in the maximal update
-            parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
-        stages: The layers, for pipelines and direct feedback alignment (see :doc:`/stages`). They are a list or a dictionary of
-            functions ``stage(params, x)`` from input to output. Each takes its own entry of ``params``, or each takes all of
-            ``params``. They must reproduce ``loss``, which is checked on one batch.
-        output_loss: The function ``(output of the last stage, batch) -> mean loss``. By default it is derived from ``loss``,
-            which is impossible if stages have auxiliary losses.
-        **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
-
-    Returns:
-        The problem, for :func:`decentral.simulate`.
-
-    Raises:
-        InvalidInput: A function has the wrong arguments or return values, or an option is invalid.
-
-    Warns:
-        UserWarning: ``evaluate`` is missing, although ``loss`` draws random numbers or updates the state. The model is then
-            evaluated in training mode.
-
-    Example:
-        >>> import numpy as np
-        >>> from decentral import Problem
-        >>> def loss(params, state, batch, key):
-        ...     return ((batch["x"] @ params - batch["y"]) ** 2).mean(), state
-        >>> x = np.random.default_rng(0).normal(size=(256, 3))
-        >>> Problem.from_loss(loss, np.zeros(3, np.float32), {"x": x, "y": x.sum(1)}, n=4, batch_size=16)
-        <ModelProblem model: 3 trainable parameters, 4 workers, 256 samples>
-    """
-    model = JaxModel(
-        loss, params, state=state, frozen=frozen, evaluate=evaluate, dtype=dtype, compute_dtype=compute_dtype
-    )
-    if mup_base is not None:
-        options["mup_base"] = lambda _: JaxModel(
-            loss, mup_base, state=state, frozen=frozen, evaluate=evaluate, dtype=dtype
-        )
-    if stages is not None or output_loss is not None:
-        declare_stages(model, stages, params, output_loss)
-    return ModelProblem(model, data, **options)

@@ -1,21 +1,17 @@
-"""The cost of one gradient of a problem in FLOPs, in bytes of memory traffic, and in seconds on this machine."""
+"""The cost of one gradient of a problem in FLOPs and in bytes of memory traffic."""
 
 from __future__ import annotations
 
 import dataclasses
 import math
-import statistics
-import time
 import warnings
 from collections import defaultdict
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from decentral import ranks
 from decentral.cost.workload.huggingface import translate_config
 from decentral.cost.workload.models import (
     LatentAttention,
@@ -35,9 +31,6 @@ from decentral.problem.base import Problem
 from decentral.problem.finite_sum import FiniteSum
 from decentral.problem.training import ModelProblem
 
-TIMING_REPEATS = (3, 50)
-"""The minimum and the maximum number of timed gradients. Between the two, timing ends after ``TIMING_S`` seconds."""
-TIMING_S = 0.5
 VALUE_BYTES = 2
 """The size of an activation. Models are priced in 16-bit mixed precision, whatever the precision of the simulation."""
 CONFIG_TOLERANCE = 0.05
@@ -50,10 +43,7 @@ def parameters_of(problem: Problem) -> int:
 
 
 def computed_samples(problem: Problem) -> float:
-    """Return the number of samples that are processed to compute one gradient, including any padding samples.
-
-    For full gradients this is the size of the largest worker's data set, because the others are padded to it.
-    """
+    """Return the samples per gradient, including the padding of unequal full batches."""
     return max(float(problem.samples_of_workers.max()), 1.0)
 
 
@@ -63,12 +53,6 @@ def workload_of(problem: Problem) -> Workload:
     Elementwise operations are assumed to be fused, so the activations are the inputs and outputs of the matrix products. For a
     transformer, this gives the counts of Korthikanti et al. (https://arxiv.org/abs/2205.05198) without dropout masks. If
     micro-batches differ in size, FLOPs and traffic are means over the data set, and memory is that of the largest one surveyed.
-
-    Returns:
-        A ``Transformer`` if the model's counts agree with its Hugging Face configuration, and otherwise a ``Measured``.
-
-    Warns:
-        RunWarning: The model has an operation whose cost is unknown.
     """
     if "_workload" not in vars(problem):
         mean, largest = _sample_operations(problem)
@@ -86,13 +70,9 @@ def workload_of(problem: Problem) -> Workload:
 
 
 def product_flops(problem: Problem) -> float:
-    """Return the FLOPs that one worker spends on matrix products, convolutions and attention to compute one gradient.
+    """Return one gradient's FLOPs in matrix products, convolutions and attention.
 
-    For a conditional, the most expensive branch is counted. A model without such operations is charged 6 FLOPs per parameter and
-    sample.
-
-    Warns:
-        RunWarning: The model has an operation whose cost is unknown.
+    A model without any is charged 6 FLOPs per parameter and sample.
     """
     if isinstance(problem, ModelProblem):
         operations = problem.operations
@@ -142,14 +122,15 @@ def _sample_operations(problem: Problem) -> tuple[Operations, Operations]:
     if isinstance(problem, ModelProblem):
         mean.add(problem.operations, rows=1 / computed_samples(problem))
         largest = Operations()
-        largest.add(problem.model.operations(problem.typical_batches[-1][0]), rows=1 / problem.batch_size)
+        largest.add(
+            problem.model.operations(problem.typical_batches[-1].largest), rows=1 / problem.batch_size
+        )
         return mean, largest
     if isinstance(problem, FiniteSum) and not problem.is_stochastic and computed_samples(problem) > AT_ONCE:
         # The simulator splits a full gradient into chunks, which is not a property of the model.
         problem = dataclasses.replace(problem, batch_size=AT_ONCE)
-    mean.add(
-        gradient_operations(*_traced(problem, problem.value_and_gradient)), rows=1 / computed_samples(problem)
-    )
+    operations = gradient_operations(*_traced(problem, problem.value_and_gradient))
+    mean.add(operations, rows=1 / computed_samples(problem))
     return mean, mean
 
 
@@ -160,7 +141,7 @@ def _activation_bytes(operations: Operations) -> float:
 
 
 def _mean_tokens(problem: Problem) -> float | None:
-    """Return the mean number of tokens per sample including padding, or None if the samples are not sequences of tokens."""
+    """Return the mean number of tokens per sample including padding, if there are tokens."""
     if isinstance(problem, ModelProblem):
         batches = problem.typical_batches
         if all(isinstance(batch, dict) and "input_ids" in batch for batch, _, _ in batches):
@@ -174,7 +155,7 @@ def _mean_tokens(problem: Problem) -> float | None:
 
 
 def projection_of(problem: Problem) -> ProjectionSize | None:
-    """Return the size of one sample's random projection in feedback alignment, or None if the model has no stages."""
+    """Return the size of one sample's random projection in feedback alignment."""
     stages = problem.stages
     if stages is None:
         return None
@@ -195,13 +176,12 @@ def stage_workloads(problem: Problem) -> tuple[StageWorkload, ...]:
         for operations, values in zip(stages.operations, outputs, strict=True)
     ]
     workloads = []
-    for j, (params, _, _) in enumerate(stages.arguments):
-        share = flops[j] / sum(flops)
+    for stage, (params, _, _) in enumerate(stages.arguments):
+        share = flops[stage] / sum(flops)
         # Frozen parameters are known only for the whole model, and are assumed to be spread like the FLOPs.
         parameters = _size(params) + share * problem.model.frozen_parameters
-        workloads.append(
-            StageWorkload(share, parameters, VALUE_BYTES * outputs[j] / sample_count(stages.batch))
-        )
+        output_bytes = VALUE_BYTES * outputs[stage] / sample_count(stages.batch)
+        workloads.append(StageWorkload(share, parameters, output_bytes))
     return tuple(workloads)
 
 
@@ -235,37 +215,16 @@ def _as_transformer(problem: Problem, measured: Measured) -> Transformer | None:
         # Adapters on only some matrices are priced as thinner adapters on all, with as many parameters.
         per_rank = dataclasses.replace(model, lora_rank=1).trainable_parameters
         model = dataclasses.replace(model, lora_rank=float(measured.trainable_parameters / per_rank))
+    return model if _agrees(model, measured) else None
+
+
+def _agrees(model: Transformer, measured: Measured) -> bool:
     # Whether masked scores are computed depends on the attention kernel of this machine.
     masked_flops = 3 * model.sequence * (model.core_flops(full=True) - model.core_flops(full=False))
     margin = CONFIG_TOLERANCE * model.gradient_flops
     has_same_flops = -margin <= measured.gradient_flops - model.gradient_flops <= masked_flops + margin
     has_same_size = math.isclose(model.parameters, measured.parameters, rel_tol=CONFIG_TOLERANCE)
-    return model if has_same_flops and has_same_size else None
-
-
-def measured_gradient_s(problem: Problem) -> float:
-    """Return the median wall time of worker 0's gradient on JAX's default device, in seconds, after one call to warm up.
-
-    The result is stored on the problem, so that all algorithms that are compared on it get the same time. All ranks of a job
-    use the time of rank 0.
-    """
-    if "_gradient_s" not in vars(problem):
-        params = problem.initial(jax.random.key(0))
-        if isinstance(problem, ModelProblem):
-            (batches, key), (device,) = problem.batch(0, 0), jnp.zeros(()).devices()
-            params, state, key = jax.device_put((params, problem.model.initial_state(), key), device)
-            gradient = partial(problem.model.gradient, params, state, batches, key, device)
-        else:
-            arguments = params, problem.shards, jnp.int32(0), jax.random.key(0), jnp.uint32(0)
-            gradient = partial(jax.jit(problem.gradient), *jax.device_put(arguments))
-        jax.block_until_ready(gradient())
-        (least, most), times_s = TIMING_REPEATS, []
-        while len(times_s) < least or (len(times_s) < most and sum(times_s) < TIMING_S):
-            began = time.perf_counter()
-            jax.block_until_ready(gradient())
-            times_s.append(time.perf_counter() - began)
-        vars(problem)["_gradient_s"] = ranks.broadcast(statistics.median(times_s), "the timing of a gradient")
-    return vars(problem)["_gradient_s"]
+    return has_same_flops and has_same_size
 
 
 def _traced(problem: Problem, oracle: Callable) -> tuple[Any, list[bool]]:

@@ -16,7 +16,8 @@ from decentral.errors import Conflict
 from decentral.executor.memory import size_of
 from decentral.optimizer.base import bound_to
 from decentral.problem import Problem, quadratic
-from decentral.problem.workload import measured_gradient_s, parameters_of, stage_workloads
+from decentral.problem.gradient_timing import measured_gradient_s
+from decentral.problem.workload import parameters_of, stage_workloads
 from decentral.protocol import Environment, Protocol, Recorded, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.overlap import slowdown

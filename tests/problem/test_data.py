@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from decentral.data import builtin as data
-from decentral.data.builtin import MarkovLanguage
+from decentral.data.markov_language import MarkovLanguage
 from decentral.errors import MissingExtra
 from tests.helpers.errors import raises_invalid
 

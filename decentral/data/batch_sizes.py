@@ -1,0 +1,53 @@
+"""A survey of the sizes of padded micro-batches, from which the cost of a gradient is estimated."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import jax
+import numpy as np
+
+from decentral.data.shards import Shard
+from decentral.pytrees import PyTree
+
+SURVEYED_BATCHES = 128
+"""The number of random micro-batches from which the distribution of their sizes is estimated."""
+SIZE_CLASS_RATIO = 1.5
+"""The ratio of sizes within which the cost of a micro-batch is taken to be proportional to its size."""
+
+
+class SizeClass(NamedTuple):
+    """Micro-batches of similar size. ``fill`` is their mean size divided by that of the largest."""
+
+    largest: PyTree
+    frequency: float
+    fill: float
+
+
+def size_classes(shards: Sequence[Shard], batch_size: int) -> list[SizeClass]:
+    """Group random micro-batches of all workers by size, in ascending order."""
+    generator = np.random.default_rng(0)
+    largest: dict[int, PyTree] = {}
+    sizes: dict[int, list[int]] = defaultdict(list)
+    per_worker = math.ceil(SURVEYED_BATCHES / len(shards))
+    for shard in shards:
+        # Arrays have one shape, whereas a collate function may pad each micro-batch differently.
+        reads = per_worker if shard.dataset.array_bytes is None else 1
+        order = generator.choice(len(shard), min(len(shard), reads * batch_size), replace=False)
+        for rows in np.resize(order, (reads, batch_size)):
+            batch = shard.read(rows)
+            size = sum(leaf.size for leaf in jax.tree.leaves(batch))
+            exponent = int(math.log(size, SIZE_CLASS_RATIO))
+            if size > max(sizes[exponent], default=0):
+                largest[exponent] = batch
+            sizes[exponent] += [size] * (per_worker // reads)
+
+    classes = []
+    for exponent, members in sorted(sizes.items()):
+        frequency = len(members) / (per_worker * len(shards))
+        fill = float(np.mean(members)) / max(members)
+        classes.append(SizeClass(largest[exponent], frequency, fill))
+    return classes

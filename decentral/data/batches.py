@@ -1,0 +1,111 @@
+"""The micro-batches of a worker's gradient, read on the host or gathered in a compiled program.
+
+A worker's ``stream`` is its random key for the whole run, and ``step`` counts its previous gradients.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral.arrays import host_device
+from decentral.data.prefetch import BatchRequest, Prefetcher
+from decentral.data.sampling import batch_rows
+from decentral.data.shards import Shard
+from decentral.jaxpr.kernel import QUICK_COMPILATION
+from decentral.pytrees import PyTree
+
+# These tags are larger than any step that batch_rows folds into a stream.
+_MODEL_STREAM = 2**32 - 1
+_AUGMENTATION_STREAM = 2**32 - 2
+
+
+@dataclass(frozen=True, eq=False)
+class BatchReader:
+    """The source of each gradient's micro-batches, and of the random key that the model receives."""
+
+    data: Sequence[Shard]
+    sampling: str
+    batch_size: int
+    accumulate: int
+    is_full_batch: bool
+    prefetcher: Prefetcher = field(default_factory=Prefetcher)
+
+    def read(self, worker: int, stream: jax.Array, step: int) -> tuple[list[PyTree], jax.Array]:
+        """Return one gradient's micro-batches and key, and start reading the next ones."""
+        request, key = self._request(worker, stream, step)
+        batches = self.prefetcher.read(request)
+        if self.data[worker].dataset.prefetch:
+            self.read_next(worker, stream, step)
+        return batches, key
+
+    def read_next(self, worker: int, stream: jax.Array, step: int) -> None:
+        """Prefetch the micro-batches of the gradient after ``step``."""
+        if not self.is_full_batch:
+            request, _ = self._request(worker, stream, step + 1)
+            self.prefetcher.start(request)
+
+    def _request(self, worker: int, stream: jax.Array, step: int) -> tuple[BatchRequest, jax.Array]:
+        # The indices are drawn on the CPU, so that reading data does not wait for an accelerator.
+        if stream.devices() != {host_device()}:
+            stream = jax.device_put(stream, host_device())
+        size = np.int32(len(self.data[worker]))
+        rows, seeds, key = _host_draws(
+            self.sampling, self.batch_size, self.accumulate, stream, np.uint32(step), size
+        )
+        if self.is_full_batch:
+            rows = np.arange(size)[None]
+        shard = self.data[worker].at_step(step)
+        indices = [shard.indices_at(positions) for positions in np.asarray(rows)]
+        return BatchRequest(shard.dataset, indices, np.asarray(seeds).tolist()), key
+
+    def gather(
+        self, shards: PyTree, worker: jax.Array, stream: jax.Array, step: jax.Array
+    ) -> tuple[PyTree, jax.Array]:
+        """Like :meth:`read`, but take stacked micro-batches from ``ModelProblem.device_shards``."""
+
+        def of_worker(leaf: jax.Array) -> jax.Array:
+            return leaf.at[worker].get(mode="clip")
+
+        has_drift = "since" in shards  # A worker's changed samples then follow its original ones.
+        size = of_worker(shards["count"])
+        sampling = "replacement" if self.is_full_batch else self.sampling
+        rows, _, key = _draws(sampling, self.batch_size, self.accumulate, stream, step, size)
+        if self.is_full_batch:
+            samples = jax.tree.map(of_worker, shards["samples"])
+            if not has_drift:
+                return jax.tree.map(lambda leaf: leaf[None], samples), key
+            stored_samples = len(jax.tree.leaves(samples)[0])
+            rows = jnp.arange(stored_samples // 2)[None]
+        if has_drift:
+            has_changed = jnp.asarray(step, jnp.uint32) >= of_worker(shards["since"])
+            rows += size * has_changed
+        return jax.tree.map(lambda leaf: leaf.at[worker, rows].get(mode="clip"), shards["samples"]), key
+
+
+def model_key(stream: jax.Array, step: jax.Array) -> jax.Array:
+    """Return the key that the model receives, for example for dropout."""
+    return _step_key(stream, _MODEL_STREAM, step)
+
+
+def _step_key(stream: jax.Array, purpose: int, step: jax.Array) -> jax.Array:
+    return jax.random.fold_in(jax.random.fold_in(stream, np.uint32(purpose)), step)
+
+
+@partial(jax.jit, static_argnums=(0, 1, 2), inline=True)  # Every run traces it several times.
+def _draws(
+    sampling: str, batch_size: int, accumulate: int, stream: jax.Array, step: jax.Array, size: jax.Array
+) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Draw the rows ``(accumulate, batch_size)``, the augmentation seeds and the model's key."""
+    counts = jnp.asarray(step, jnp.uint32) * accumulate + jnp.arange(accumulate, dtype=jnp.uint32)
+    rows = jax.vmap(lambda count: batch_rows(sampling, batch_size, stream, count, size))(counts)
+    seeds = jax.random.bits(_step_key(stream, _AUGMENTATION_STREAM, step), (accumulate,), jnp.uint32)
+    return rows, seeds, model_key(stream, step)
+
+
+_host_draws = jax.jit(_draws, static_argnums=(0, 1, 2), compiler_options=QUICK_COMPILATION)
