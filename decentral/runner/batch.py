@@ -36,39 +36,27 @@ from decentral.spec.spec import Spec
 
 
 def precision(spec: Spec):
-    """Return a context that turns JAX's float64 mode on or off, as the spec (the run's configuration) requires.
-
-    The results then do not depend on the mode of the process that computes them. If the environment variable ``JAX_ENABLE_X64``
-    is set, it takes precedence.
-    """
-    given = "JAX_ENABLE_X64" in os.environ
-    return jax.enable_x64(bool(jax.config.read("jax_enable_x64")) if given else spec.dtype == "float64")
+    """Turn float64 on or off as the spec requires, unless ``JAX_ENABLE_X64`` is set."""
+    is_set_by_user = "JAX_ENABLE_X64" in os.environ
+    return jax.enable_x64(
+        bool(jax.config.read("jax_enable_x64")) if is_set_by_user else spec.dtype == "float64"
+    )
 
 
 def run_alone(spec: Spec, folder: Path, command_line: list[str] | None = None) -> None:
-    """Compute one run of a sweep as ``decentral run`` does, or resume it if it was interrupted.
-
-    An error is not raised but recorded in the run's manifest.
-
-    Args:
-        spec: The spec of the run.
-        folder: The run folder. If it holds a different run, that run is replaced.
-        command_line: The command to record in the manifest.
-    """
+    """Compute or resume one run. An error goes into its manifest instead of being raised."""
     captured: dict[str, Any] = {}
     try:
         with keeping_warnings(captured, aloud=False), precision(spec):
             if not _resumed(folder, spec):
                 run(spec, out=folder, overwrite=True, command_line=command_line, plot=False, progress=False)
-    except KeyboardInterrupt:
-        raise
     except Exception as error:
         if status_of(folder)[0] != "failed":  # The run failed before it could record the error itself.
             write_failure(folder, spec, described(error), command_line, captured.get("warnings", ()))
 
 
 def _resumed(folder: Path, spec: Spec) -> bool:
-    """Resume and finish the run in ``folder`` if it is an interrupted run of ``spec``, and return whether that was possible."""
+    """Try to finish an interrupted run of ``spec``, and return whether that was possible."""
     try:
         manifest = folders.read_manifest(folder)
         unfinished = manifest.get("status") in ("running", "interrupted") and "merged_with" not in manifest
@@ -87,15 +75,7 @@ def write_failure(
     command_line: list[str] | None = None,
     warnings: Sequence[str] = (),
 ) -> None:
-    """Mark a run as failed in its manifest. The files that it has already written are kept.
-
-    Args:
-        folder: The run folder, which is created if necessary.
-        spec: The spec of the run.
-        message: The error message.
-        command_line: The command to record, if the run has no manifest yet.
-        warnings: The warnings to record, if the run has no manifest yet.
-    """
+    """Mark a run as failed in its manifest. The files that it has already written are kept."""
     try:
         manifest = folders.read_manifest(folder)
     except InvalidInput:
@@ -109,35 +89,21 @@ def write_failure(
 def run_together(
     specs: Mapping[str, Spec], runs: Path, missing: Sequence[str], command_line: list[str] | None = None
 ) -> None:
-    """Compute a group of a sweep's runs side by side in one simulation (a batch), and write their run folders.
+    """Compute the runs in ``specs``, batched where possible, and write the ``missing`` ones.
 
-    Runs that cannot be batched with the others are computed separately.
-
-    A batch is always computed in full, even if only some of its runs still need results. Leaving runs out would change the
-    floating-point rounding of the others.
-
-    Args:
-        specs: The spec of each run, by run id.
-        runs: The directory that holds the run folders.
-        missing: The ids of the runs whose folders are to be written.
-        command_line: The command to record in the manifests.
+    A batch is always computed in full, because leaving runs out would change the rounding of the others.
     """
-    errors = _run_merged(specs, runs, missing, command_line) if len(specs) > 1 else {}
-    for key in missing:
-        if status_of(runs / key)[0] == "missing":
-            run_alone(specs[key], runs / key, command_line)
-            if (
-                key in errors and status_of(runs / key)[0] == "finished"
-            ):  # A failed run reports its own error.
-                _warn_of_failed_batch(runs / key, errors[key])
+    batch_errors = _run_merged(specs, runs, missing, command_line) if len(specs) > 1 else {}
+    for run_id in missing:
+        if status_of(runs / run_id)[0] == "missing":
+            run_alone(specs[run_id], runs / run_id, command_line)
+            # A failed run reports its own error.
+            if run_id in batch_errors and status_of(runs / run_id)[0] == "finished":
+                _warn_of_failed_batch(runs / run_id, batch_errors[run_id])
 
 
 def _warn_of_failed_batch(folder: Path, error: str) -> None:
-    """Add a warning to a run's manifest, saying that the run was computed alone because a batch with other runs failed.
-
-    ``error`` is the error message of the batch. The warning goes into the manifest because this code may run in a worker process.
-    The main process of the sweep later reads the manifest and shows the warning.
-    """
+    """Store a warning in the manifest, from which the sweep's main process will show it."""
     manifest = folders.read_manifest(folder)
     manifest["warnings"].append(
         "This run was computed alone, which is slower and can change the last digits, because computing it together with "
@@ -149,55 +115,53 @@ def _warn_of_failed_batch(folder: Path, error: str) -> None:
 def _run_merged(
     specs: Mapping[str, Spec], runs: Path, missing: Sequence[str], command_line: list[str] | None
 ) -> dict[str, str]:
-    """Compute similar runs of a sweep together in one vectorized simulation, and write their run folders.
+    """Compute and write the runs that can be batched, and return error messages by run id.
 
-    A run gets no folder if it resembles no other run or if its computation fails. The caller then computes it separately.
-
-    Args:
-        specs: The configuration of each run, by run id.
-        runs: The directory that holds the run folders.
-        missing: The ids of the runs that have no results yet. Only their folders are written.
-        command_line: The command to record in the folders.
-
-    Returns:
-        The error message, by run id, of each run whose preparation or simulation raised an exception.
+    A run gets no folder if it resembles no other run or if it fails.
     """
-    shared, setups, manifests, errors = Shared(), dict[str, list[Setup]](), {}, dict[str, str]()
+    shared = Shared()
+    setups: dict[str, list[Setup]] = {}
+    manifests: dict[str, dict[str, Any]] = {}
+    errors: dict[str, str] = {}
     with precision(next(iter(specs.values()))):
-        for key, spec in specs.items():
+        for run_id, spec in specs.items():
             try:
-                manifests[key] = new_manifest(spec.name, command_line, **fingerprints(spec))
-                with keeping_warnings(manifests[key], aloud=False):
-                    setups[key] = with_events(build_setups(spec, shared))
+                manifests[run_id] = new_manifest(spec.name, command_line, **fingerprints(spec))
+                with keeping_warnings(manifests[run_id], aloud=False):
+                    setups[run_id] = with_events(build_setups(spec, shared))
             except Exception as error:
-                errors[key] = described(error)
-        for members in group_by_kind({key: list(map(kind_of, own)) for key, own in setups.items()}):
+                errors[run_id] = described(error)
+
+        kinds = {run_id: [kind_of(setup) for setup in setups[run_id]] for run_id in setups}
+        for members in group_by_kind(kinds):
             if len(members) < 2 or not set(members) & set(missing):
                 continue
             try:
-                place = folders.no_link(folders.no_link(runs.parent / "checkpoint") / members[0])
-                results = _run_batch({key: setups[key] for key in members}, manifests, place)
-                for key in (key for key in results if key in missing):
-                    manifests[key]["merged_with"] = [other for other in members if other != key]
-                    _write_member(runs / key, manifests[key], specs[key], setups[key], results[key])
-                shutil.rmtree(place, ignore_errors=True)
+                checkpoint_folder = folders.no_link(folders.no_link(runs.parent / "checkpoint") / members[0])
+                results = _run_batch(
+                    {run_id: setups[run_id] for run_id in members}, manifests, checkpoint_folder
+                )
+                for run_id in results:
+                    if run_id not in missing:
+                        continue
+                    manifests[run_id]["merged_with"] = [other for other in members if other != run_id]
+                    _write_member(
+                        runs / run_id, manifests[run_id], specs[run_id], setups[run_id], results[run_id]
+                    )
+                shutil.rmtree(checkpoint_folder, ignore_errors=True)
             except Exception as error:
                 errors |= dict.fromkeys(members, described(error))
     return errors
 
 
 def _run_batch(
-    setups: Mapping[str, Sequence[Setup]], manifests: Mapping[str, dict[str, Any]], place: Path
+    setups: Mapping[str, Sequence[Setup]], manifests: Mapping[str, dict[str, Any]], checkpoint_folder: Path
 ) -> dict[str, list[Result]]:
-    """Compute several runs of a sweep side by side, in one simulation per algorithm.
-
-    Checkpoints are written to the folder ``place``.
-
-    Returns:
-        The results of each run by its id. Runs in which a state became NaN or infinite are left out.
-    """
-    place.mkdir(parents=True, exist_ok=True)
-    checkpoints, results, failed = Checkpoints(place), {key: list[Result]() for key in setups}, set[str]()
+    """Run one simulation per algorithm, and return the results of the runs that stayed finite."""
+    checkpoint_folder.mkdir(parents=True, exist_ok=True)
+    checkpoints = Checkpoints(checkpoint_folder)
+    results: dict[str, list[Result]] = {run_id: [] for run_id in setups}
+    failed: set[str] = set()
     for batch in zip(*setups.values(), strict=True):
         simulation = together(batch, batch[0].name)
         try:
@@ -206,27 +170,24 @@ def _run_batch(
             # The checkpoint is damaged, and a part of it may have been loaded, so the batch starts again.
             simulation = together(batch, batch[0].name)
         run_to_end(simulation, after_step=partial(checkpoints.after_step, simulation))
-        wall_s = {stage: value / len(batch) for stage, value in simulation.wall_s.items()}
-        for key, outcome in zip(setups, outcomes(simulation, batch), strict=True):
-            own = wall_s | {"timeline": outcome.setup.events_wall_s}
-            results[key].append(dataclasses.replace(outcome.result(), wall_s=own))
+        shared_wall_s = {stage: value / len(batch) for stage, value in simulation.wall_s.items()}
+        for run_id, outcome in zip(setups, outcomes(simulation, batch), strict=True):
+            run_wall_s = shared_wall_s | {"timeline": outcome.setup.events_wall_s}
+            results[run_id].append(dataclasses.replace(outcome.result(), wall_s=run_wall_s))
             if outcome.warning:
                 message = str(outcome.warning)
-                manifests[key]["warnings"].append(message)
-                manifests[key]["warning_kinds"][message] = warning_kind(type(outcome.warning))
+                manifests[run_id]["warnings"].append(message)
+                manifests[run_id]["warning_kinds"][message] = warning_kind(type(outcome.warning))
             if outcome.bad.any():
-                failed.add(key)
+                failed.add(run_id)
         simulation = outcome = None  # Its state is freed before the next one is allocated.
-    return {key: own for key, own in results.items() if key not in failed}
+    return {run_id: results[run_id] for run_id in results if run_id not in failed}
 
 
 def _write_member(
     folder: Path, manifest: dict[str, Any], spec: Spec, setups: Sequence[Setup], results: Sequence[Result]
 ) -> None:
-    """Write the run folder of one run that was computed in a batch with others.
-
-    No figures are drawn, because that would take longer than the run itself.
-    """
+    """Write the folder of a batched run, without figures, which take longer than the run."""
     shutil.rmtree(folder, ignore_errors=True)
     record = spec.record_object()
     with RunWriter.create(folder, manifest) as writer:

@@ -71,11 +71,7 @@ class Checkpoints:
         self.due_s = ended_s + max(self.every_s, 10 * (ended_s - began_s))
 
     def restore(self, simulation: Simulation) -> bool:
-        """Load a simulation's state and wall times from its checkpoint file, and return False if there is no such file.
-
-        Raises:
-            InvalidInput: The checkpoint is damaged or belongs to another run.
-        """
+        """Load the state and the wall times, or return False if there is no checkpoint."""
         path = self._path(simulation)
         if not path.exists():
             return False

@@ -151,7 +151,8 @@ def compare(
         executor=executor,
         initial=initial,
     )
-    if errors := grid_errors(spec):
+    errors = grid_errors(spec)
+    if errors:
         raise InvalidInputs(spec.name, dict.fromkeys(errors))
     return run_spec(
         spec,
@@ -177,8 +178,8 @@ def _labeled(algorithms: Any) -> dict[str, tuple[Algorithm, Any]]:
     entries = {}
     for entry in algorithms:
         algorithm, protocol = _with_protocol(entry)
-        given = entry[0] if isinstance(entry, tuple | list) else entry
-        kind = method_name(given) or kinds.get(type(algorithm), type(algorithm).__name__)
+        recipe = entry[0] if isinstance(entry, tuple | list) else entry
+        kind = method_name(recipe) or kinds.get(type(algorithm), type(algorithm).__name__)
         occurrences[kind] += 1
         label = kind if occurrences[kind] == 1 else f"{kind} ({occurrences[kind]})"
         entries[label] = (algorithm, protocol)
@@ -198,7 +199,8 @@ def _as_tune(tune: Any, methods: Mapping[str, Method]) -> Tune:
     options = {key: value for key, value in tune.items() if key in _SEARCH_OPTIONS}
     shared_lists = {}
     own_lists = {}
-    for key, values in flat({str(key): value for key, value in tune.items() if key not in options}):
+    grid = {str(key): value for key, value in tune.items() if key not in options}
+    for key, values in flat(grid):
         labels, setting = addressed(key.removeprefix("algorithm."), list(methods), f"tune.{key}", values)
         full_keys = {label: _full_key(methods[label], setting) for label in labels}
         # If no algorithm has the setting, the check of the grids reports it with the valid names.
@@ -213,7 +215,8 @@ def _full_key(method: Method, key: str) -> str:
     """Return the dotted key of a setting, which may belong to the optimizer or to a wrapped algorithm."""
     if method.has_setting(key) or key.startswith("protocol."):
         return key
-    if isinstance(inner := getattr(method.algorithm, "inner", None), Algorithm):
+    inner = getattr(method.algorithm, "inner", None)
+    if isinstance(inner, Algorithm):
         wrapped = dataclasses.replace(method, algorithm=inner)
         inner_key = _full_key(wrapped, key)
         return f"inner.{inner_key}" if wrapped.has_setting(inner_key) else key

@@ -26,19 +26,13 @@ _resume_hints: list[list[str]] = []
 
 @contextlib.contextmanager
 def interruptible() -> Iterator[Callable[[str], None]]:
-    """Make sure that Ctrl-C interrupts the ``with`` block, and tell the user how to resume the interrupted work.
+    """Make Ctrl-C reliable, and yield a function that sets the hint on how to resume.
 
-    Ctrl-C can otherwise get lost, because Python discards a ``KeyboardInterrupt`` inside certain callbacks that JAX uses. This
-    context manager raises a discarded interrupt again.
-
-    Yields:
-        A function that sets the hint, which is a sentence that tells the user how to resume the work. Call it as soon as there is
-        something to resume.
-
-    Raises:
-        Interrupted: Ctrl-C was pressed after a hint was set. The message contains the latest hint.
+    Python discards a ``KeyboardInterrupt`` inside some of JAX's callbacks, so it is raised again.
+    Once a hint is set, Ctrl-C raises ``Interrupted`` with the latest one.
     """
-    previous_hook, resume_hint = sys.unraisablehook, list[str]()
+    previous_hook = sys.unraisablehook
+    hints: list[str] = []
 
     def raise_again() -> None:
         time.sleep(0.05)  # Wait until the callback has returned.
@@ -52,40 +46,37 @@ def interruptible() -> Iterator[Callable[[str], None]]:
             previous_hook(dropped)
 
     sys.unraisablehook = on_unraisable
-    _resume_hints.append(resume_hint)
+    _resume_hints.append(hints)
     try:
-        with watchdog.on_failure(lambda failure: resume_hint[-1] if resume_hint else ""):
-            yield resume_hint.append
+        with watchdog.on_failure(lambda failure: hints[-1] if hints else ""):
+            yield hints.append
     except KeyboardInterrupt:
-        if resume_hint:
-            raise Interrupted(f"Interrupted. {resume_hint[-1]}") from None
+        if hints:
+            raise Interrupted(f"Interrupted. {hints[-1]}") from None
         raise
     finally:
-        _resume_hints[:] = (other for other in _resume_hints if other is not resume_hint)
+        _resume_hints[:] = (other for other in _resume_hints if other is not hints)
         sys.unraisablehook = previous_hook
 
 
 @contextlib.contextmanager
 def listening() -> Iterator[threading.Event]:
-    """Handle Ctrl-C for the command line in a dedicated thread.
+    """Handle Ctrl-C in a dedicated thread, and yield an event that it sets.
 
-    The effect of Ctrl-C depends on whether the command is doing work that can be resumed later:
-
-    * If it is not, the process ends immediately.
-    * If it is, ``KeyboardInterrupt`` is raised in the main thread, so that the work can stop cleanly. The process is terminated
-      by force after a second Ctrl-C or after ``GRACE_S`` seconds.
-
-    Yields:
-        A ``threading.Event`` that is set once Ctrl-C has been pressed. Later exceptions may be caused by the interrupt.
+    The process ends at once, unless its work can be resumed. The main thread then gets a
+    ``KeyboardInterrupt``, and has until a second Ctrl-C or ``GRACE_S`` seconds to stop.
     """
-    pressed, main = threading.Event(), threading.get_ident()
+    pressed = threading.Event()
+    main_thread = threading.get_ident()
 
     def wait() -> None:
         signal.sigwait({signal.SIGINT})
         watchdog.stop_job(signal.SIGINT)
         pressed.set()
         if any(_resume_hints):
-            signal.pthread_kill(main, signal.SIGUSR1)  # This also wakes the main thread if it is waiting.
+            signal.pthread_kill(
+                main_thread, signal.SIGUSR1
+            )  # This also wakes the main thread if it is waiting.
             timer = threading.Timer(GRACE_S, end)
             timer.daemon = True
             timer.start()
@@ -107,10 +98,7 @@ def listening() -> Iterator[threading.Event]:
 
 
 def end(message: str = "") -> None:
-    """Exit the process immediately after Ctrl-C, without waiting for its threads.
-
-    ``message`` is printed first. By default it tells the user how to resume the interrupted work.
-    """
+    """Print a message, by default on how to resume, and exit without waiting for threads."""
     message = message or next(
         (f"Interrupted. {hints[-1]}" for hints in _resume_hints if hints), "interrupted"
     )

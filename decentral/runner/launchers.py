@@ -77,13 +77,7 @@ class Launcher(Protocol):
 
 
 class TaskResult(NamedTuple):
-    """The outcome of a task.
-
-    Attributes:
-        value: The return value of the task's function.
-        error: The error message, or None if the task succeeded.
-        died: Whether the task failed because its worker process died on every attempt.
-    """
+    """A task's value or error message, and whether its process died on every attempt."""
 
     value: Any = None
     error: str | None = None
@@ -93,20 +87,10 @@ class TaskResult(NamedTuple):
 def run_tasks(
     launcher: Launcher, at_once: float, function: str, tasks: dict[Any, tuple]
 ) -> Iterator[tuple[Any, TaskResult]]:
-    """Call a function once for each task through a launcher. A task is retried if its worker process dies.
+    """Call ``"module:name"`` for each task, and yield keys and results as they complete.
 
-    Args:
-        launcher: The launcher that runs the tasks.
-        at_once: The maximum number of tasks that are submitted at a time.
-        function: The function to call, as ``"module:name"``.
-        tasks: The arguments of each task, by key. Entries are removed as they are submitted. The caller may add entries while
-            it iterates over the results.
-
-    Yields:
-        The key and the result of each task, in order of completion.
-
-    Raises:
-        RunFailed: The launcher does not accept any more tasks.
+    Submitted entries are removed from ``tasks``, and the caller may add more while it iterates.
+    A task is retried if its process dies.
     """
     pending: dict[Any, tuple[Any, tuple]] = {}  # The key and the arguments of each future.
     tries = Counter[Any]()
@@ -138,11 +122,7 @@ def run_tasks(
 
 
 def submit(launcher: Launcher, function: str, *arguments: Any) -> Any:
-    """Submit a call of the function ``"module:name"`` to a launcher, and return the future of its :class:`TaskResult`.
-
-    Raises:
-        RunFailed: The launcher does not accept the task.
-    """
+    """Submit a call of ``"module:name"``, and return the future of its ``TaskResult``."""
     inline = isinstance(launcher, _Inline)
     # The unique id keeps Dask from returning the cached result of an identical earlier task.
     caller = {"imports": modules(), "versions": _versions(), "id": uuid.uuid4().hex, "inline": inline}
@@ -151,28 +131,23 @@ def submit(launcher: Launcher, function: str, *arguments: Any) -> Any:
     try:
         with safe_path():
             return launcher.submit(perform, caller, function, *arguments)
-    except KeyboardInterrupt:
-        raise
     except Exception as error:
         advice = "Finished runs are kept. Repeat the command, if necessary with another launcher."
         raise RunFailed(f"The launcher does not accept any more tasks ({error}). {advice}") from error
 
 
 def perform(caller: dict[str, Any], function: str, *arguments: Any) -> TaskResult:
-    """Run one task in a worker process, and return its value or its error message.
-
-    ``function`` is given as ``"module:name"``, and ``caller`` describes the process that submitted the task. Before the call, the
-    worker checks that it has the same package versions as the caller, and imports the caller's plug-in modules.
-    """
+    """Run a task in a worker, after checking its versions and importing the caller's plug-ins."""
     try:
         if "jax" not in sys.modules:
             for name, value in ONE_THREAD.items():
                 os.environ.setdefault(name, value)
         if not caller["inline"]:  # In the user's own session, their matplotlibrc applies.
             ignore_local_configuration()
-        if (mine := _versions()) != caller["versions"]:
+        versions = _versions()
+        if versions != caller["versions"]:
             raise RunFailed(
-                f"The worker on {platform.node()} has the versions {mine}, but the process that submitted the task has "
+                f"The worker on {platform.node()} has the versions {versions}, but the process that submitted the task has "
                 f"{caller['versions']}. Install the same versions on all machines."
             )
         with contextlib.suppress(InvalidInput):  # A worker can do without the cache.
@@ -180,75 +155,76 @@ def perform(caller: dict[str, Any], function: str, *arguments: Any) -> TaskResul
         for name, folder in caller["imports"]:
             import_module(name, folder)
         module, _, name = function.partition(":")
-        return TaskResult(getattr(importlib.import_module(module), name)(*map(unpack, arguments)))
-    except KeyboardInterrupt:
-        raise
+        task = getattr(importlib.import_module(module), name)
+        return TaskResult(task(*map(unpack, arguments)))
     except Exception as error:
         return TaskResult(error=described(error))
 
 
 def _versions() -> dict[str, str]:
-    found = {"Python": platform.python_version()}
+    versions = {"Python": platform.python_version()}
     for package in SAME:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-            found[package] = importlib.metadata.version(package)
-    return found
+            versions[package] = importlib.metadata.version(package)
+    return versions
 
 
 # -- launchers by name -------------------------------------------------------------------------------------------------
 
 
 @contextlib.contextmanager
-def launcher_from(given: str | Launcher, folder: Path) -> Iterator[tuple[Launcher, float]]:
+def launcher_from(launcher: str | Launcher, folder: Path) -> Iterator[tuple[Launcher, float]]:
     """Open a launcher, and yield it with the maximum number of tasks to submit at a time.
 
-    Args:
-        given: A launcher object, which is not closed afterwards, or one of these names:
-
-            * ``"inline"`` runs the tasks in this process.
-            * ``"spawn:4"`` starts four single-threaded processes on this machine, and ``"spawn"`` starts one per GPU,
-              or one per core if JAX has no GPU. The processes divide the GPUs and their memory among themselves.
-            * ``"dask:tcp://host:8786"`` connects to a running Dask scheduler.
-            * ``"submitit?timeout_min=60&jobs=8"`` submits at most ``jobs`` jobs at a time to SLURM, or runs them locally if there
-              is no SLURM. The other options are passed to submitit's ``update_parameters``.
-        folder: The directory for the files and logs of submitit's jobs. All machines must have access to it.
-
-    Raises:
-        InvalidInput: The name is unknown, the launcher uses threads or forked processes, or the scheduler cannot be reached.
-        MissingExtra: Dask or submitit is needed but not installed.
+    ``FORMS`` shows the names. A launcher object is not closed afterwards.
+    ``folder`` receives submitit's files, so all machines must have access to it.
     """
-    if not isinstance(given, str):
-        context = getattr(given, "_mp_context", None)
-        forks = context is not None and context.get_start_method() == "fork"
-        if forks or isinstance(given, ThreadPoolExecutor):
-            advice = "JAX hangs in forked processes, and threads would share its global state. "
-            advice += 'Use ProcessPoolExecutor(4, mp_context=multiprocessing.get_context("spawn")).'
-            raise InvalidInput("launcher", given, "an executor that spawns new processes", advice)
-        yield given, math.inf
+    if not isinstance(launcher, str):
+        _require_spawning(launcher)
+        yield launcher, math.inf
         return
-    name, _, options = given.partition("?")
+    name, _, options = launcher.partition("?")
     kind, _, detail = name.partition(":")
     arguments = {key: _value(value) for key, value in parse_qsl(options, keep_blank_values=True)}
-    if given == "inline":
+    at_once = arguments.pop("jobs", 8)
+    has_count = detail.isdecimal() and int(detail) > 0
+    if launcher == "inline":
         yield _Inline(), 1
-    elif kind == "spawn" and not options and (not detail or (detail.isdecimal() and int(detail))):
-        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    elif kind == "spawn" and not options and (not detail or has_count):
         gpus = visible_gpus()
-        default_count = len(gpus) if gpus and jax_prefers_gpus() else cores
-        count = int(detail or default_count)
+        count = int(detail) if detail else _default_process_count(gpus)
         with contextlib.closing(_LocalWorkers(count, gpus)) as processes:
             yield processes, count
     elif kind == "dask" and "://" in detail and not options:
         with _dask(detail) as client:
             yield client, math.inf
-    elif name == "submitit" and isinstance(at_once := arguments.pop("jobs", 8), int) and at_once > 0:
+    elif name == "submitit" and isinstance(at_once, int) and at_once > 0:
         yield _submitit(arguments, folder), at_once
     else:
-        raise InvalidInput("launcher", given, f"a name in one of these forms: {FORMS}")
+        raise InvalidInput("launcher", launcher, f"a name in one of these forms: {FORMS}")
+
+
+def _require_spawning(launcher: Launcher) -> None:
+    """Reject an executor that uses threads or forked processes."""
+    context = getattr(launcher, "_mp_context", None)
+    forks = context is not None and context.get_start_method() == "fork"
+    if forks or isinstance(launcher, ThreadPoolExecutor):
+        advice = "JAX hangs in forked processes, and threads would share its global state. "
+        advice += 'Use ProcessPoolExecutor(4, mp_context=multiprocessing.get_context("spawn")).'
+        raise InvalidInput("launcher", launcher, "an executor that spawns new processes", advice)
+
+
+def _default_process_count(gpus: list[str]) -> int:
+    """Return the number of GPUs, or that of the cores if JAX would not use a GPU."""
+    if gpus and jax_prefers_gpus():
+        return len(gpus)
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
 
 
 class _Inline:
-    """A launcher that runs each task in the calling process, and returns a future that is already complete."""
+    """A launcher that runs each task immediately in the calling process."""
 
     def submit(self, function: Callable, /, *arguments: Any) -> Future:
         future: Future = Future()
@@ -257,15 +233,10 @@ class _Inline:
 
 
 class _LocalWorkers:
-    """A launcher that runs tasks in worker processes on this machine.
+    """A launcher whose ``count`` local processes divide the GPUs among themselves.
 
-    The processes are started by the library loky, which does not execute the user's main script again in each of them.
-
-    Each process has a pool of its own. In a shared pool, the death of one process would fail all pending tasks.
-
-    Args:
-        count: The expected number of processes.
-        gpus: The GPUs to divide among them.
+    It uses loky, which does not execute the user's script again in each process. Each process has
+    its own pool, because the death of one process would fail all tasks of a shared pool.
     """
 
     def __init__(self, count: int, gpus: list[str]) -> None:
@@ -310,7 +281,7 @@ class _LocalWorkers:
 
 
 def _start_worker(caller_pid: int) -> None:
-    """Initialize a worker process so that it ignores Ctrl-C, which its parent handles, and exits when the parent dies."""
+    """Make a worker ignore Ctrl-C, which its parent handles, and exit when the parent dies."""
     import psutil
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -370,7 +341,7 @@ def _installed(package: str, what: str) -> Any:
 
 
 def _value(text: str) -> Any:
-    """Parse the value of a launcher option as JSON, such as a number or ``true``, or return the text unchanged if that fails."""
+    """Parse an option's value as JSON, or else keep it as text."""
     try:
         return json.loads(text)
     except ValueError:

@@ -19,11 +19,7 @@ from decentral.spec.spec import Spec
 
 
 def manifest_events(setups: Sequence[Setup]) -> dict[str, Any]:
-    """Return the part of a run's ``manifest.json`` that records which events were simulated.
-
-    It holds the seeds and a hash of each trace (sequence of events). Several algorithms can share one trace, so it also names the
-    trace of each algorithm. ``setups`` holds the inputs and events of the algorithms.
-    """
+    """Return the manifest's entries for the seeds, the traces and their hashes."""
     hashes = {
         setup.name: setup.events.hashes
         for setup in setups
@@ -36,7 +32,7 @@ def manifest_events(setups: Sequence[Setup]) -> dict[str, Any]:
 
 
 def write_inputs(writer: RunWriter, spec: Spec, setups: Sequence[Setup]) -> None:
-    """Write the inputs of a run to its folder: the manifest, the spec with its derived values filled in, and the events."""
+    """Write the manifest, the spec with its derived values, and the events."""
     text = resolved_toml(spec, setups)
     writer.manifest.setdefault("steps", step_size_origins(spec, setups))
     # The user's code may have imported and configured PyTorch since the manifest was created.
@@ -46,17 +42,17 @@ def write_inputs(writer: RunWriter, spec: Spec, setups: Sequence[Setup]) -> None
 
 
 def write_traces(writer: RunWriter, setups: Sequence[Setup]) -> None:
-    """Write the events of each algorithm to the run folder, unless ``record.trace`` is false. Shared events are written once."""
+    """Write each distinct trace, unless ``record.trace`` is false."""
     for setup in setups:
         if setup.record.trace and setup.trace_name == setup.name:
             writer.write_trace(setup.name, setup.trace)
 
 
 def write_figures(results: Comparison) -> list[Path]:
-    """Draw ``overview.png`` into the folder of a finished run, and ``tuning.png`` if it was tuned. Return their paths."""
+    """Draw the overview, and the tuning figure if there is one, and return their paths."""
     assert results.folder is not None
     run = RunFolder(results.folder)
     paths = [save_figure(results.plot(title=run.name), run.path / "overview.png")]
-    return paths + (
-        [plot_tuning(run.tuning, run.path / "tuning.png", run.manifest.get("titles"))] if run.tuning else []
-    )
+    if run.tuning:
+        paths.append(plot_tuning(run.tuning, run.path / "tuning.png", run.manifest.get("titles")))
+    return paths

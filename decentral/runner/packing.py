@@ -20,12 +20,7 @@ from decentral.errors import Conflict
 
 @dataclass(frozen=True, repr=False)
 class Packed:
-    """A task's argument, serialized with cloudpickle so that it can be sent to a worker process.
-
-    Attributes:
-        data: The pickle. It contains the code of classes and functions from a script, a notebook or ``exec``.
-        homes: The directory from which the sending process imported each module that the pickle refers to, by module name.
-    """
+    """A pickled argument, with the folder (home) of each module that it refers to."""
 
     data: bytes
     homes: dict[str, str]
@@ -47,11 +42,7 @@ class _Pickler(cloudpickle.Pickler):
 
 
 def pack(value: Any) -> Any:
-    """Serialize a task's argument so that it can be sent to a worker process. Strings, numbers and paths stay unchanged.
-
-    Raises:
-        InvalidInput: The value holds something that cannot be serialized, such as an open file.
-    """
+    """Serialize an argument for a worker. Strings, numbers and paths stay unchanged."""
     if type(value) in (str, int, float, bool, type(None)) or isinstance(value, Path):
         return value
     file = io.BytesIO()
@@ -69,7 +60,7 @@ def pack(value: Any) -> Any:
 
 
 def unpack(value: Any) -> Any:
-    """Deserialize a task's argument in the worker process, and return the value that was given to :func:`pack`."""
+    """Invert :func:`pack` in the worker process."""
     if not isinstance(value, Packed):
         return value
     for name, home in value.homes.items():

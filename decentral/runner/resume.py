@@ -10,6 +10,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from decentral import files, loggers, ranks
 from decentral.config.plugins import flags
 from decentral.errors import Conflict, InvalidInput, RunWarning
@@ -46,6 +48,8 @@ from decentral.spec.build import build_setups
 from decentral.spec.hashing import fingerprints, hash_of
 from decentral.spec.input_files import require_same_inputs
 from decentral.spec.spec import Spec, load_spec, precision, validate
+
+_RESTORE_ADVICE = "Restore the original version, or start a new run."
 
 
 def resume(
@@ -100,7 +104,9 @@ def resume(
         >>> float(decentral.resume(short, stop=300.0).metrics["time_s"][0, -1])
         300.0
     """
-    callbacks, stop = as_callbacks(callback), None if stop is None else as_stop(stop)
+    callbacks = as_callbacks(callback)
+    if stop is not None:
+        stop = as_stop(stop)
     log = loggers.check_names(log)
     if isinstance(run, Result) and run.place is None:
         if log:
@@ -112,12 +118,15 @@ def resume(
             )
         return _extend_in_memory(run, stop, progress, callbacks)
     path = _folder_of(run)
-    with interruptible() as on_interrupt, locked_for_job(_require_resumable(path, stop)):
-        writer = RunWriter(path, manifest := folders.read_manifest(_require_resumable(path, stop)))
+    _require_resumable(path, stop)
+    with interruptible() as on_interrupt, locked_for_job(path):
+        _require_resumable(path, stop)  # Another process may have changed the run before it was locked.
+        manifest = folders.read_manifest(path)
+        writer = RunWriter(path, manifest)
         with (
             keeping_warnings(manifest),
             precision(manifest.get("flags", {}).get("x64") is True),
-            loggers.opened(log, path) as own,
+            loggers.opened(log, path) as open_loggers,
         ):
             spec, tuning = _unchanged_spec(writer)
             advice = how_to_continue(writer) + flags(spec.as_dict())
@@ -125,20 +134,18 @@ def resume(
                 on_interrupt(advice)
             else:
                 spec = _extend(writer, spec, stop)
-            trials = None if tuning is None else trial_setups(_as_executed(spec, manifest), tuning)
-            setups = _setups(writer, spec, is_new=stop is not None) if trials is None else []
-            simulations = _restored(writer, setups, is_new=stop is not None) if setups else None
+
+            trials = None
+            setups = []
+            simulations = None
+            if tuning is not None:
+                trials = trial_setups(_as_executed(spec, manifest), tuning)
+            else:
+                setups = _setups(writer, spec, starts_extension=stop is not None)
+                simulations = _restored(writer, setups, starts_extension=stop is not None)
+
             # Everything above only reads, so a rejected run is left as it was.
-            ranks.barrier("the resumption of a run")
-            if ranks.is_first():
-                # Every kill during a checkpoint leaves such files, which can be as large as the states.
-                for unfinished in (path / "checkpoint").glob(files.TEMPORARY):
-                    unfinished.unlink()
-            if stop is not None:
-                with files.blaming(path, "DIR", "a folder that can be written", "{error}."):
-                    ranks.on_first(lambda: folders.prepare_extension(path), "the extension of a run")
-                # The first manifest that mentions the extension must have everything that is needed to resume it.
-                manifest |= manifest_events(setups)
+            _prepare_folder(writer, setups, starts_extension=stop is not None)
             warn_of_inexact_resumption(manifest)
             mark_resumed(manifest)
             if log:
@@ -155,12 +162,31 @@ def resume(
                     if ranks.is_first():
                         (path / "summary.json").unlink(missing_ok=True)
                     write_inputs(writer, spec, setups)
-                simulations = simulations or simulations_of(setups)
+                if simulations is None:
+                    simulations = simulations_of(setups)
                 results = execute(
-                    writer, simulations, checkpoint_every_s, progress=progress, callbacks=[*own, *callbacks]
+                    writer,
+                    simulations,
+                    checkpoint_every_s,
+                    progress=progress,
+                    callbacks=[*open_loggers, *callbacks],
                 )
     finished = stored(results, path, plot=plot)
     return finished[run.place.algorithm] if isinstance(run, Result) and run.place else finished
+
+
+def _prepare_folder(writer: RunWriter, setups: Sequence[Setup], *, starts_extension: bool) -> None:
+    """Remove half-written checkpoints, and back up a run that is about to be extended."""
+    ranks.barrier("the resumption of a run")
+    if ranks.is_first():
+        # Every kill during a checkpoint leaves such files, which can be as large as the states.
+        for unfinished in (writer.path / "checkpoint").glob(files.TEMPORARY):
+            unfinished.unlink()
+    if starts_extension:
+        with files.blaming(writer.path, "DIR", "a folder that can be written", "{error}."):
+            ranks.on_first(lambda: folders.prepare_extension(writer.path), "the extension of a run")
+        # The first manifest that mentions the extension must have everything that is needed to resume it.
+        writer.manifest |= manifest_events(setups)
 
 
 def _extend_in_memory(
@@ -205,8 +231,8 @@ def _folder_of(run: Any) -> Path:
     return folders.require_run(folder)
 
 
-def _require_resumable(path: Path, stop: AnyStop | None) -> Path:
-    """Check that the run in a folder can be resumed, or extended if ``stop`` is given, and return the folder's path."""
+def _require_resumable(path: Path, stop: AnyStop | None) -> None:
+    """Check that a run can be resumed, or extended if ``stop`` is given."""
     manifest = folders.read_manifest(path)
     is_finished = manifest.get("status") == "finished"
 
@@ -242,59 +268,58 @@ def _require_resumable(path: Path, stop: AnyStop | None) -> Path:
             f"The run in {path} was interrupted before it wrote spec.toml, so there is nothing to resume. Start it again "
             "with 'decentral run SPEC --out DIR --overwrite'."
         )
-    return path
 
 
 def _unchanged_spec(writer: RunWriter) -> tuple[Spec, dict[str, Any] | None]:
-    """Load the spec (configuration) of a run that is to be resumed, after checking that its inputs have not changed.
+    """Load a run's spec, after checking that its precision, inputs and code are unchanged.
 
-    Returns:
-        A pair ``(spec, tuning)``. If the run was interrupted while its hyperparameters were being tuned, ``tuning`` holds the
-        tuning results so far, by algorithm. Otherwise it is None.
-
-    Raises:
-        InvalidInput: The precision, the spec, an input file or the user's code has changed since the run started.
+    The second result holds the tuning results so far if tuning was interrupted, and is None otherwise.
     """
-    path, manifest, tuning = writer.path, writer.manifest, None
-    x64, here = manifest.get("flags", {}).get("x64"), provenance(None)["flags"]["x64"]
-    if here != x64:
+    path = writer.path
+    manifest = writer.manifest
+    x64_before = manifest.get("flags", {}).get("x64")
+    x64_now = provenance(None)["flags"]["x64"]
+    if x64_now != x64_before:
         raise Conflict(
             "jax_enable_x64",
-            f"JAX's float64 mode is {here} now, but was {x64} when the run started. Set JAX_ENABLE_X64={int(bool(x64))}.",
-            got=here,
+            f"JAX's float64 mode is {x64_now} now, but was {x64_before} when the run started. Set JAX_ENABLE_X64={int(bool(x64_before))}.",
+            got=x64_now,
         )
-    advice = "Restore the original version, or start a new run."
     if (path / "spec.toml").is_file():
-        text_hash = hash_of(folders.read_spec(path).encode())
-        with files.blaming(path / "manifest.json", "manifest", advice=folders.DAMAGED):
-            extension = (manifest.get("extended") or [{}])[-1]
-            # An extension can be killed after it has written the manifest and before it has written the spec.
-            is_behind = manifest.get("status") != "finished" and text_hash == extension.get("spec_hash")
-        if not is_behind and text_hash != manifest.get("spec_hash"):
-            raise Conflict("spec.toml", f"The spec in {path} has been edited since the run started. {advice}")
-        spec = load_spec(path / "spec.toml")
-        if is_behind:
-            spec = validate(spec.as_dict() | {"stop": extension.get("new_stop")}, str(path))
+        spec = _load_unedited_spec(path, manifest)
+        tuning = None
     else:
         record = folders.read_json(path / "tuning.json", "tuning")
-        spec, tuning = (
-            validate(record.get("spec", {}), str(path / "tuning.json")),
-            record.get("algorithms", {}),
-        )
+        spec = validate(record.get("spec", {}), str(path / "tuning.json"))
+        tuning = record.get("algorithms", {})
     require_same_inputs(spec.as_dict(), manifest.get("input_hashes", {}))
     if fingerprints(spec).get("code_hash") != manifest.get("code_hash"):
         raise Conflict(
-            "--import", f"A module that the spec imports has been edited since the run started. {advice}"
+            "--import",
+            f"A module that the spec imports has been edited since the run started. {_RESTORE_ADVICE}",
         )
     return spec, tuning
 
 
-def _require_later(stop: AnyStop | None, earlier: AnyStop) -> None:
-    """Check that a new stopping condition (``stop``) makes a run longer than its previous one (``earlier``).
+def _load_unedited_spec(path: Path, manifest: Mapping[str, Any]) -> Spec:
+    """Load a run's ``spec.toml``, which must have the hash that the manifest records."""
+    text_hash = hash_of(folders.read_spec(path).encode())
+    with files.blaming(path / "manifest.json", "manifest", advice=folders.DAMAGED):
+        extension = (manifest.get("extended") or [{}])[-1]
+        # An extension can be killed after it has written the manifest and before it has written the spec.
+        is_behind = manifest.get("status") != "finished" and text_hash == extension.get("spec_hash")
+    if not is_behind and text_hash != manifest.get("spec_hash"):
+        raise Conflict(
+            "spec.toml", f"The spec in {path} has been edited since the run started. {_RESTORE_ADVICE}"
+        )
+    spec = load_spec(path / "spec.toml")
+    if is_behind:
+        return validate(spec.as_dict() | {"stop": extension.get("new_stop")}, str(path))
+    return spec
 
-    Raises:
-        InvalidInput: The new limit is not larger, or the two limits have different units, such as seconds and gradients.
-    """
+
+def _require_later(stop: AnyStop | None, earlier: AnyStop) -> None:
+    """Check that the new stop is later than the earlier one and has the same unit."""
     if type(stop) is not type(earlier) or dataclasses.astuple(stop) <= dataclasses.astuple(earlier):  # type: ignore[arg-type]
         raise InvalidInput(
             "stop",
@@ -304,13 +329,10 @@ def _require_later(stop: AnyStop | None, earlier: AnyStop) -> None:
 
 
 def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
-    """Return the spec (configuration) of a finished run, changed so that the run ends at the later ``stop``.
-
-    The extension is also recorded in ``writer.manifest``, with the old stop, the new stop, and the times at which metrics have
-    been recorded so far. The manifest is changed only in memory.
-    """
+    """Return the spec with a later stop, and note the extension in the manifest in memory."""
     _require_later(stop, spec.stop_object())
-    tables, results = spec.as_dict(), RunFolder(writer.path).results
+    tables = spec.as_dict()
+    results = RunFolder(writer.path).results
     with files.blaming(writer.path / "summary.json", "summary", advice=folders.DAMAGED):
         earlier = {
             name: {
@@ -322,16 +344,15 @@ def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
         }
     for name in earlier:
         # Step sizes are in spec.toml if all seeds share them. Otherwise they are derived again, and the run restarts.
-        if spec.constants_of(name) == "realized" and isinstance(
-            results[name].info.get("hyper_parameters"), dict
-        ):
+        has_shared_steps = isinstance(results[name].info.get("hyper_parameters"), dict)
+        if spec.constants_of(name) == "realized" and has_shared_steps:
             warnings.warn(
                 f"{name}: the extension keeps the step sizes in spec.toml, which follow from the events of the shorter run. "
                 "A new run with the later stop would derive its own.",
                 RunWarning,
                 stacklevel=3,
             )
-    kind = next(kind for kind, known in STOPS.items() if isinstance(stop, known))
+    kind = next(kind for kind, stop_class in STOPS.items() if isinstance(stop, stop_class))
     new_stop = {"kind": kind, **dataclasses.asdict(stop)}
     longer = validate(tables | {"stop": new_stop}, str(writer.path))
     entry = {
@@ -352,30 +373,27 @@ def _as_executed(spec: Spec, manifest: Mapping[str, Any]) -> Spec:
     return spec
 
 
-def _distinct_rows(times_s: Any) -> list[list[float]]:
-    return list(map(list, dict.fromkeys(map(tuple, times_s.tolist()))))
+def _distinct_rows(times_s: np.ndarray) -> list[list[float]]:
+    distinct = dict.fromkeys(tuple(row) for row in times_s.tolist())
+    return [list(row) for row in distinct]
 
 
-def _setups(writer: RunWriter, spec: Spec, *, is_new: bool) -> list[Setup]:
-    """Rebuild the inputs and the events of each algorithm of a run that is being resumed.
-
-    ``is_new`` distinguishes two cases:
-
-    * If it is true, a finished run is being extended to a later stop, so the events include new ones.
-    * If it is false, an interrupted run is being finished. An error is raised if the hashes of the rebuilt events differ from
-      those in the manifest.
-    """
+def _setups(writer: RunWriter, spec: Spec, *, starts_extension: bool) -> list[Setup]:
+    """Rebuild the setups. Unless an extension starts, their events must match the manifest."""
     manifest = writer.manifest
     setups = build_setups(_as_executed(spec, manifest), may_stream=spec.devices is None)
     if manifest.get("extended"):
         with files.blaming(writer.path / "manifest.json", "manifest", advice=folders.DAMAGED):
-            earlier = [manifest["extended"][-1]["algorithms"][setup.name] for setup in setups]
+            shorter_runs = [manifest["extended"][-1]["algorithms"][setup.name] for setup in setups]
             setups = [
-                extended(setup, own["record_times_s"], own)
-                for setup, own in zip(setups, earlier, strict=True)
+                extended(setup, shorter_run["record_times_s"], shorter_run)
+                for setup, shorter_run in zip(setups, shorter_runs, strict=True)
             ]
     setups = with_events(setups)
-    if not is_new and (hashes := manifest_events(setups)["trace_hash"]) != manifest.get("trace_hash"):
+    if starts_extension:
+        return setups
+    hashes = manifest_events(setups)["trace_hash"]
+    if hashes != manifest.get("trace_hash"):
         raise Conflict(
             "trace_hash",
             "The run cannot be resumed, because the installed packages now generate other events than when the run was "
@@ -385,31 +403,32 @@ def _setups(writer: RunWriter, spec: Spec, *, is_new: bool) -> list[Setup]:
     return setups
 
 
-def _restored(writer: RunWriter, setups: Sequence[Setup], *, is_new: bool) -> Iterator[Simulation]:
-    """Rebuild the simulation of each algorithm of a run that is being resumed, and return an iterator over these simulations.
+def _restored(writer: RunWriter, setups: Sequence[Setup], *, starts_extension: bool) -> Iterator[Simulation]:
+    """Restore the simulations on demand, from checkpoints or from a shorter run's final states.
 
-    The saved files are checked and the first simulation is rebuilt immediately. The others are rebuilt when they are needed.
-
-    Args:
-        writer: The writer of the run folder, which holds the saved states.
-        setups: The inputs and events of each algorithm.
-        is_new: True if a finished run is being made longer, in which case the simulations continue from its final states. False
-            if the run was interrupted, in which case they continue from their latest checkpoints.
+    The files are checked and the first simulation is restored immediately.
     """
-    path, checkpoints = writer.path, Checkpoints(writer.path / "checkpoint")
-    for file in (*(() if is_new else checkpoints.folder.glob("*.npz")), *path.glob("final_*.npz")):
+    path = writer.path
+    checkpoints = Checkpoints(path / "checkpoint")
+    if not starts_extension:
+        for file in checkpoints.folder.glob("*.npz"):
+            verify_checkpoint(file)
+    for file in path.glob("final_*.npz"):
         verify_checkpoint(file)
     if (path / "metrics.npz").exists():
         folders.read_metrics(path)
 
     def restored(setup: Setup) -> Simulation:
         simulation = Simulation(setup)
-        if (is_new or not checkpoints.restore(simulation)) and writer.manifest.get("extended"):
+        if not starts_extension and checkpoints.restore(simulation):
+            return simulation
+        if writer.manifest.get("extended"):
             file = path / f"final_{setup.name}.npz"
             continue_from(simulation, read_checkpoint(file) if file.is_file() else None)
-            earlier: Mapping[str, float] = writer.manifest.get("wall_s", {}).get(setup.name, {})
+            earlier_wall_s: Mapping[str, float] = writer.manifest.get("wall_s", {}).get(setup.name, {})
             simulation.wall_s = {
-                stage: own + earlier.get(stage, 0.0) for stage, own in simulation.wall_s.items()
+                stage: seconds + earlier_wall_s.get(stage, 0.0)
+                for stage, seconds in simulation.wall_s.items()
             }
         return simulation
 

@@ -47,23 +47,17 @@ class EventSource(Protocol):
     """
 
     def check_protocols(self, *protocols: Any) -> None:
-        """Raise :class:`InvalidInput` if this event source cannot run one of the given protocols on real processes."""
+        """Reject the protocols that cannot run on real processes."""
 
     def check(self, setups: Sequence[Setup]) -> None:
-        """Raise :class:`InvalidInput` if this event source cannot run one of the algorithms on real processes.
-
-        ``setups`` has the inputs of each algorithm's run.
-        """
+        """Reject the algorithms that cannot run on real processes."""
 
     def describe(self) -> dict[str, Any]:
-        """Return the settings with which events are measured on real processes, for the entry ``live`` of ``manifest.json``."""
+        """Return the settings for the manifest's entry ``live``."""
         ...
 
     def with_events(self, setups: Sequence[Setup], folder: Path, *, progress: bool) -> list[Setup]:
-        """Measure the events of each algorithm's run, and return copies of ``setups`` that include them.
-
-        The logs of the measurement are stored in the run folder ``folder``.
-        """
+        """Return the setups with measured events, whose logs are stored in ``folder``."""
         ...
 
 
@@ -147,8 +141,10 @@ def run(
             )
     else:
         where = "spec" if isinstance(spec, Mapping) else str(spec)
-        given = overrides if seeds is None else overrides | {"seeds": seeds}
-        spec = validate(overridden(read_tables(spec, smoke=smoke), given), where)
+        if seeds is not None:
+            overrides["seeds"] = seeds
+        tables = read_tables(spec, smoke=smoke)
+        spec = validate(overridden(tables, overrides), where)
     destination = Destination(
         out, overwrite, command_line, loggers.check_names(log), plot, checkpoint_every_s
     )
@@ -183,11 +179,16 @@ def run_spec(
             manifest["live"] = live.describe()
 
         # Nothing is written until the input is known to be valid, as far as that can be known before tuning.
-        trials = None if spec.tune is None else trial_setups(spec)
-        setups = checked_setups(spec, live) if trials is None else []
-        simulations = (
-            simulations_of(setups, tolerant=spec.survives_divergence) if setups and live is None else None
-        )
+        trials = None
+        setups = []
+        simulations = None
+        if spec.tune is not None:
+            trials = trial_setups(spec)
+        else:
+            setups = checked_setups(spec, live)
+            if live is None:
+                simulations = simulations_of(setups, tolerant=spec.survives_divergence)
+
         writer = None
         if destination is not None:
             writer = stack.enter_context(
@@ -202,7 +203,8 @@ def run_spec(
         if live is not None:
             assert writer is not None
             setups = live.with_events(setups, writer.path, progress=bool(progress))
-        simulations = simulations or simulations_of(setups, tolerant=spec.survives_divergence)
+        if simulations is None:
+            simulations = simulations_of(setups, tolerant=spec.survives_divergence)
         if writer is not None:
             write_inputs(writer, spec, setups)
             opened = stack.enter_context(loggers.opened(manifest.get("log", ()), writer.path))
@@ -227,13 +229,7 @@ def _manifest(spec: Spec, destination: Destination | None, entries: Mapping[str,
 
 
 def checked_setups(spec: Spec, live: EventSource | None = None) -> list[Setup]:
-    """Build and validate the inputs of each algorithm of a run, and return one ``Setup`` per algorithm.
-
-    Args:
-        spec: The configuration of the run.
-        live: An object that will run the workers as real processes and record their events, or None for a simulated run. In a
-            simulated run, the events are generated here and are included in the returned setups.
-    """
+    """Return the setup of each algorithm, with its events unless the run is live."""
     if live is None:
         return with_events(build_setups(spec, may_stream=spec.devices is None))
     # Without a cluster the times are those of the real machines, so it is not known which settings matter.
@@ -243,11 +239,9 @@ def checked_setups(spec: Spec, live: EventSource | None = None) -> list[Setup]:
 
 
 def simulations_of(setups: Sequence[Setup], *, tolerant: bool = False) -> Iterator[Simulation]:
-    """Return an iterator that creates the simulation of each algorithm when it is needed, which saves memory.
-
-    The first simulation is created immediately, so that invalid inputs are reported early.
-    """
+    """Create the simulations on demand, but the first one now, to report errors early."""
     later = (Simulation(setup, tolerant=tolerant) for setup in setups)
+    # Unlike a list, an exhausted iterator lets go of the first simulation.
     return itertools.chain(iter([next(later)]), later)
 
 
@@ -262,7 +256,7 @@ def how_to_continue(writer: RunWriter, when: str = "To continue") -> str:
 
 @contextlib.contextmanager
 def explaining_failures(writer: RunWriter) -> Iterator[None]:
-    """Extend the error message of a failed run with the location of its partial results or with the command to resume it."""
+    """Add to an error where the partial results are, or how to resume the run."""
     try:
         yield
     except (OSError, MemoryError, jax.errors.JaxRuntimeError) as error:
@@ -283,7 +277,7 @@ def execute(
     progress: bool | None,
     callbacks: Sequence[Callback],
 ) -> list[Result]:
-    """Run the simulations of a run's algorithms one after another, and write their results if there is a run folder."""
+    """Run the simulations in turn, and write their results if there is a run folder."""
     checkpoints = None
     if writer is not None and checkpoint_every_s is not None:
         checkpoints = Checkpoints(writer.path / "checkpoint", checkpoint_every_s)
@@ -294,7 +288,8 @@ def execute(
             result = run_to_end(simulation, progress=progress, callback=callbacks)
         else:
             result = _run_one(writer, simulation, checkpoints, progress, callbacks)
-        if simulation.tolerant and (warning := RunOutcome(simulation).warning):
+        warning = RunOutcome(simulation).warning if simulation.tolerant else None
+        if warning:
             warnings.warn(warning, stacklevel=4)
         del simulation  # Its state is freed before the next one is allocated.
         if writer is not None:
@@ -318,36 +313,34 @@ def _run_one(
     callbacks: Sequence[Callback],
 ) -> Result:
     """Run one simulation, and keep its metrics in the run folder up to date, also if it fails."""
-    outcome, written, due_s = RunOutcome(simulation), 0, 0.0
+    outcome = RunOutcome(simulation)
+    written_records = 0
+    due_s = 0.0
 
     def after_step() -> None:
-        nonlocal written, due_s
+        nonlocal written_records, due_s
         if checkpoints is not None:
             checkpoints.after_step(simulation)
-        began = time.perf_counter()
-        if (
-            len(simulation.recorded) > written and began >= due_s
-        ):  # Other processes can load the run while it is in progress.
+        began_s = time.perf_counter()
+        # Other processes can load the run while it is in progress.
+        if len(simulation.recorded) > written_records and began_s >= due_s:
             writer.write_metrics(simulation.name, outcome.metrics())
-            ended = time.perf_counter()
-            written, due_s = len(simulation.recorded), ended + max(METRICS_EVERY_S, 20 * (ended - began))
+            ended_s = time.perf_counter()
+            written_records = len(simulation.recorded)
+            due_s = ended_s + max(METRICS_EVERY_S, 20 * (ended_s - began_s))
 
     try:
         return run_to_end(simulation, progress=progress, callback=callbacks, after_step=after_step)
     except (Exception, KeyboardInterrupt):
         writer.manifest.setdefault("wall_s", {})[simulation.name] = dict(simulation.wall_s)
-        with contextlib.suppress(
-            OSError, InvalidInput
-        ):  # On a full disk, the original error is the one to report.
+        # On a full disk, the original error is the one to report.
+        with contextlib.suppress(OSError, InvalidInput):
             writer.write_metrics(simulation.name, outcome.metrics())
         raise
 
 
 def stored(results: Sequence[Result], path: Path, *, plot: bool) -> Comparison:
-    """Return a finished run's results as a ``Comparison`` that refers to the run folder ``path``.
-
-    If ``plot`` is set, the figures of the run are drawn into that folder too.
-    """
+    """Attach the results to their run folder, and draw its figures if ``plot`` is set."""
     folder = RunFolder(path)
     folder.require_current()  # This reads the manifest, so that later changes to the folder are noticed.
     placed = [dataclasses.replace(result, place=Place(folder, result.name)) for result in results]

@@ -27,13 +27,7 @@ _NOISE_VARIANCE = 0.03
 
 
 def initial_points(shape: Sequence[int], start: Index, count: int) -> list[Index]:
-    """Return the first grid points of a hyperparameter search: ``start``, and ``count - 1`` others spread over the grid.
-
-    Args:
-        shape: The number of values of each hyperparameter.
-        start: The first point, as one index into the list of values of each hyperparameter.
-        count: The number of points. Fewer are returned if the grid is smaller.
-    """
+    """Return ``start`` and up to ``count - 1`` other points that are spread over the grid."""
     spread = scipy.stats.qmc.Halton(len(shape), scramble=False).random(64 * count)[1:]
     drawn = map(tuple, (spread * shape).astype(int).tolist())
     return list(dict.fromkeys([start, *drawn, *np.ndindex(*shape)]))[:count]
@@ -42,44 +36,33 @@ def initial_points(shape: Sequence[int], start: Index, count: int) -> list[Index
 def next_batch(
     shape: Sequence[int], tried: Sequence[Index], losses: Sequence[float], count: int, *, is_last: bool
 ) -> list[Index]:
-    """Choose the grid points that a Bayesian hyperparameter search tries next.
+    """Return the untried points with the smallest lower confidence bound of the loss.
 
-    A Gaussian process is fitted to the losses so far, and the untried points with the smallest lower confidence bound are
-    returned.
-
-    Each chosen point lowers the uncertainty around it before the next is chosen (GP-BUCB: Desautels, Krause and Burdick,
-    JMLR 2014), so the points of a batch differ from each other.
-
-    Args:
-        shape: The number of values of each hyperparameter.
-        tried: The points that have been evaluated.
-        losses: The result of each tried point, where lower is better. A failed trial has the loss infinity.
-        count: The number of points. Fewer are returned if the grid is exhausted.
-        is_last: Whether this is the last batch of the search. Its points then stay near the best one, because no later batch
-            could profit from exploration.
+    Each choice lowers the uncertainty around it before the next (GP-BUCB: Desautels, Krause and Burdick,
+    JMLR 2014). The last batch explores less. A failed trial has an infinite loss.
     """
     grid = np.indices(shape).reshape(len(shape), -1).T
-    known = [int(np.ravel_multi_index(index, shape)) for index in tried]
+    visited = [int(np.ravel_multi_index(index, shape)) for index in tried]
     scores = _standardized(np.asarray(losses, float))
     scaled = grid / np.maximum(_LENGTH_SCALE * np.array(shape), 1.5)
-    exploration, chosen, mean = 0.5 if is_last else 2.0, list[Index](), None
-    for _ in range(min(count, len(grid) - len(known))):
-        across = _covariance(scaled[known], scaled)
-        solved = np.linalg.solve(across[:, known] + _NOISE_VARIANCE * np.eye(len(known)), across)
-        mean = scores @ solved if mean is None else mean
-        bound = mean - exploration * np.sqrt(np.maximum(1 - (across * solved).sum(0), 0))
-        bound[known] = np.inf
-        known.append(int(np.argmin(bound.round(9))))  # Rounding makes ties independent of the processor.
-        chosen.append(tuple(grid[known[-1]].tolist()))
+    exploration = 0.5 if is_last else 2.0
+    chosen: list[Index] = []
+    mean = None
+    for _ in range(min(count, len(grid) - len(visited))):
+        covariance = _covariance(scaled[visited], scaled)
+        weights = np.linalg.solve(covariance[:, visited] + _NOISE_VARIANCE * np.eye(len(visited)), covariance)
+        if mean is None:  # The points of this batch have no results yet, so they change only the variance.
+            mean = scores @ weights
+        variance = np.maximum(1 - (covariance * weights).sum(0), 0)
+        bound = mean - exploration * np.sqrt(variance)
+        bound[visited] = np.inf
+        visited.append(int(np.argmin(bound.round(9))))  # Rounding makes ties independent of the processor.
+        chosen.append(tuple(grid[visited[-1]].tolist()))
     return chosen
 
 
 def _standardized(losses: np.ndarray) -> np.ndarray:
-    """Convert the losses of tuning trials to scores that a Gaussian process can fit.
-
-    The losses of very poor and failed trials are clipped. The losses are then put on a log scale, and standardized to mean 0 and
-    variance 1.
-    """
+    """Clip the worst losses, take logarithms, and scale them to mean 0 and variance 1."""
     finite = losses[np.isfinite(losses)]
     if not finite.size:
         return np.zeros_like(losses)

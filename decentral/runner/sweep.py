@@ -9,7 +9,7 @@ a run folder for each of its runs.
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -101,32 +101,12 @@ def sweep(
 
 
 def run_plan(plan: SweepPlan, *, launcher: str | Launcher = "inline", progress: bool = False) -> Sweep:
-    """Compute the missing runs of a planned sweep. A failed run is reported immediately on standard error.
-
-    Args:
-        plan: The result of :func:`plan_sweep`.
-        launcher: The launcher that computes the runs, as in :func:`sweep`.
-        progress: Whether to show a progress bar.
-
-    Returns:
-        The sweep with all runs in its folder.
-
-    Raises:
-        InvalidInput: Another process is using the folder, or the launcher is invalid.
-        RunFailed: The launcher does not accept any more tasks.
-        Interrupted: Ctrl-C was pressed.
-    """
-    folder, total = plan.folder, len(plan.specs)
+    """Compute the missing runs of a plan, and return the sweep with all runs in its folder."""
+    folder = plan.folder
     if plan.before and not plan.todo and plan.record["runs"] == plan.before["runs"]:
         return Sweep.load(folder)  # This also works in a read-only folder.
-    named = [thing for spec in plan.specs.values() for thing in named_in(spec.as_dict())]
-    if launcher != "inline" and (own := {one.__name__ for one in named if one.__module__ == "__main__"}):
-        raise Conflict(
-            "launcher",
-            f"The worker processes of {launcher!r} cannot import {', '.join(sorted(own))} from a script or notebook. Move "
-            "the definition into a module and import that, or use the launcher 'inline'.",
-            got=launcher,
-        )
+    if launcher != "inline":
+        _require_importable_plugins(plan, launcher)
     with interruptible() as resume_hint, launcher_from(launcher, folder / "jobs") as (workers, at_once):
         resume_hint("To continue, repeat the same command.")
         try:
@@ -137,36 +117,60 @@ def run_plan(plan: SweepPlan, *, launcher: str | Launcher = "inline", progress: 
             ) from None
         with folders.exclusive(folder, what="a sweep"):
             _write_record(plan)
-            done, left = total - len(plan.todo), set(plan.todo)
-            layout = "{desc} {n}/{total} runs |{bar}| [{elapsed}<{remaining}]"
-            name = plan.record["name"]
-            with bar(total=total, initial=done, desc=name, bar_format=layout, shown=progress) as shown:
-                for run in _computed(plan, workers, at_once):
-                    key, where = run["id"], folder / "runs" / run["id"]
-                    if key not in left:
-                        continue
-                    left.remove(key)
-                    shown.update()
-                    resume_hint(
-                        f"{total - len(left)} of {total} runs in {folder} are done. To continue, repeat the same command."
-                    )
-                    show_warnings(key, run["set"], folders.read_manifest(where), plan.warned)
-                    if failure := status_of(where)[1]:
-                        write_line(f"failed: run {key} ({label_of(run['set'])}): {failure['message']}")
+            _compute_and_report(plan, workers, at_once, resume_hint, progress)
             shutil.rmtree(folder / "checkpoint", ignore_errors=True)
-    found = Sweep.load(folder)
-    if not found.having("failed"):  # Otherwise the job logs are kept, because they may show the cause.
+    completed = Sweep.load(folder)
+    if not completed.having("failed"):  # Otherwise the job logs are kept, because they may show the cause.
         shutil.rmtree(folder / "jobs", ignore_errors=True)
-    return found
+    return completed
+
+
+def _require_importable_plugins(plan: SweepPlan, launcher: str | Launcher) -> None:
+    plugins = [plugin for spec in plan.specs.values() for plugin in named_in(spec.as_dict())]
+    in_script = {plugin.__name__ for plugin in plugins if plugin.__module__ == "__main__"}
+    if in_script:
+        raise Conflict(
+            "launcher",
+            f"The worker processes of {launcher!r} cannot import {', '.join(sorted(in_script))} from a script or notebook. Move "
+            "the definition into a module and import that, or use the launcher 'inline'.",
+            got=launcher,
+        )
+
+
+def _compute_and_report(
+    plan: SweepPlan, launcher: Launcher, at_once: float, resume_hint: Callable[[str], None], progress: bool
+) -> None:
+    """Compute the runs, and show the progress, warnings and failure of each as it ends."""
+    total = len(plan.specs)
+    remaining = set(plan.todo)
+    with bar(
+        total=total,
+        initial=total - len(remaining),
+        desc=plan.record["name"],
+        bar_format="{desc} {n}/{total} runs |{bar}| [{elapsed}<{remaining}]",
+        shown=progress,
+    ) as progress_bar:
+        for run in _computed(plan, launcher, at_once):
+            run_id = run["id"]
+            if run_id not in remaining:
+                continue
+            remaining.remove(run_id)
+            progress_bar.update()
+            done = total - len(remaining)
+            resume_hint(
+                f"{done} of {total} runs in {plan.folder} are done. To continue, repeat the same command."
+            )
+            run_folder = plan.folder / "runs" / run_id
+            show_warnings(run_id, run["set"], folders.read_manifest(run_folder), plan.warned)
+            _, failure = status_of(run_folder)
+            if failure:
+                write_line(f"failed: run {run_id} ({label_of(run['set'])}): {failure['message']}")
 
 
 def _write_record(plan: SweepPlan) -> None:
-    """Update ``sweep.json``, and delete the folders of the failed runs that are to be retried.
-
-    Raises:
-        InvalidInput: Another process has changed the sweep since it was planned.
-    """
-    if (read(plan.folder) if is_sweep(plan.folder) else None) != plan.before:
+    """Update ``sweep.json``, and delete the folders of the failed runs that are to be retried."""
+    current = read(plan.folder) if is_sweep(plan.folder) else None
+    if current != plan.before:
         message = (
             f"Another process changed the sweep in {plan.folder} while this one was starting. Try again."
         )
@@ -178,23 +182,21 @@ def _write_record(plan: SweepPlan) -> None:
 
 
 def _computed(plan: SweepPlan, launcher: Launcher, at_once: float) -> Iterator[dict[str, Any]]:
-    """Compute the unfinished runs of a sweep, and yield each run's entry in ``sweep.json`` when the run has ended.
-
-    The runs are submitted to ``launcher`` in groups, with at most ``at_once`` groups at a time. If the process of a group dies,
-    its unfinished runs are tried again one by one. Runs that fail are yielded too.
-    """
-    folder, runs = plan.folder, plan.record["runs"]
-    place, newest = str(folder.absolute()), max(run["group"] for run in runs)
-    tasks = {run["group"]: (place, run["group"]) for run in runs if run["id"] in plan.todo}
+    """Submit the groups, and yield each run's entry in ``sweep.json`` once it has ended."""
+    folder = plan.folder
+    runs = plan.record["runs"]
+    sweep_dir = str(folder.absolute())
+    newest_group = max(run["group"] for run in runs)
+    tasks = {run["group"]: (sweep_dir, run["group"]) for run in runs if run["id"] in plan.todo}
     for group, result in run_tasks(launcher, at_once, f"{__name__}:run_group", tasks):
         members = [run for run in runs if run["group"] == group]
         missing = [run for run in members if status_of(folder / "runs" / run["id"])[0] == "missing"]
-        if (
-            result.died and len(members) > 1
-        ):  # A single run may be the cause, so each is retried as a separate task.
+        if result.died and len(members) > 1:
+            # A single run may be the cause, so each is retried as a separate task.
             for run in missing:
-                newest += 1
-                run["group"], tasks[newest] = newest, (place, newest)
+                newest_group += 1
+                run["group"] = newest_group
+                tasks[newest_group] = (sweep_dir, newest_group)
             folders.write_json(folder / FILE, plan.record)
             members = [run for run in members if run not in missing]
         else:
@@ -207,24 +209,14 @@ def _computed(plan: SweepPlan, launcher: Launcher, at_once: float) -> Iterator[d
 
 
 def run_group(sweep_dir: str, group: int) -> None:
-    """Compute the unfinished runs in one group of a sweep, and write their folders.
-
-    A group is a set of runs that are computed together. This function is the task that launchers execute.
-
-    Args:
-        sweep_dir: The sweep folder.
-        group: The number of the group in ``sweep.json``.
-
-    Raises:
-        InvalidInput: The folder does not hold a sweep.
-    """
+    """Compute and write the unfinished runs of one group. Launchers execute this task."""
     ranks.require_one_process("A task of a sweep")
     folder = Path(sweep_dir)
     # The lock is needed because a scheduler may consider a slow worker dead and start its task a second time.
     with folders.exclusive(folder, what="a group", lock=f"group_{group}", wait=True):
         record = read(folder)
-        runs = {run["id"]: run["set"] for run in record["runs"] if run["group"] == group}
-        missing = [key for key in runs if status_of(folder / "runs" / key)[0] == "missing"]
+        points = {run["id"]: run["set"] for run in record["runs"] if run["group"] == group}
+        missing = [run_id for run_id in points if status_of(folder / "runs" / run_id)[0] == "missing"]
         if missing:
-            specs = {key: validate(changed(record["source"], point)) for key, point in runs.items()}
+            specs = {run_id: validate(changed(record["source"], point)) for run_id, point in points.items()}
             run_together(specs, folder / "runs", missing, record["provenance"].get("command_line"))

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import os
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -68,20 +68,29 @@ class SweepPlan:
     warned: dict[type, set[str]] = field(repr=False)
 
     def table(self) -> str:
-        """Return a text table of the requested runs with their expected events, memory and status, followed by the totals."""
-        given, rows, events = {run["id"]: run["set"] for run in self.record["runs"]}, {}, 0.0
-        for key in self.specs:
-            rows[key] = {name.removeprefix("algorithm."): str(value) for name, value in given[key].items()}
-            if sizes := self.sizes.get(key):
-                own = sum(size.events for size in sizes.values())
-                memory = max(size.memory_bytes for size in sizes.values())
-                events += own * (key in self.todo)
-                rows[key] |= {"events": float(f"{own:.3g}"), "memory": f"{memory / 2**20:,.1f} MiB"}
-            rows[key]["status"] = "to do" if key in self.todo else self.status[key]
-        status, tuned = list(self.status.values()), any(spec.tune for spec in self.specs.values())
+        """Return a table of the requested runs with their sizes and status."""
+        points = {run["id"]: run["set"] for run in self.record["runs"]}
+        rows = {}
+        events_to_do = 0.0
+        for run_id in self.specs:
+            row: dict[str, str | float] = {
+                key.removeprefix("algorithm."): str(value) for key, value in points[run_id].items()
+            }
+            sizes = self.sizes.get(run_id)
+            if sizes:
+                events = sum(size.events for size in sizes.values())
+                memory_bytes = max(size.memory_bytes for size in sizes.values())
+                row["events"] = float(f"{events:.3g}")
+                row["memory"] = f"{memory_bytes / 2**20:,.1f} MiB"
+                if run_id in self.todo:
+                    events_to_do += events
+            row["status"] = "to do" if run_id in self.todo else self.status[run_id]
+            rows[run_id] = row
+        status = list(self.status.values())
+        caveat = ", not counting tuning" if any(spec.tune for spec in self.specs.values()) else ""
         return comparison_table(rows, first="run") + (
             f"{len(status)} runs: {status.count('finished')} finished, {status.count('failed')} failed, {len(self.todo)} to do "
-            f"({events:,.0f} expected events{', not counting tuning' * tuned})\n"
+            f"({events_to_do:,.0f} expected events{caveat})\n"
         )
 
 
@@ -97,83 +106,124 @@ def plan_sweep(
     retry: bool = False,
     command_line: list[str] | None = None,
 ) -> SweepPlan:
-    """Validate a sweep and determine which of its runs must be computed. Nothing is run or written.
-
-    The arguments are those of :func:`sweep`. In addition, ``command_line`` is the command to record in the manifests.
-
-    Raises:
-        InvalidInput: A setting is invalid, or the folder holds something other than this sweep.
-    """
+    """Validate a sweep and find the runs to compute, without running or writing anything."""
     ranks.require_one_process("A sweep")
-    tables = read_tables(source, smoke=smoke) | ({} if seeds is None else {"seeds": seeds})
+    tables = read_tables(source, smoke=smoke)
+    if seeds is not None:
+        tables["seeds"] = seeds
     seed = tables.get("seed", 0)
-    seed = seed if isinstance(seed, int) and seed >= 0 else 0  # An invalid seed is reported below.
-    chosen = points_of(axes or {}, listed=points, draws=draws, seed=seed)
+    if not isinstance(seed, int) or seed < 0:
+        seed = 0  # The validation of each run reports the invalid seed.
+    requested = points_of(axes or {}, listed=points, draws=draws, seed=seed)
     folder = Path(out) if out is not None else Path("runs") / f"{tables.get('name')}-sweep"
     before = _record_of(folder, tables)
-    known = {run["id"]: run["group"] for run in before["runs"]} if before else {}
-    specs, given, status = dict[str, Spec](), dict[str, Point](), dict[str, str]()
-    sizes, shared, warned = dict[str, dict[str, Size]](), Shared(), dict[type, set[str]]()
-    wrong: dict[str, list[Point]] = {}
-    for point in chosen:
+    earlier_runs = before["runs"] if before else []
+    earlier_groups = {run["id"]: run["group"] for run in earlier_runs}
+
+    where = "spec" if isinstance(source, Mapping) else str(source)
+    runs = _check_runs(tables, requested, folder, earlier_groups, where)
+    _warn_of_measurements(runs.specs)
+    new_specs = {run_id: spec for run_id, spec in runs.specs.items() if run_id not in earlier_groups}
+    new_groups = _groups(new_specs, runs.sizes, earlier_groups)
+
+    if points is not None:
+        search = "list"
+    elif draws is not None:
+        search = "random"
+    else:
+        search = "grid"
+    record = {
+        "name": next(iter(runs.specs.values())).name,
+        "source": tables,
+        "search": search,
+        "provenance": before["provenance"] if before else provenance(command_line, device=False),
+        "runs": _run_entries(earlier_runs, runs.points, new_groups),
+    }
+    to_compute = ("missing", "failed") if retry else ("missing",)
+    todo = tuple(run_id for run_id, status in runs.status.items() if status in to_compute)
+    return SweepPlan(folder, record, before, runs.specs, runs.sizes, runs.status, todo, runs.warned)
+
+
+@dataclass
+class _CheckedRuns:
+    """The distinct runs of a request. The fields are as in :class:`SweepPlan`."""
+
+    points: dict[str, Point] = field(default_factory=dict)
+    specs: dict[str, Spec] = field(default_factory=dict)
+    status: dict[str, str] = field(default_factory=dict)
+    sizes: dict[str, dict[str, Size]] = field(default_factory=dict)
+    warned: dict[type, set[str]] = field(default_factory=dict)
+
+
+def _check_runs(
+    tables: Mapping[str, Any], points: Sequence[Point], folder: Path, earlier_ids: Container[str], where: str
+) -> _CheckedRuns:
+    """Validate the spec at every point, and estimate the sizes of new and unfinished runs."""
+    runs = _CheckedRuns()
+    shared = Shared()
+    points_by_error: dict[str, list[Point]] = {}
+    for point in points:
         try:
             at_point = changed(tables, point)
             check_not_tuned(at_point, point)
             spec = validate(at_point)
-            key = source_hash(spec)[:ID_DIGITS]
-            if key in specs:  # Two points describe the same run.
+            run_id = source_hash(spec)[:ID_DIGITS]
+            if run_id in runs.specs:  # Two points describe the same run.
                 continue
-            specs[key], given[key], (status[key], _) = spec, point, status_of(folder / "runs" / key)
-            if key not in known or status[key] != "finished":
+            runs.status[run_id], _ = status_of(folder / "runs" / run_id)
+            runs.specs[run_id] = spec
+            runs.points[run_id] = point
+            if run_id not in earlier_ids or runs.status[run_id] != "finished":
                 captured: dict[str, Any] = {}
                 with keeping_warnings(captured, aloud=False), precision(spec):
-                    # As in a single run, events are streamed except during tuning and on several devices.
-                    stream = spec.devices is None and spec.tune is None
-                    setups = build_setups(_first_trial(spec), shared, may_stream=stream, dry=True)
-                sizes[key] = {setup.name: setup.size for setup in setups if setup.size}
-                show_warnings(key, point, captured, warned)
+                    runs.sizes[run_id] = _sizes(spec, shared)
+                show_warnings(run_id, point, captured, runs.warned)
         except InvalidInput as error:
             for message in getattr(error, "problems", [str(error)]):
-                wrong.setdefault(message, []).append(point)
-    if wrong:
-        problems = [
-            message if len(points) == len(chosen) else f"{message} (In the run with {label_of(points[0])}.)"
-            for message, points in wrong.items()
-        ]
-        more = [f"and {len(wrong) - SHOWN} more"] if len(wrong) > SHOWN else []
-        raise InvalidInputs("spec" if isinstance(source, Mapping) else str(source), problems[:SHOWN] + more)
-    _warn_of_measurements(specs)
-    groups = _groups({key: spec for key, spec in specs.items() if key not in known}, sizes, known)
+                points_by_error.setdefault(message, []).append(point)
+    if points_by_error:
+        raise InvalidInputs(where, _error_messages(points_by_error, len(points)))
+    return runs
+
+
+def _sizes(spec: Spec, shared: Shared) -> dict[str, Size]:
+    """Return the expected events and memory of each algorithm."""
+    # As in a single run, events are streamed except during tuning and on several devices.
+    may_stream = spec.devices is None and spec.tune is None
+    setups = build_setups(_first_trial(spec), shared, may_stream=may_stream, dry=True)
+    return {setup.name: setup.size for setup in setups if setup.size}
+
+
+def _error_messages(points_by_error: Mapping[str, list[Point]], total_points: int) -> list[str]:
+    """Return the first errors, each with an example run unless it concerns all runs."""
+    messages = []
+    for message, points in points_by_error.items():
+        if len(points) != total_points:
+            message += f" (In the run with {label_of(points[0])}.)"
+        messages.append(message)
+    if len(messages) > SHOWN:
+        return [*messages[:SHOWN], f"and {len(messages) - SHOWN} more"]
+    return messages
+
+
+def _run_entries(
+    earlier_runs: Sequence[dict[str, Any]], points: Mapping[str, Point], new_groups: dict[str, int]
+) -> list[dict[str, Any]]:
+    """Return the runs for ``sweep.json``: the earlier ones, followed by the new ones."""
     # If the same settings now have another hash, because an input file or the user's code has changed, the old run is replaced.
-    new_settings = {_point_key(given[key]) for key in groups}
-    runs = {
-        run["id"]: run
-        for run in (before["runs"] if before else [])
-        if _point_key(run["set"]) not in new_settings
-    }
-    runs |= {
-        key: {"id": key, "set": given[key], "group": (known | groups)[key]}
-        for key in specs
-        if key not in runs
-    }
-    record = {
-        "name": next(iter(specs.values())).name,
-        "source": tables,
-        "search": "list" if points is not None else "grid" if draws is None else "random",
-        "provenance": before["provenance"] if before else provenance(command_line, device=False),
-        "runs": list(runs.values()),
-    }
-    again = ("missing", "failed") if retry else ("missing",)
-    todo = tuple(key for key in specs if status[key] in again)
-    return SweepPlan(folder, record, before, specs, sizes, status, todo, warned)
+    new_settings = {_point_key(points[run_id]) for run_id in new_groups}
+    entries = {run["id"]: run for run in earlier_runs if _point_key(run["set"]) not in new_settings}
+    groups = {run["id"]: run["group"] for run in earlier_runs} | new_groups
+    for run_id, point in points.items():
+        if run_id not in entries:
+            entries[run_id] = {"id": run_id, "set": point, "group": groups[run_id]}
+    return list(entries.values())
 
 
 def _warn_of_measurements(specs: Mapping[str, Spec]) -> None:
-    """Warn if several runs of a sweep would each measure the wall time of a gradient on this machine.
-
-    Their simulated times would then differ by measurement noise, which distorts their comparison.
-    """
-    computes = [cluster.compute for spec in specs.values() if (cluster := spec.cluster_object())]
+    """Warn if several runs would each measure the time of a gradient."""
+    clusters = [spec.cluster_object() for spec in specs.values()]
+    computes = [cluster.compute for cluster in clusters if cluster]
     if sum(isinstance(compute, MeasuredTime) and compute.needs_problem for compute in computes) > 1:
         warnings.warn(
             "The runs of this sweep measure the time of a gradient separately, so their simulated times differ by timing "
@@ -183,10 +233,7 @@ def _warn_of_measurements(specs: Mapping[str, Spec]) -> None:
 
 
 def _first_trial(spec: Spec) -> Spec:
-    """Return a copy of a spec in which every hyperparameter that is to be tuned has the first value of its grid.
-
-    The copy can be validated and sized before tuning, even if the original leaves these hyperparameters unset.
-    """
+    """Set each tuned hyperparameter to its first value, so that the spec can be sized."""
     first = {name: {key: values[0] for key, values in grid.items()} for name, grid in spec.grids().items()}
     return spec.at(first) if first else spec
 
@@ -200,46 +247,36 @@ def _point_key(point: Point) -> str:
     return json.dumps(point, sort_keys=True, default=str)
 
 
-def show_warnings(key: str, point: Point, manifest: Mapping[str, Any], warned: dict[type, set[str]]) -> None:
-    """Show the user the warnings that one run of a sweep has saved in its ``manifest.json``.
-
-    A warning is skipped if it repeats one that was already shown, apart from the numbers in its text. Only a limited number of
-    warnings of each class are shown.
-
-    Args:
-        key: The id of the run.
-        point: The settings that the sweep has chosen for this run. They appear in the warning, together with the id.
-        manifest: The contents of the run's ``manifest.json``.
-        warned: The texts that were already shown, by warning class. It is updated in place.
-    """
+def show_warnings(
+    run_id: str, point: Point, manifest: Mapping[str, Any], warned: dict[type, set[str]]
+) -> None:
+    """Show a run's warnings, unless ``warned`` has them already with other numbers."""
     for text in manifest.get("warnings", []):
         category = WARNING_KINDS.get(str(manifest.get("warning_kinds", {}).get(text)), UserWarning)
         # Each class has its own limit, so that many warnings of a class that the user has filtered out cannot hide the others.
-        same = warned.setdefault(category, set())
-        if without_numbers(text) not in same and len(same) <= SHOWN:
+        shown = warned.setdefault(category, set())
+        if without_numbers(text) not in shown and len(shown) <= SHOWN:
             more = "Further warnings are not shown. They are listed in the manifest.json of each run."
-            message = f"run {key} ({label_of(point)}): {text}" if len(same) < SHOWN else more
-            warnings.warn(message, category, stacklevel=3)
-            same.add(without_numbers(text))
+            message = f"run {run_id} ({label_of(point)}): {text}" if len(shown) < SHOWN else more
+            warnings.warn(message, category, stacklevel=4)
+            shown.add(without_numbers(text))
 
 
 def _record_of(folder: Path, tables: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the contents of a folder's ``sweep.json``, or None if the folder is new or empty.
-
-    Raises:
-        InvalidInput: The folder holds other files, or a sweep of a different spec.
-    """
+    """Return the contents of a folder's ``sweep.json``, or None if the folder is new or empty."""
     if not is_sweep(folder):
         if os.path.exists(folder) and (not folder.is_dir() or any(folder.iterdir())):
             message = f"{folder} already exists and does not hold a sweep. Choose a new or empty folder."
             raise Conflict("--out", message, got=str(folder))
         return None
     record = read(folder)
-    then, now = record["source"], json.loads(json.dumps(tables, default=str))
-    if other := [key for key in dict.fromkeys([*then, *now]) if then.get(key) != now.get(key)]:
+    stored = record["source"]
+    requested = json.loads(json.dumps(tables, default=str))
+    differing = [key for key in stored | requested if stored.get(key) != requested.get(key)]
+    if differing:
         raise Conflict(
             "--out",
-            f"{folder} holds a sweep whose spec differs from this one in {', '.join(other)}. Choose another folder, or keep "
+            f"{folder} holds a sweep whose spec differs from this one in {', '.join(differing)}. Choose another folder, or keep "
             "the original spec and change its keys with --set.",
             got=str(folder),
         )
@@ -247,33 +284,30 @@ def _record_of(folder: Path, tables: Mapping[str, Any]) -> dict[str, Any] | None
 
 
 def _groups(
-    specs: Mapping[str, Spec], sizes: Mapping[str, Mapping[str, Size]], known: Mapping[str, int]
+    specs: Mapping[str, Spec], sizes: Mapping[str, Mapping[str, Size]], earlier_groups: Mapping[str, int]
 ) -> dict[str, int]:
-    """Assign the new runs of a sweep to groups that are computed together, and return each run's group number by its id.
-
-    A group holds only runs that can be batched in one simulation. Such runs are added to a group in order. A new group is started
-    when the next run would exceed the limit on the number of runs, the number of events or the memory.
-    """
+    """Assign new runs to groups of one shape and limited size, and return the groups by run id."""
     groups: dict[str, int] = {}
-    last: dict[
-        str, tuple[int, float]
-    ] = {}  # For each shape, its newest group and the fraction of it that is used.
-    number = max(known.values(), default=-1)
-    for key, spec in specs.items():
-        events = sum(size.events for size in sizes[key].values())
-        memory_bytes = max(size.memory_bytes for size in sizes[key].values())
+    open_groups: dict[str, int] = {}  # The newest group of each shape.
+    used_share: dict[int, float] = {}
+    newest_group = max(earlier_groups.values(), default=-1)
+    for run_id, spec in specs.items():
+        events = sum(size.events for size in sizes[run_id].values())
+        memory_bytes = max(size.memory_bytes for size in sizes[run_id].values())
         share = max(1 / GROUP_RUNS, events / GROUP_EVENTS, memory_bytes / GROUP_BYTES)
-        shape = _shape_of(spec) or key
-        group, full = last.get(shape, (0, 1.0))
-        if full + share > 1:
-            number += 1
-            group, full = number, 0.0
-        groups[key], last[shape] = group, (group, full + share)
+        shape = _shape_of(spec) or run_id
+        if shape not in open_groups or used_share[open_groups[shape]] + share > 1:
+            newest_group += 1
+            open_groups[shape] = newest_group
+            used_share[newest_group] = 0.0
+        group = open_groups[shape]
+        used_share[group] += share
+        groups[run_id] = group
     return groups
 
 
 def _shape_of(spec: Spec) -> str | None:
-    """Return a key that is equal for runs that may be batched together, or None if the run must be computed separately."""
+    """Return a key that runs share if they may be batched, or None if this one may not."""
     tables = spec.as_dict()
     if spec.tune is not None or spec.record.events is not None or "devices" in tables:
         return None

@@ -35,46 +35,29 @@ from decentral.trace.trace import Trace
 
 
 def step_size_origins(spec: Spec, setups: Sequence[Setup]) -> dict[str, str]:
-    """Return the origin of each algorithm's step sizes, by algorithm name.
-
-    The origin is ``"tuned"`` (a hyperparameter search), ``"theory"`` (derived automatically) or ``"given"`` (set in the spec).
-    """
+    """Return the origin of each algorithm's step sizes, by algorithm name."""
     tuned = spec.grids()
-    return {
-        setup.name: "tuned"
-        if setup.name in tuned
-        else "theory"
-        if _uses_theory(setup.given, setup.algorithms[0])
-        else "given"
-        for setup in setups
-    }
+    origins = {}
+    for setup in setups:
+        if setup.name in tuned:
+            origins[setup.name] = "tuned"
+        elif _uses_theory(setup.given, setup.algorithms[0]):
+            origins[setup.name] = "theory"
+        else:
+            origins[setup.name] = "given"
+    return origins
 
 
 def with_measurement(spec: Spec, setup: Setup) -> Spec:
-    """Store the measured time per gradient in a run's configuration, so that it does not have to be measured again.
-
-    The user can let the simulator time a real gradient on this machine, and use that as the compute time of the simulated
-    workers.
-
-    Args:
-        spec: The run's configuration.
-        setup: The prepared run of one algorithm, whose cluster holds the measurement.
-
-    Returns:
-        A copy of ``spec`` with the measurement in its ``[cluster]`` table, or ``spec`` itself if nothing was measured.
-    """
-    if setup.cluster is None or not isinstance(compute := setup.cluster.compute, MeasuredTime):
+    """Store a measured gradient time in the spec, so that it is not measured again."""
+    if setup.cluster is None or not isinstance(setup.cluster.compute, MeasuredTime):
         return spec
-    table = {"kind": "measured", **dataclasses.asdict(compute)}
+    table = {"kind": "measured", **dataclasses.asdict(setup.cluster.compute)}
     return dataclasses.replace(spec, cluster=dataclasses.replace(spec.cluster, compute=table))
 
 
 def resolved_toml(spec: Spec, setups: Sequence[Setup]) -> bytes:
-    """Return the content of the file ``spec.toml``, which records a run's configuration in its output folder.
-
-    The content is the user's spec with two additions. One is the duration of a gradient, if it was measured. The other is each
-    derived step size that is the same for all seeds.
-    """
+    """Return ``spec.toml``, with any measurement and the step sizes that all seeds share."""
     import tomli_w
 
     tables = with_measurement(spec, setups[0]).as_dict()
@@ -86,14 +69,7 @@ def resolved_toml(spec: Spec, setups: Sequence[Setup]) -> bytes:
 
 
 def _uses_theory(given: Algorithm, resolved: Algorithm) -> bool:
-    """Return whether an algorithm's step sizes were derived from theory, because the user left them unset.
-
-    If the algorithm has an optimizer, only the optimizer's learning rate is considered. Otherwise, any hyperparameter counts.
-
-    Args:
-        given: The algorithm as the user specified it.
-        resolved: The same algorithm after its unset hyperparameters were filled in.
-    """
+    """Return whether step sizes were derived from theory because the user left them unset."""
     optimizer = getattr(given, "optimizer", None)
     if optimizer is not None:
         return as_optimizer(optimizer).needs_learning_rate
@@ -102,7 +78,7 @@ def _uses_theory(given: Algorithm, resolved: Algorithm) -> bool:
 
 
 class Shared:
-    """A cache of communication graphs and problems, so that runs with the same settings build each of them only once."""
+    """A cache of graphs and problems for runs with the same settings."""
 
     def __init__(self) -> None:
         self._built: dict[Any, Any] = {}
@@ -121,10 +97,7 @@ class Shared:
         return self.built(key, lambda: build(seed))
 
     def built(self, key: Any, build: Callable[[], Any]) -> Any:
-        """Call ``build()`` the first time that ``key`` is requested, and return the cached result afterwards.
-
-        Any warnings that ``build()`` issued are repeated on every request.
-        """
+        """Return the cached result of ``build()``, and repeat the warnings that it issued."""
         if key not in self._built:
             with warnings.catch_warnings(record=True) as caught:
                 warnings.simplefilter("always")
@@ -137,8 +110,8 @@ class Shared:
                         "Use fewer workers or a smaller problem.",
                     ) from None
         built, caught = self._built[key]
-        for one in caught:  # Every run that uses the object gets its warnings.
-            warnings.warn(one.message, stacklevel=4)
+        for warning in caught:  # Every run that uses the object gets its warnings.
+            warnings.warn(warning.message, stacklevel=4)
         return built
 
 
@@ -150,55 +123,24 @@ def build_setups(
     dry: bool = False,
     check_unused: bool = True,
 ) -> list[Setup]:
-    """Prepare the run of every algorithm in a spec (a run's configuration), and return one ``Setup`` per algorithm.
+    """Return one ``Setup`` per algorithm, without events, or raise all errors together.
 
-    A ``Setup`` holds the communication graphs, the problems and the final step sizes of all seeds. It does not yet hold the run's
-    events (gradients and exchanges), which are generated later.
-
-    Args:
-        spec: The spec.
-        shared: A cache of graphs and problems, so that several specs can reuse them.
-        may_stream: Whether the events may be generated in chunks instead of being stored, which needs less memory.
-        dry: Whether to build only the first seed's graph and problem, and reuse them for all seeds. Such setups serve to check
-            the spec and estimate its memory, but must not be run.
-        check_unused: Whether to warn of settings that have no effect.
-
-    Raises:
-        InvalidInputs: Parts of the spec do not fit together, or a run does not fit into memory. The error lists every such fault.
+    With ``dry``, all seeds reuse the first seed's graph and problem. Such setups serve to check the spec
+    and to estimate its memory, but must not be run.
     """
-    shared, algorithms, protocols = shared or Shared(), spec.algorithms(), spec.protocols()
-    _all(spec, {"": [partial(_check_size, spec, may_stream)]})
-
-    def builders(seed: int) -> list[Callable[[], Any]]:
-        return [partial(build, spec, seed) for build in (shared.topology, shared.problem)]
-
-    built = _all(spec, {"": builders(spec.seed)})
-    objective, data_sets = built[1], spec.seeds if spec.drawn_per_seed("problem") else 1
-    data = {f"the data of {data_sets:,} seeds": 2.0 * data_sets * size_of(objective.shards)}
-    _all(
-        spec,
-        {
-            "": [
-                partial(
-                    require_memory,
-                    data,
-                    "Use fewer seeds, or give all of them the same data with problem.seed.",
-                )
-            ]
-        },
-    )
-    if dry:
-        built *= spec.seeds
-    else:
-        built += _all(spec, {f"seed {seed}: ": builders(seed) for seed in spec.seed_list[1:]})
-
+    shared = shared or Shared()
+    algorithms = spec.algorithms()
+    protocols = spec.protocols()
+    _call_all(spec, {"": [partial(_check_size, spec, may_stream)]})
+    data_sets = spec.seeds if spec.drawn_per_seed("problem") else 1
+    topologies, problems = _topologies_and_problems(spec, shared, data_sets, dry)
     grids = spec.grids()
 
     def checked(name: str) -> Setup:
         setup = make_setup(
             name,
-            built[1::2],
-            built[::2],
+            problems,
+            topologies,
             algorithms[name],
             protocols[name],
             cluster=spec.cluster_object(),
@@ -213,11 +155,11 @@ def build_setups(
             initial=spec.initial_params(),
             tuned={key: spec.value_of(name, key) for key in grids.get(name, ())},
         )
-        check_update(objective, setup.algorithms[0])
+        check_update(problems[0], setup.algorithms[0])
         return setup
 
-    setups = _all(spec, {f"algorithm {name}: ": [partial(checked, name)] for name in algorithms})
-    _all(spec, {"": [partial(_check_metrics, spec, shared, setup) for setup in setups]})
+    setups = _call_all(spec, {f"algorithm {name}: ": [partial(checked, name)] for name in algorithms})
+    _call_all(spec, {"": [partial(_check_metrics, spec, shared, setup) for setup in setups]})
     if check_unused:
         warn_of_unused(
             [
@@ -228,31 +170,37 @@ def build_setups(
     return setups
 
 
+def _topologies_and_problems(
+    spec: Spec, shared: Shared, data_sets: int, dry: bool
+) -> tuple[list[Topology | DirectedTopology], list[Problem]]:
+    """Build each seed's graph and problem, if the first seed shows that the data will fit."""
+
+    def builders(seed: int) -> list[Callable[[], Any]]:
+        return [partial(shared.topology, spec, seed), partial(shared.problem, spec, seed)]
+
+    topology, problem = _call_all(spec, {"": builders(spec.seed)})
+    data_bytes = {f"the data of {data_sets:,} seeds": 2.0 * data_sets * size_of(problem.shards)}
+    advice = "Use fewer seeds, or give all of them the same data with problem.seed."
+    _call_all(spec, {"": [partial(require_memory, data_bytes, advice)]})
+    if dry:
+        return [topology] * spec.seeds, [problem] * spec.seeds
+    alternating = _call_all(spec, {f"seed {seed}: ": builders(seed) for seed in spec.seed_list[1:]})
+    return [topology, *alternating[::2]], [problem, *alternating[1::2]]
+
+
 def _settings(table: Any, setup: Setup) -> dict[str, Any]:
-    """Collect the cluster, the protocol and the algorithm of a run, for the check that warns about settings without effect.
-
-    Args:
-        table: The algorithm's table in the run's configuration.
-        setup: The prepared run of this algorithm.
-
-    Returns:
-        A dictionary with the three objects. Each key is the object's dotted path in the configuration, such as ``"cluster"`` or
-        ``"algorithm.gossip"``, so that a warning can point to it.
-    """
+    """Return a run's cluster, protocol and algorithm by their dotted keys in the spec."""
     algorithm = f"algorithm.{setup.name.partition(' (')[0]}"  # The name of a tuning trial starts with its algorithm's.
     protocol = "protocol" if table.protocol is None else f"{algorithm}.protocol"
     return {"cluster": setup.cluster, protocol: setup.protocol, algorithm: setup.given}
 
 
 def _check_size(spec: Spec, may_stream: bool) -> None:
-    """Raise an error if the events of a run would not fit into memory.
-
-    This early check runs before the communication graph and the problem are built.
-    """
-    stop, cluster = spec.stop_object(), spec.cluster_object()
-    if not isinstance(stop, Stop) or (
-        cluster is not None and (cluster.hardware or cluster.compute.needs_problem)
-    ):
+    """Check that the events can fit into memory, before the graph and problem are built."""
+    stop = spec.stop_object()
+    cluster = spec.cluster_object()
+    times_need_problem = cluster is not None and (cluster.hardware or cluster.compute.needs_problem)
+    if not isinstance(stop, Stop) or times_need_problem:
         return  # The number of events depends on the problem, and is checked with it.
     pair = named("path", n=2)  # Its event rates per worker are a lower bound on those of the real graph.
     for name, algorithm in spec.algorithms().items():
@@ -263,44 +211,43 @@ def _check_size(spec: Spec, may_stream: bool) -> None:
         except InvalidInput:
             continue  # The protocol may need more than two workers. Real errors are reported with the real graph.
         check_memory(
-            protocol, stop, spec.record_object(), environment, replicas=spec.seeds, may_stream=may_stream,
+            protocol,
+            stop,
+            spec.record_object(),
+            environment,
+            replicas=spec.seeds,
+            may_stream=may_stream,
             n=spec.topology.n,
-        )  # fmt: skip
+        )
 
 
 def _check_metrics(spec: Spec, shared: Shared, setup: Setup) -> None:
-    """Raise an error before a run starts if its configuration names a metric that the run will not record.
-
-    The check covers the metric that has a target value (``record.target_metric``) and the metric that ranks the tuning trials
-    (``tune.metric``).
-
-    Args:
-        spec: The run's configuration.
-        shared: A cache, which stores the names of the recorded metrics for later checks.
-        setup: The prepared run of one algorithm.
-    """
-    record, tune = spec.record_object(), spec.tune_object()
-    problem, algorithm, environment = setup.problems[0], setup.algorithms[0], setup.environments[0]
-    named_one = record.target_metric or (tune and tune.metric)
+    """Check that the run will record its target metric and its tuning metric."""
+    record = spec.record_object()
+    tune = spec.tune_object()
+    problem = setup.problems[0]
+    algorithm = setup.algorithms[0]
+    environment = setup.environments[0]
+    metric = record.target_metric or (tune and tune.metric)
     # The metrics of pipelines and of runs on several devices are checked later.
-    if named_one is None or spec.devices is not None or problem.workers_per_model > 1:
+    if metric is None or spec.devices is not None or problem.workers_per_model > 1:
         return
     if (
         tune is None
         and record.evaluate
-        and (named_one == "loss" or (named_one == "suboptimality" and problem.optimal_value is not None))
+        and (metric == "loss" or (metric == "suboptimality" and problem.optimal_value is not None))
     ):
         return  # The usual targets are certain to be recorded, and a trial simulation takes a second or two.
     unequal = environment.cluster is not None and environment.cluster.unequal
 
-    def names() -> tuple[str, ...]:
-        nothing = Trace.from_arrays([], [], np.zeros((0, 2), int), n_workers=spec.topology.n)
-        every = Record(evaluate=record.evaluate, gradient_norm=record.gradient_norm)
+    def recorded_names() -> tuple[str, ...]:
+        empty_trace = Trace.from_arrays([], [], np.zeros((0, 2), int), n_workers=spec.topology.n)
+        plain_record = Record(evaluate=record.evaluate, gradient_norm=record.gradient_norm)
         return Simulation(
-            replay_setup(nothing, problem, algorithm, environment=environment, record=every)
+            replay_setup(empty_trace, problem, algorithm, environment=environment, record=plain_record)
         ).metric_names()
 
-    key = (
+    cache_key = (
         "metrics",
         id(problem),
         unequal,
@@ -308,39 +255,30 @@ def _check_metrics(spec: Spec, shared: Shared, setup: Setup) -> None:
         record.gradient_norm,
         jax.tree.structure(algorithm),
     )
-    recorded = shared.built(key, names)
+    recorded = shared.built(cache_key, recorded_names)
     record.check_target(recorded)
     if tune is not None:
         deciding(tune, record, recorded)
 
 
-def _all(spec: Spec, calls: Mapping[str, Sequence[Callable[[], Any]]]) -> list[Any]:
-    """Call several functions and return their results, or raise one :class:`InvalidInputs` with all of their errors.
+def _call_all(spec: Spec, calls: Mapping[str, Sequence[Callable[[], Any]]]) -> list[Any]:
+    """Return the results of all calls, or raise their errors together.
 
-    Args:
-        spec: The run's configuration, whose name appears in the error.
-        calls: The functions, which take no arguments, in groups such as ``{"seed 3: ": [f, g]}``. The key of a group is put in
-            front of the error messages of its functions.
+    ``calls`` groups the functions by the prefix of their error messages, such as ``"seed 3: "``.
     """
     problems: list[str] = []
-    found = [
+    results = [
         attempt(call, problems, lambda name, prefix=prefix: f"{prefix}{name}")
-        for prefix, some in calls.items()
-        for call in some
+        for prefix, functions in calls.items()
+        for call in functions
     ]
     if problems:
         raise InvalidInputs(spec.name, dict.fromkeys(problems))
-    return found
+    return results
 
 
 def check_update(problem: Problem, algorithm: Algorithm) -> None:
-    """Check the arguments of an algorithm's optimizers by tracing one step with ``jax.eval_shape``, which computes nothing.
-
-    This reveals errors early, because optax validates its arguments only when it uses them.
-
-    Raises:
-        InvalidInput: An optimizer of the algorithm fails with the arguments that it was given.
-    """
+    """Trace a step of each optimizer, because optax checks its arguments only on use."""
     for name in OPTIMIZERS:
         optimizer = getattr(algorithm, name, None)
         if not isinstance(optimizer, Optimizer):

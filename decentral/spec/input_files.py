@@ -15,42 +15,28 @@ from decentral.errors import Conflict, InvalidInput, shown
 
 HASHED_BYTES = 2**28
 """Files up to this size are hashed completely. Reading a token file of many gigabytes would delay every start by minutes."""
-_BLOCKS, _BLOCK_BYTES = 1024, 2**14
+_BLOCKS = 1024
+_BLOCK_BYTES = 2**14
 
 
 def input_hashes(tables: Mapping[str, Any]) -> dict[str, str]:
-    """Return the SHA-256 of every input file of a spec, keyed by the file's path as the spec gives it.
-
-    Every string in the spec that is the path of an existing file counts as an input. This includes the arguments of the user's
-    own classes and functions. Some inputs are treated specially:
-
-    - For a folder, the non-hidden files directly inside it are hashed.
-    - For a TOML file, the files that it names are hashed too.
-    - For a file above 256 MiB, only its size and 1,024 evenly spaced blocks are hashed. The hash has the prefix ``sampled:``.
-
-    Args:
-        tables: The spec (a run's configuration), as nested dictionaries.
-
-    Raises:
-        InvalidInput: A file exists but cannot be read.
-    """
+    """Return the SHA-256 of every existing file that a string in the spec names, by path."""
     settings = {key: value for key, value in tables.items() if key not in ("name", "import")}
     if isinstance(settings.get("algorithm"), list):
         settings["algorithm"] = [{**table, "name": None} for table in settings["algorithm"]]
     for table, key in (("cluster", "file"), ("topology", "name")):
-        if isinstance(settings.get(table), Mapping) and os.path.isfile(path := str(settings[table].get(key))):
-            with contextlib.suppress(
-                InvalidInput
-            ):  # The code that uses the file reports what is wrong with it.
+        if not isinstance(settings.get(table), Mapping):
+            continue
+        path = str(settings[table].get(key))
+        if os.path.isfile(path):
+            # The code that uses the file reports what is wrong with it.
+            with contextlib.suppress(InvalidInput):
                 settings[f"files of {table}"] = read_cluster(path).paths
     return hashes_under("", settings)
 
 
 def hashes_under(key: str, value: Any) -> dict[str, str]:
-    """Hash the files that one setting of a spec refers to, and return a dictionary from each path to its SHA-256.
-
-    ``key`` is the name of the setting, and ``value`` is its value.
-    """
+    """Hash the files that a setting names, and those that its TOML files name in turn."""
     hashes: dict[str, str] = {}
     pending = list(_paths(key, value))
     while pending:
@@ -60,25 +46,17 @@ def hashes_under(key: str, value: Any) -> dict[str, str]:
         status = os.stat(path)
         hashes[path] = _file_hash(os.path.abspath(path), status.st_size, status.st_mtime_ns)
         if path.endswith(".toml"):
-            with contextlib.suppress(
-                InvalidInput
-            ):  # The code that uses the file reports what is wrong with it.
+            # The code that uses the file reports what is wrong with it.
+            with contextlib.suppress(InvalidInput):
                 pending += _paths("", files.read_toml(path, "spec") | {"name": None})
     return hashes
 
 
 def require_same_inputs(tables: Mapping[str, Any], before: Mapping[str, str]) -> None:
-    """Check that the input files named in a spec (a run's configuration) have not changed since the run started.
-
-    Args:
-        tables: The tables of the spec.
-        before: The result of :func:`input_hashes` at the start of the run.
-
-    Raises:
-        InvalidInput: A file was changed, added or removed.
-    """
+    """Check that the input files still have the hashes from the start of the run."""
     now = input_hashes(tables)
-    if changed := sorted(path for path in {*now, *before} if now.get(path) != before.get(path)):
+    changed = sorted(path for path in {*now, *before} if now.get(path) != before.get(path))
+    if changed:
         raise Conflict(
             "input_hashes",
             f"The input files {shown(changed)} were changed, added or removed after the run started. Restore them, or start "
@@ -88,7 +66,7 @@ def require_same_inputs(tables: Mapping[str, Any], before: Mapping[str, str]) ->
 
 
 def _paths(key: str, value: Any) -> Iterator[str]:
-    """Yield the paths of the existing files that occur in a setting of a spec, searching nested tables, lists and folders."""
+    """Yield the existing files in a setting, including those directly inside a folder."""
     if isinstance(value, Mapping):
         for inner, item in value.items():
             yield from _paths(str(inner), item)
@@ -106,10 +84,7 @@ def _paths(key: str, value: Any) -> Iterator[str]:
 
 @cache
 def _file_hash(path: str, size: int, modified_ns: int) -> str:
-    """Return the hash of a file's contents, and cache the result.
-
-    ``size`` and ``modified_ns`` (the modification time) are part of the cache key, so a changed file is hashed again.
-    """
+    """Hash a file, or samples of a large one. The size and time are part of the cache key."""
     with files.reading(path, "spec", "files that can be read") as file:
         if size <= HASHED_BYTES:
             return hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]

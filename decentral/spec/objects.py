@@ -61,8 +61,10 @@ class Method:
         where = f"tune.{self.name}"
         protocol = as_protocol(values.get("protocol", self.protocol))
         protocol = _replaced(protocol, _below("protocol", values), f"{where}.protocol")
-        own = {key: value for key, value in values.items() if key.partition(".")[0] != "protocol"}
-        algorithm = _replaced(self.algorithm, own, where)
+        algorithm_values = {
+            key: value for key, value in values.items() if key.partition(".")[0] != "protocol"
+        }
+        algorithm = _replaced(self.algorithm, algorithm_values, where)
         return dataclasses.replace(self, algorithm=algorithm, protocol=protocol, tuned=values)
 
 
@@ -128,9 +130,8 @@ class ObjectSpec(Spec):
     Its other fields hold the objects that the tables of a TOML file would describe.
     """
 
-    survives_divergence: ClassVar[bool] = (
-        True  # The results may exist only in memory, so an error would lose them.
-    )
+    # The results may exist only in memory, so an error would lose them.
+    survives_divergence: ClassVar[bool] = True
     chosen_seeds: tuple[int, ...] = (0,)
     initial: Any = None
 

@@ -75,27 +75,25 @@ def register(category: str, name: str | None = None) -> Callable[[Thing], Thing]
     """
     check_choice("register", category, NAMED)
 
-    def named(given: Thing) -> Thing:
-        thing: Any = given
-
-        kind = name or thing.__name__
-        known = optimizers() if category == "optimizer" else REGISTRIES[category]
+    def decorator(component: Thing) -> Thing:
+        kind = name or component.__name__
+        registry = optimizers() if category == "optimizer" else REGISTRIES[category]
         is_named_method = category == "algorithm" and kind in NAMED_METHODS
-        if is_named_method or (kind in known and kind not in registered(category)):
+        if is_named_method or (kind in registry and kind not in registered(category)):
             raise Conflict(
                 "register",
                 f"A built-in {category} is already called {kind!r}. Choose another name.",
                 got=kind,
             )
-        if category in ("algorithm", "protocol") and not hasattr(thing, "__dataclass_fields__"):
+        if category in ("algorithm", "protocol") and not hasattr(component, "__dataclass_fields__"):
             raise Conflict(
                 "register",
                 f"The {category} {kind!r} must be a frozen dataclass, because its fields identify a run. "
                 "Decorate it with @dataclasses.dataclass(frozen=True).",
                 got=kind,
             )
-        known[kind] = thing
-        remember(category, kind, thing)
-        return given
+        registry[kind] = component
+        remember(category, kind, component)
+        return component
 
-    return named
+    return decorator

@@ -115,11 +115,7 @@ class Spec:
         return dataclasses.replace(self, seed=first, seeds=count)
 
     def algorithm_names(self) -> list[str]:
-        """Return the name of each algorithm in the spec (the run's configuration).
-
-        The name is the value of the algorithm's key ``name``. It defaults to the type of the algorithm (its key ``kind``), such
-        as ``"sgd"``.
-        """
+        """Return each algorithm's name, which defaults to its kind."""
         return [table.name or table.kind for table in self.algorithm]
 
     def as_dict(self) -> dict[str, Any]:
@@ -131,11 +127,7 @@ class Spec:
     # -- from tables to objects ----------------------------------------------------------------------------------------
 
     def drawn_per_seed(self, category: str) -> bool:
-        """Return whether the communication graph, or the problem, is generated anew for each seed of the run.
-
-        ``category`` is ``"topology"`` to ask about the graph, or ``"problem"`` to ask about the problem. The result is true if
-        that object has a ``seed`` argument and the user has not fixed its value.
-        """
+        """Return whether the ``"topology"`` or ``"problem"`` is generated anew for each seed."""
         return hasattr(getattr(self, category), "seed") and getattr(self, category).seed is None
 
     def identity_of(self, category: str) -> Hashable:
@@ -156,25 +148,19 @@ class Spec:
 
     @cached_property
     def _built(self) -> dict[str, Any]:
-        """The algorithms and other settings objects that the spec describes, built on first use and then cached."""
+        """The objects that the tables describe, except those that depend on the workers."""
         categories = ("stop", "record", "tune", "devices")
         tables = dict(zip(self.algorithm_names(), self.algorithm, strict=True))
-        return {category: build_object(category, getattr(self, category)) for category in categories} | {
-            "algorithms": {name: build_object("algorithm", table) for name, table in tables.items()},
-        }
+        built = {category: build_object(category, getattr(self, category)) for category in categories}
+        built["algorithms"] = {name: build_object("algorithm", table) for name, table in tables.items()}
+        return built
 
     def algorithms(self) -> dict[str, Algorithm]:
-        """Return the spec's algorithm objects, keyed by name.
-
-        Step sizes that the spec does not give are left unset, and are derived later when the run is prepared.
-        """
+        """Return the algorithms by name. Their unset step sizes are derived later."""
         return self._built["algorithms"]
 
     def protocols(self) -> dict[str, Protocol]:
-        """Return a dict from the name of each algorithm in the spec to its communication protocol.
-
-        An algorithm that does not set its own protocol gets the one in the spec's ``[protocol]`` table, or else its default.
-        """
+        """Return each algorithm's protocol: its own, the spec's, or else its default."""
         return self._protocols
 
     @cached_property
@@ -193,14 +179,7 @@ class Spec:
         return table if isinstance(table, Mapping) else build_object("protocol", table)
 
     def constants_of(self, name: str) -> str:
-        """Return whether the default step sizes of the algorithm ``name`` are based on nominal or on measured rates.
-
-        Default step sizes depend on how often the workers compute gradients and exchange messages.
-
-        Returns:
-            ``"assumed"`` (the default) for the nominal rates, or ``"realized"`` for the rates that are measured in the simulated
-            events of the run.
-        """
+        """Return whether default step sizes use the ``"assumed"`` or the ``"realized"`` rates."""
         return self.algorithm[self.algorithm_names().index(name)].constants or "assumed"
 
     def cluster_object(self) -> Cluster | None:
@@ -228,10 +207,7 @@ class Spec:
         return self._built["devices"]
 
     def grids(self) -> dict[str, dict[str, list]]:
-        """Return the hyperparameter values to try in tuning, as ``{algorithm name: {key: list of values}}``.
-
-        A key is a dotted path such as ``"optimizer.learning_rate"``. Algorithms that are not tuned are omitted.
-        """
+        """Return the values to try, as ``{tuned algorithm: {dotted key: values}}``."""
         tune = self.tune_object()
         return {} if tune is None else tune.grids(self.algorithm_names())
 
@@ -243,24 +219,13 @@ class Spec:
         return value
 
     def at(self, values: Mapping[str, Mapping[str, Any]]) -> Spec:
-        """Return a copy of the spec in which some hyperparameters of its algorithms have new values, as for one tuning trial.
-
-        Args:
-            values: The new values, as ``{algorithm name: {key: value}}``. A key is a dotted path such as
-                ``"optimizer.learning_rate"``.
-
-        Raises:
-            InvalidInputs: A key or a value is invalid for its algorithm.
-        """
+        """Return a copy with new hyperparameters, given as ``{algorithm: {dotted key: value}}``."""
         problems: list[str] = []
         tables = dict(zip(self.algorithm_names(), self.algorithm, strict=True))
         for name, changes in values.items():
             plain = _plain(tables[name])
             for key, value in changes.items():
-                attempt(
-                    lambda: set_in(plain, key, value, f"tune.algorithm.{name}.{key}"),  # noqa: B023  It is called immediately.
-                    problems,
-                )
+                attempt(partial(set_in, plain, key, value, f"tune.algorithm.{name}.{key}"), problems)
             tables[name] = read_table(f"algorithm.{name}", plain, "algorithm", problems)
             problems += misspelled_names({"algorithm": plain}, list(tables))
         if problems:
@@ -275,35 +240,18 @@ def load_spec(
     seeds: int | None = None,
     smoke: bool = False,
 ) -> Spec:
-    """Read a spec (the TOML configuration of a run), apply overrides to it and validate it.
-
-    Args:
-        source: The path of a TOML file, the name of a packaged experiment, or a mapping with the spec's tables.
-        overrides: Strings of the form ``"dotted.key=value"``. The value is TOML, and a bare word is read as a string. The key
-            ``algorithm.X`` applies to all algorithms, and ``algorithm.NAME.X`` to one.
-        seeds: The number of seeds, which overrides the one in the spec.
-        smoke: Whether to first apply the spec's ``[smoke]`` table, which holds smaller settings for a quick test run.
-
-    Raises:
-        InvalidInputs: The spec is invalid. The error lists every mistake that was found.
-    """
+    """Read and validate a spec. :func:`read_tables` describes the sources and overrides."""
     where = "spec" if isinstance(source, Mapping) else str(source)
     tables = read_tables(source, overrides=overrides, smoke=smoke)
-    return validate(tables if seeds is None else tables | {"seeds": seeds}, where)
+    if seeds is not None:
+        tables["seeds"] = seeds
+    return validate(tables, where)
 
 
 def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool = False) -> Spec:
-    """Check the keys, types and values of a run's configuration, given as nested dictionaries, and return a :class:`Spec`.
+    """Check a spec's tables without loading data, and raise all their errors together.
 
-    Objects that are cheap to build are built once as a check. Data sets are not loaded until the spec is run.
-
-    Args:
-        tables: The content of the configuration's TOML file, as nested dictionaries.
-        where: The name of the spec in error messages.
-        is_partial: Whether the spec is only priced, so that the problem, the stop and the topology may be None.
-
-    Raises:
-        InvalidInputs: The spec is invalid. The error lists every mistake that was found.
+    ``where`` names the spec in errors. A partial spec is only priced, and needs no problem, stop or topology.
     """
     if "pes" in tables:
         message = (
@@ -324,50 +272,68 @@ def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool
         if key not in fields
     ]
     attempt(lambda: check_name("name", tables.get("name")), problems)
+    seed, seeds = _read_seeds(tables, problems)
+    values: dict[str, Any] = dict.fromkeys(_omitted_tables(tables, is_partial))
+    for category in REGISTRIES:
+        if category != "algorithm" and category not in values:
+            values[category] = read_table(category, tables.get(category, {}), category, problems, seed)
+    _check_cluster(tables.get("cluster"), values, problems)
+    if "executor" in tables:
+        values["executor"] = attempt(
+            lambda: check_choice("executor", tables["executor"], EXECUTORS), problems
+        )
+    values["algorithm"] = read_algorithm_tables(tables.get("algorithm"), problems)
+    if problems:
+        raise InvalidInputs(where, dict.fromkeys(problems))
+
+    spec = Spec(**values, name=tables["name"], seed=seed, seeds=seeds)
+    conflicts = [] if is_partial else _conflicts(spec)
+    if conflicts:
+        raise InvalidInputs(where, dict.fromkeys(conflicts))
+    return spec
+
+
+def _read_seeds(tables: Mapping[str, Any], problems: list[str]) -> tuple[int, int]:
+    """Return the first seed and the number of seeds, with defaults in place of invalid values."""
     seed = attempt(lambda: check_integer("seed", tables.get("seed", 0), 0), problems)
     seeds = attempt(lambda: check_integer("seeds", tables.get("seeds", 1)), problems)
     if seed is not None and seeds is not None and seed + seeds > 2**31:
         message = f"The last seed would be {seed + seeds - 1}, but seeds cannot exceed 2**31 - 1. Reduce seed or seeds."
         problems.append(str(Conflict("seeds", message, got=seeds)))
+    return seed or 0, seeds or 1
+
+
+def _omitted_tables(tables: Mapping[str, Any], is_partial: bool) -> list[str]:
+    """Return the categories that the spec may leave out and does."""
     omitted = [category for category in OPTIONAL if category not in tables]
     if is_partial:
         omitted += [category for category in ("problem", "stop") if category not in tables]
         topology = tables.get("topology", {})
         if isinstance(topology, Mapping) and not topology.keys() >= {"kind", "n"}:
             omitted.append("topology")
-    values: dict[str, Any] = dict.fromkeys(omitted) | {
-        category: read_table(category, tables.get(category, {}), category, problems, seed or 0)
-        for category in REGISTRIES
-        if category not in ("algorithm", *omitted)
-    }
-    if (
-        values.get("cluster") is not None and values["topology"] is not None
-    ):  # It depends on the number of workers.
-        attempt(lambda: build_cluster(values["cluster"], values["topology"]), problems)
-    elif isinstance(tables.get("cluster"), Mapping | str):  # Report the problems inside its tables too.
-        reported, further = {problem.partition(":")[0] for problem in problems}, []
-        attempt(lambda: read_cluster(tables["cluster"]), further)
-        problems += [problem for problem in further if problem.partition(":")[0] not in reported]
-    if "executor" in tables:
-        values["executor"] = attempt(
-            lambda: check_choice("executor", tables["executor"], EXECUTORS), problems
-        )
-    values["algorithm"] = read_algorithm_tables(tables.get("algorithm"), problems)
-    spec = None if problems else Spec(**values, name=tables["name"], seed=seed or 0, seeds=seeds or 1)
-    problems += _conflicts(spec) if spec and not is_partial else []
-    if problems or spec is None:
-        raise InvalidInputs(where, dict.fromkeys(problems))
-    return spec
+    return omitted
+
+
+def _check_cluster(source: Any, validated: Mapping[str, Any], problems: list[str]) -> None:
+    """Build the cluster as a check. Without a valid table and topology, only read it."""
+    if validated["cluster"] is not None and validated["topology"] is not None:
+        attempt(lambda: build_cluster(validated["cluster"], validated["topology"]), problems)
+    elif isinstance(source, Mapping | str):
+        reported_keys = {problem.partition(":")[0] for problem in problems}
+        further: list[str] = []
+        attempt(lambda: read_cluster(source), further)
+        problems += [problem for problem in further if problem.partition(":")[0] not in reported_keys]
 
 
 def _conflicts(spec: Spec) -> list[str]:
-    """Return an error message for each conflict between the TOML tables of a spec (a run's configuration).
-
-    Each table has already been validated on its own.
-    """
-    found = []
+    """Return the conflicts between tables that are each valid on their own."""
+    conflicts = []
     tune = spec.tune_object()
-    feedbacks = {name: one.feedback for name, one in spec.algorithms().items() if one.feedback is not None}
+    feedbacks = {
+        name: algorithm.feedback
+        for name, algorithm in spec.algorithms().items()
+        if algorithm.feedback is not None
+    }
     with_random = [name for name, feedback in feedbacks.items() if feedback.is_random]
     if with_random and not any(feedback.kind == "shallow" for feedback in feedbacks.values()):
         kind = spec.algorithm[spec.algorithm_names().index(with_random[0])].kind
@@ -378,14 +344,14 @@ def _conflicts(spec: Spec) -> list[str]:
             'Add an [[algorithm]] table with name = "shallow", '
             f'kind = "{kind}", feedback = {{ kind = "shallow" }} and the other keys of {with_random[0]!r}.'
         )
-        found.append(Conflict("algorithm", message))
+        conflicts.append(Conflict("algorithm", message))
     if tune is not None and spec.seed + spec.seeds + tune.seeds > 2**31:
         message = (
             f"The {tune.seeds} tuning seeds are numbered after the run's own seeds, and the last one would exceed the largest "
             "possible seed, 2**31 - 1. Reduce seed or tune.seeds."
         )
-        found.append(Conflict("tune.seeds", message, got=tune.seeds))
-    problems = list(map(str, found))
+        conflicts.append(Conflict("tune.seeds", message, got=tune.seeds))
+    problems = list(map(str, conflicts))
     attempt(spec.protocols, problems)
     return problems + grid_errors(spec)
 
@@ -394,17 +360,21 @@ def grid_errors(spec: Spec) -> list[str]:
     """Return an error message for each invalid key or value in the tuning grids of a spec."""
     problems: list[str] = []
     tune = spec.tune_object()
-    for name, grid in (attempt(spec.grids, problems) or {}).items():
-        first = {key: values[0] for key, values in grid.items()}
-        # A search tries few of the combinations, so each value is checked in only one of them.
-        singly = [first | {key: value} for key, values in grid.items() for value in values]
-        for point in points(grid) if tune is None or tune.trials is None else singly:
+    grids = attempt(spec.grids, problems) or {}
+    for name, grid in grids.items():
+        if tune is None or tune.trials is None:
+            to_check = points(grid)
+        else:
+            # A search tries few of the combinations, so each value is checked in only one of them.
+            first = {key: values[0] for key, values in grid.items()}
+            to_check = [first | {key: value} for key, values in grid.items() for value in values]
+        for point in to_check:
             attempt(partial(_check_point, spec, name, point), problems)
     return problems
 
 
 def _check_point(spec: Spec, name: str, point: Mapping[str, Any]) -> None:
-    """Raise an error if the values of one tuning trial are invalid for the algorithm ``name`` or for its protocol."""
+    """Check the values of one tuning trial against the algorithm and its protocol."""
     changed = spec.at({name: point})
     table = changed.algorithm[spec.algorithm_names().index(name)]
     if isinstance(table.protocol, Mapping):
@@ -421,10 +391,7 @@ def _plain(value: Any) -> Any:
 
 
 def precision(float64: bool) -> contextlib.AbstractContextManager[Any]:
-    """Return a context manager that enables float64 in JAX if ``float64`` is true.
-
-    It does nothing if the user has chosen the precision with the environment variable ``JAX_ENABLE_X64``.
-    """
-    return (
-        jax.enable_x64(True) if float64 and "JAX_ENABLE_X64" not in os.environ else contextlib.nullcontext()
-    )
+    """Enable float64 in a ``with`` block if requested, unless ``JAX_ENABLE_X64`` is set."""
+    if float64 and "JAX_ENABLE_X64" not in os.environ:
+        return jax.enable_x64(True)
+    return contextlib.nullcontext()

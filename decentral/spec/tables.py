@@ -12,7 +12,7 @@ import difflib
 import inspect
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any, Literal
 
 from decentral.algorithm import ALGORITHMS
@@ -51,43 +51,38 @@ CHEAP_N = 1024
 """The largest number of workers for which validation builds the graph, to report its errors together with all others."""
 
 
-def read_algorithm_tables(given: Any, problems: list[str]) -> tuple[Any, ...]:
+def read_algorithm_tables(tables: Any, problems: list[str]) -> tuple[Any, ...]:
     """Validate the ``[[algorithm]]`` tables and their names."""
-    given = [given] if isinstance(given, Mapping) else given
-    if not isinstance(given, list) or not given:
+    tables = [tables] if isinstance(tables, Mapping) else tables
+    if not isinstance(tables, list) or not tables:
         kinds = ", ".join(sorted(ALGORITHMS))
         problems.append(
             f"algorithm: The spec needs at least one [[algorithm]] table, whose kind is one of {kinds}."
         )
         return ()
-    read = []
-    for number, table in enumerate(given):
-        own = table.get("name", table.get("kind")) if isinstance(table, Mapping) else None
-        key = f"algorithm.{own}" if isinstance(own, str) else f"algorithm.{number}"
-        read.append(read_table(key, table, "algorithm", problems))
-        if isinstance(own, str):
-            attempt(lambda: check_name("algorithm.name", own), problems)  # noqa: B023  It is called immediately.
-    problems += misspelled_names({"algorithm": given}, algorithm_names({"algorithm": given}))
+    validated = []
+    for number, table in enumerate(tables):
+        label = table.get("name", table.get("kind")) if isinstance(table, Mapping) else None
+        key = f"algorithm.{label}" if isinstance(label, str) else f"algorithm.{number}"
+        validated.append(read_table(key, table, "algorithm", problems))
+        if isinstance(label, str):
+            attempt(partial(check_name, "algorithm.name", label), problems)
+    problems += misspelled_names({"algorithm": tables}, algorithm_names({"algorithm": tables}))
     # The names are used in file names, and some file systems are case-insensitive.
-    names = [name.lower() for name in algorithm_names({"algorithm": given})]
+    names = [name.lower() for name in algorithm_names({"algorithm": tables})]
     problems += [
         f"algorithm.{name}: {names.count(name)} algorithms have this name (ignoring case). "
         "Give each a distinct name with the key 'name'."
         for name in dict.fromkeys(names)
         if names.count(name) > 1
     ]
-    return tuple(read)
+    return tuple(validated)
 
 
 def misspelled_names(tables: Mapping[str, Any], names: Sequence[str]) -> Iterator[str]:
-    """Yield an error message for each override that seems to misspell the name of an algorithm.
+    """Yield an error for each override that seems to misspell an algorithm's name.
 
-    For example, ``algorithm.gosip.X=1`` was probably meant for the algorithm ``gossip``. Since no algorithm is named ``gosip``,
-    the override has instead added a sub-table ``gosip`` to the algorithms' tables. This function looks for such sub-tables.
-
-    Args:
-        tables: The run's configuration as nested dictionaries, with the overrides applied.
-        names: The names of its algorithms.
+    An override such as ``algorithm.gosip.X=1`` has added a sub-table ``gosip`` to every algorithm.
     """
     for table in algorithm_tables(tables):
         kind = table.get("kind")
@@ -104,16 +99,7 @@ def misspelled_names(tables: Mapping[str, Any], names: Sequence[str]) -> Iterato
 
 @cache
 def table_type(category: str, kind: str, build: Callable) -> type:
-    """Create the schema of one TOML table in a run's configuration, as a frozen dataclass with one field per allowed key.
-
-    For example, a ``[topology]`` table with ``kind = "ring"`` is built by the function ``ring``. Its allowed keys therefore
-    include ``kind`` and the arguments of ``ring``, such as ``n``.
-
-    Args:
-        category: The name of the table, such as ``"topology"``.
-        kind: The value of the table's key ``kind``, such as ``"ring"``.
-        build: The class or function that builds the object, such as ``ring``.
-    """
+    """Return the schema of a table, a frozen dataclass with one field per allowed key."""
     more = {"kind": Literal[kind]} | MORE.get(category, {})
     if kind in DIRECTED:  # Edge rates apply only to undirected graphs.
         more.pop("rates", None)
@@ -121,110 +107,97 @@ def table_type(category: str, kind: str, build: Callable) -> type:
 
 
 def read_table(key: str, table: Any, category: str, problems: list[str], seed: int = 0) -> Any:
-    """Validate one TOML table of a spec, such as ``[topology]``, and return it as a frozen dataclass.
-
-    If the table is invalid, the error messages are appended to the list ``problems``, and the result is None.
-    """
+    """Return a validated table, or None if it is invalid."""
     if category == "cluster" and isinstance(table, str | os.PathLike):
         table = {"file": os.fspath(table)}
     if not isinstance(table, Mapping):
-        problems.append(
-            str(
-                InvalidInput(
-                    key, table, 'a TOML table, such as { kind = "NAME", ... }, not a single value or a list'
-                )
-            )
-        )
+        allowed = 'a TOML table, such as { kind = "NAME", ... }, not a single value or a list'
+        problems.append(str(InvalidInput(key, table, allowed)))
         return None
     if category == "protocol" and "kind" not in table:
         return dict(table)  # These settings are checked once the protocol that they change is known.
     if category == "algorithm" and method_name(table):
         table = {"name": table["kind"]} | expand_method(table)
-    kinds, kind = REGISTRIES[category], table.get("kind", DEFAULT_KINDS.get(category))
+    kinds = REGISTRIES[category]
+    kind = table.get("kind", DEFAULT_KINDS.get(category))
     if not isinstance(kind, str) or kind not in kinds:
         got = "This key is missing" if kind is None else f"got {kind!r}, which is not a known kind"
         names = [*kinds, *NAMED_METHODS] if category == "algorithm" else kinds
         problems.append(f"{key}.kind: {got}. {suggest('' if kind is None else str(kind), names)}")
         return None
 
-    def check_nested(read: Any) -> Any:
-        """Finish validating the TOML table ``read``, whose own keys and types have already been checked.
+    def check_values(validated: Any) -> Any:
+        if category in ("algorithm", "problem"):
+            validated = _read_nested(key, validated, category, problems)
+        if validated is not None and _is_cheap(category, validated):
+            build_object(category, validated, seed)
+        return validated
 
-        First, the tables nested in it are validated, such as the protocol inside an algorithm's table. Then the object that it
-        describes is built once, so that invalid arguments are reported early.
-
-        Returns:
-            The table with its nested tables converted to dataclasses, or None if one of them is invalid.
-        """
-        inner = {"inner": category, "protocol": "protocol"} if category in ("algorithm", "problem") else {}
-        for part, inner_category in inner.items():
-            given = getattr(read, part, None)
-            if given is not None:
-                given = {"kind": given} if isinstance(given, str) else given
-                given = read_table(f"{key}.{part}", given, inner_category, problems)
-                if given is None:
-                    return None
-                read = dataclasses.replace(read, **{part: given})
-        # Problems, clusters and large graphs are not built here.
-        if category not in ("problem", "cluster") and (category != "topology" or read.n <= CHEAP_N):
-            build_object(category, read, seed)
-        return read
-
-    def called(name: str) -> str:
+    def dotted_key(name: str) -> str:
         name = name.removeprefix(f"{category}.")
         return key if name in (category, "graph") else f"{key}.{name}"
 
-    checked = table_type(category, kind, kinds[kind])
-    return grammar.read(key, {**table, "kind": kind}, checked, check_nested, problems, called)
+    schema = table_type(category, kind, kinds[kind])
+    return grammar.read(key, {**table, "kind": kind}, schema, check_values, problems, dotted_key)
+
+
+def _read_nested(key: str, table: Any, category: str, problems: list[str]) -> Any:
+    """Return a table with its ``inner`` and ``protocol`` validated, or None if one is invalid."""
+    for name, nested_category in (("inner", category), ("protocol", "protocol")):
+        nested = getattr(table, name, None)
+        if nested is None:
+            continue
+        if isinstance(nested, str):
+            nested = {"kind": nested}
+        nested = read_table(f"{key}.{name}", nested, nested_category, problems)
+        if nested is None:
+            return None
+        table = dataclasses.replace(table, **{name: nested})
+    return table
+
+
+def _is_cheap(category: str, table: Any) -> bool:
+    """Return whether a table's object is built during validation, to find its errors early."""
+    if category == "topology":
+        return table.n <= CHEAP_N
+    return category not in ("problem", "cluster")
 
 
 def build_object(category: str, table: Any, seed: int = 0, n: int = 0) -> Any:
-    """Build a component of a run, such as its graph or an algorithm, from its table in the run's configuration.
-
-    Args:
-        category: The type of the component, such as ``"topology"`` or ``"algorithm"``.
-        table: The validated table, as a dataclass. If it is None, the result is None too.
-        seed: The random seed for the component, unless the table sets one.
-        n: The number of workers. It is used only to build a problem.
-    """
+    """Build the object of a validated table, if any. Only a problem needs the workers ``n``."""
     if table is None:
         return None
-    given = _arguments(category, table)
+    arguments = _arguments(category, table)
     if category == "topology":
-        return as_topology(given, seed)
+        return as_topology(arguments, seed)
     if category == "problem":
-        return as_problem(given, seed, n)
+        return as_problem(arguments, seed, n)
     if category == "algorithm":
-        return as_algorithm(given)
+        return as_algorithm(arguments)
     if hasattr(table, "seed"):
-        given.setdefault("seed", seed)
-    return made(category, given, REGISTRIES[category], ())
+        arguments.setdefault("seed", seed)
+    return made(category, arguments, REGISTRIES[category], ())
 
 
 def build_cluster(table: Any, topology: Any) -> Cluster | None:
-    """Build the cluster from a spec's validated ``[cluster]`` table, or return None if there is no such table.
-
-    ``topology`` is the spec's ``[topology]`` table, which gives the number of workers.
-    """
+    """Build the cluster, if any, from the validated tables of the cluster and the topology."""
     if table is None:
         return None
     return as_cluster(grammar.arguments(table), topology.n, graph_used=topology.kind == "network")
 
 
 def _arguments(category: str, table: Any) -> dict[str, Any]:
-    """Convert a validated TOML table of a spec to a dictionary of arguments for the object that the table describes.
-
-    For an algorithm, the keys ``name``, ``constants`` and ``protocol`` are left out, because they configure the run and are not
-    arguments of the algorithm's class.
-    """
-    given = grammar.arguments(table)
-    if category in ("algorithm", "problem") and "inner" in given:
-        given["inner"] = _arguments(category, given["inner"])
-    if category == "problem" and (dtype := default_dtype(REGISTRIES["problem"][table.kind])):
-        given.setdefault("dtype", dtype)
-    return {
-        key: value for key, value in given.items() if category != "algorithm" or key not in MORE[category]
-    }
+    """Return the arguments of a table's object, without the keys that configure the run."""
+    arguments = grammar.arguments(table)
+    if category in ("algorithm", "problem") and "inner" in arguments:
+        arguments["inner"] = _arguments(category, arguments["inner"])
+    if category == "problem":
+        dtype = default_dtype(REGISTRIES["problem"][table.kind])
+        if dtype:
+            arguments.setdefault("dtype", dtype)
+    if category == "algorithm":
+        return {key: value for key, value in arguments.items() if key not in MORE["algorithm"]}
+    return arguments
 
 
 def default_dtype(build: Callable) -> str | None:

@@ -79,32 +79,38 @@ class Tune:
             InvalidInput: An entry is not a list, repeats a value or names an unknown algorithm, or the grids are too large or
                 would give the algorithms different numbers of trials.
         """
-        read = []
+        entries = []
         for key, values in flat(self.algorithm):
             full_key = f"tune.algorithm.{key}"
-            if not isinstance(values, list | tuple) or not values:
-                raise InvalidInput(full_key, values, "a non-empty list of the values to try in tuning")
-            if any(values.count(value) > 1 for value in values):
-                raise InvalidInput(full_key, list(values), "a list without repeated values")
-            if self.trials is not None and not _is_ordered(values):
-                advice = "Sort the list. With tune.trials, the search assumes that neighboring values give similar results."
-                raise InvalidInput(
-                    full_key, list(values), "numbers in increasing or decreasing order", advice
-                )
-            owners, own = addressed(key, names, full_key, values)
-            if own in ("kind", "name"):
-                message = f"The key {own!r} cannot be tuned. To compare algorithms, add one [[algorithm]] table for each of them."
+            self._check_values(full_key, values)
+            owners, setting = addressed(key, names, full_key, values)
+            if setting in ("kind", "name"):
+                message = f"The key {setting!r} cannot be tuned. To compare algorithms, add one [[algorithm]] table for each of them."
                 raise Conflict(full_key, message, got=list(values))
-            read.append((owners, own, list(values)))
+            entries.append((owners, setting, list(values)))
         grids: dict[str, dict[str, list]] = {name: {} for name in names}
         # Lists for a single algorithm are applied last, so they override the lists for all algorithms.
-        for owners, key, values in sorted(read, key=lambda entry: -len(entry[0])):
+        for owners, key, values in sorted(entries, key=lambda entry: -len(entry[0])):
             for name in owners:
                 grids[name][key] = values
         grids = {name: grid for name, grid in grids.items() if grid}
+        self._check_sizes(grids)
+        return grids
+
+    def _check_values(self, full_key: str, values: Any) -> None:
+        if not isinstance(values, list | tuple) or not values:
+            raise InvalidInput(full_key, values, "a non-empty list of the values to try in tuning")
+        if any(values.count(value) > 1 for value in values):
+            raise InvalidInput(full_key, list(values), "a list without repeated values")
+        if self.trials is not None and not _is_ordered(values):
+            advice = "Sort the list. With tune.trials, the search assumes that neighboring values give similar results."
+            raise InvalidInput(full_key, list(values), "numbers in increasing or decreasing order", advice)
+
+    def _check_sizes(self, grids: Mapping[str, Mapping[str, list]]) -> None:
         trials = {name: math.prod(map(len, grid.values())) for name, grid in grids.items()}
         if self.trials is not None:
-            if (largest := max(trials.values())) > LARGEST_SEARCH_GRID:
+            largest = max(trials.values())
+            if largest > LARGEST_SEARCH_GRID:
                 raise Conflict(
                     "tune.algorithm",
                     f"The grid of one algorithm has {largest:,} combinations, but the search supports at most "
@@ -118,7 +124,6 @@ class Tune:
                 f"Every tuned algorithm must have the same number of trials, at most {MOST_TRIALS:,}. With the listed values, "
                 f"the trial count is {counts}. Change the lists, or set tune.trials to search the grids with a fixed budget.",
             )
-        return grids
 
 
 def _is_ordered(values: Sequence[Any]) -> bool:
@@ -128,20 +133,12 @@ def _is_ordered(values: Sequence[Any]) -> bool:
 
 
 def deciding(tune: Tune, record: Record, recorded: Iterable[str]) -> tuple[str, str]:
-    """Return the metric that selects the best trial, and ``"below"`` if lower values are better or ``"above"`` otherwise.
-
-    Args:
-        tune: The tuning settings.
-        record: The logging options, whose target metric is the default.
-        recorded: The names of the metrics that the run records.
-
-    Raises:
-        InvalidInput: The metric is not recorded, or its direction is unknown.
-    """
-    recorded, given = tuple(recorded), tune.direction
+    """Return the metric that ranks the trials, and its better side, "below" or "above"."""
+    recorded = tuple(recorded)
+    direction = tune.direction
     metric = tune.metric or record.target_metric
     if metric == record.target_metric:
-        given = given or record.target_direction
+        direction = direction or record.target_direction
     metric = metric or next((name for name in DECIDING if name in recorded), "loss")
     require_recorded("tune.metric", metric, recorded)
-    return metric, require_direction(metric, given, "tune.direction")
+    return metric, require_direction(metric, direction, "tune.direction")
