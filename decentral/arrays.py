@@ -41,33 +41,24 @@ def wrap_keys(tree: Any, like: Any) -> Any:
 
 
 def check_storable(name: str, value: Any, like: Any, advice: str) -> None:
-    """Check that ``value`` can be stored in arrays with the shapes and dtypes of ``like``, without truncation or broadcasting.
+    """Check that ``value`` fits the shapes and dtypes of ``like`` without truncation.
 
-    Only two conversions that lose information are allowed: rounding floats to a lower precision, and storing 64-bit integers in
-    32 bits. They are needed because JAX produces 64-bit values when ``jax_enable_x64`` is set.
-
-    Args:
-        name: The name of the value in the error message.
-        value: A pytree of arrays or scalars, which may be traced.
-        like: A pytree of arrays or ``jax.ShapeDtypeStruct`` objects with the required shapes and dtypes.
-        advice: The last sentence of the error message.
-
-    Raises:
-        InvalidInput: The structures or shapes differ, or a cast would truncate a value.
+    Floats may be rounded and 64-bit integers narrowed to 32 bits, because JAX's x64 mode produces both.
     """
-    structure, expected = jax.tree.structure(value), jax.tree.structure(like)
+    structure = jax.tree.structure(value)
+    expected = jax.tree.structure(like)
     if structure != expected:
         raise InvalidInput(
             name, structure, f"the same pytree structure as the initial value, {expected}", advice
         )
     for (path, leaf), stored in zip(jax.tree.leaves_with_path(value), jax.tree.leaves(like), strict=True):
-        leaf = leaf if hasattr(leaf, "dtype") else jnp.asarray(leaf)
+        if not hasattr(leaf, "dtype"):
+            leaf = jnp.asarray(leaf)
         if leaf.shape != stored.shape or not _is_castable(leaf, stored.dtype):
-            got, allowed = (f"{array.dtype}{list(array.shape)}" for array in (leaf, stored))
             raise InvalidInput(
                 f"{name}{jax.tree_util.keystr(path)}",
-                got,
-                f"{allowed}, the dtype and shape of the initial value",
+                f"{leaf.dtype}{list(leaf.shape)}",
+                f"{stored.dtype}{list(stored.shape)}, the dtype and shape of the initial value",
                 advice,
             )
 
@@ -87,17 +78,7 @@ def _is_castable(leaf: Any, dtype: Any) -> bool:
 
 
 def as_stored(value: Any, element: Any, op: str, bank: str) -> Any:
-    """Cast the result of an event to the dtypes of the state array (bank) that stores it.
-
-    Args:
-        value: The new value of one element.
-        element: A pytree with the shapes and dtypes of one element of the state array.
-        op: The name of the event type that computed the value.
-        bank: The name of the state array.
-
-    Raises:
-        InvalidInput: The value has another structure or shape, or the cast would truncate it; see :func:`check_storable`.
-    """
+    """Check the result of the event ``op``, and cast it to the dtypes of a bank's ``element``."""
     advice = (
         f"The event {op!r} returned this value. The structure, shapes and dtypes that init returns must not change. "
         "For example, a value that becomes a float must start as 0.0, not as 0."
@@ -110,7 +91,7 @@ def as_stored(value: Any, element: Any, op: str, bank: str) -> Any:
 
 
 def element_of(bank: Any) -> Any:
-    """Return the shapes and dtypes of a single state, given a pytree (``bank``) that stacks many states along the first axis."""
+    """Return the shapes and dtypes of one state in a bank, which stacks states along axis 0."""
     return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), bank)
 
 
@@ -130,4 +111,6 @@ def precise_matmul(left: jax.Array | np.ndarray, right: jax.Array | np.ndarray) 
 def default_device() -> Any:
     """Return the device on which JAX creates arrays."""
     chosen = jax.config.jax_default_device  # pyright: ignore[reportAttributeAccessIssue]
-    return jax.local_devices(backend=chosen)[0] if chosen is None or isinstance(chosen, str) else chosen
+    if chosen is None or isinstance(chosen, str):
+        return jax.local_devices(backend=chosen)[0]
+    return chosen

@@ -11,6 +11,7 @@ import sys
 import warnings
 from collections.abc import Callable
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from decentral.errors import Conflict, InvalidInput
@@ -61,10 +62,7 @@ def enable_compilation_cache(directory: str | os.PathLike | None = None) -> Path
         >>> directory = enable_compilation_cache()  # doctest: +SKIP
     """
     jax = sys.modules.get("jax")  # It is not imported here, because the command line may never need it.
-    switch = os.environ.get("JAX_ENABLE_COMPILATION_CACHE", "1").lower()
-    if not (
-        jax.config.jax_enable_compilation_cache if jax else switch in ("1", "y", "yes", "t", "true", "on")
-    ):
+    if not _is_allowed(jax):
         raise Conflict(
             "jax_enable_compilation_cache",
             "The compilation cache cannot be enabled while this JAX option is false. Set it to true, or unset the "
@@ -79,12 +77,8 @@ def enable_compilation_cache(directory: str | os.PathLike | None = None) -> Path
         folder.mkdir(parents=True, exist_ok=True)
         if not os.access(folder, os.W_OK | os.X_OK):
             raise PermissionError(f"{folder} is read-only")
-    except (
-        OSError,
-        RuntimeError,
-        TypeError,
-        ValueError,
-    ) as error:  # RuntimeError: there is no home directory.
+    except (OSError, RuntimeError, TypeError, ValueError) as error:
+        # RuntimeError: there is no home directory.
         raise InvalidInput(
             "directory",
             directory,
@@ -92,14 +86,26 @@ def enable_compilation_cache(directory: str | os.PathLike | None = None) -> Path
             f"Writing failed: {error}.",
         ) from None
     with contextlib.suppress(OSError, RuntimeError):
-        if (
-            folder.parent == cache_root()
-        ):  # Nothing is ever deleted from a directory that the user has chosen.
+        # Nothing is ever deleted from a directory that the user has chosen.
+        if folder.parent == cache_root():
             _trim_cache(folder.parent)
     # Another process may be writing what this one reads.
     warnings.filterwarnings("ignore", "Error (reading|writing) persistent compilation cache")
     if _is_per_processor(folder):
         _silence_xla(jax)
+    _configure_jax(folder, jax)
+    return folder
+
+
+def _is_allowed(jax: ModuleType | None) -> bool:
+    if jax:
+        return jax.config.jax_enable_compilation_cache
+    switch = os.environ.get("JAX_ENABLE_COMPILATION_CACHE", "1")
+    return switch.lower() in ("1", "y", "yes", "t", "true", "on")
+
+
+def _configure_jax(folder: Path, jax: ModuleType | None) -> None:
+    """Set the cache in the environment, and in JAX if that has been imported already."""
     settings = {name: os.environ.get(name.upper(), value) for name, value in THRESHOLDS.items()}
     os.environ.update(
         {name.upper(): value for name, value in settings.items()}, JAX_COMPILATION_CACHE_DIR=str(folder)
@@ -110,26 +116,29 @@ def enable_compilation_cache(directory: str | os.PathLike | None = None) -> Path
         reset_cache()  # JAX decides only once whether it has a cache, at its first compilation.
         jax.config.update("jax_compilation_cache_dir", str(folder))
         for name, value in settings.items():
-            jax.config.update(name, type(getattr(jax.config, name))(value))
-    return folder
+            option_type = type(getattr(jax.config, name))
+            jax.config.update(name, option_type(value))
 
 
-def _choose_folder(directory: str | os.PathLike | None, jax: Any) -> str | Path:
+def _choose_folder(directory: str | os.PathLike | None, jax: ModuleType | None) -> str | Path:
     if directory is not None:
         return Path(directory).expanduser().absolute() / _processor_folder()
     if jax and jax.config.jax_compilation_cache_dir:
         return jax.config.jax_compilation_cache_dir
-    if given := os.environ.get("JAX_COMPILATION_CACHE_DIR"):
+    inherited = os.environ.get("JAX_COMPILATION_CACHE_DIR")
+    if not inherited:
+        return cache_root() / _processor_folder()
+    if _is_per_processor(Path(inherited)):
         # A parent process may have chosen it, on another processor or with another number of threads.
-        return Path(given).with_name(_processor_folder()) if _is_per_processor(Path(given)) else given
-    return cache_root() / _processor_folder()
+        return Path(inherited).with_name(_processor_folder())
+    return inherited
 
 
 def _is_per_processor(folder: Path) -> bool:
     return re.fullmatch("compiled-[0-9a-f]{8}", folder.name) is not None
 
 
-def _silence_xla(jax: Any) -> None:
+def _silence_xla(jax: ModuleType | None) -> None:
     """Restrict XLA's C++ log to fatal errors, unless the user has set a logging level."""
     if not jax:
         os.environ.setdefault(XLA_LOG_LEVEL, "3")
@@ -143,11 +152,9 @@ def _silence_xla(jax: Any) -> None:
 
 
 def kept(key: str, compute: Callable[[], np.ndarray]) -> np.ndarray:
-    """Return the result of ``compute()``, cached on disk under a key if JAX's persistent compilation cache is enabled.
+    """Return ``compute()``, cached on disk if the compilation cache is enabled.
 
-    Args:
-        key: A string that identifies everything that the result depends on.
-        compute: A function that returns a numeric array. It is called only if the cache has no valid entry for the key.
+    ``key`` must identify everything that the result depends on.
     """
     import jax
     import numpy as np
@@ -181,13 +188,9 @@ def unload_excess_programs() -> None:
 
 
 def cache_root() -> Path:
-    """Return the default cache directory for compiled code, ``$XDG_CACHE_HOME/decentral`` or ``~/.cache/decentral``.
-
-    Raises:
-        RuntimeError: The home directory cannot be determined.
-    """
-    given = os.environ.get("XDG_CACHE_HOME", "")
-    return (Path(given) if os.path.isabs(given) else Path.home() / ".cache") / "decentral"
+    """Return the default cache folder, or raise ``RuntimeError`` without a home directory."""
+    cache_home = os.environ.get("XDG_CACHE_HOME", "")
+    return (Path(cache_home) if os.path.isabs(cache_home) else Path.home() / ".cache") / "decentral"
 
 
 def _processor_folder() -> str:
@@ -203,16 +206,17 @@ def _processor_folder() -> str:
 
 def _trim_cache(root: Path) -> None:
     """Delete the oldest files under a cache directory until its size is at most ``LARGEST_BYTES``."""
-    found = []
+    entries = []
     for folder, _, names in os.walk(root):  # This covers the caches of both JAX and numba.
-        for path in (os.path.join(folder, name) for name in names):
+        for name in names:
+            path = os.path.join(folder, name)
             with contextlib.suppress(FileNotFoundError):  # Another process has just removed the file.
                 status = os.stat(path)
-                found.append((status.st_mtime, status.st_size, path))
-    excess = sum(size for _, size, _ in found) - LARGEST_BYTES
+                entries.append((status.st_mtime, status.st_size, path))
+    excess = sum(size for _, size, _ in entries) - LARGEST_BYTES
     if excess <= 0:
         return
-    for _, size, path in sorted(found):
+    for _, size, path in sorted(entries):
         if excess <= 0:
             break
         Path(path).unlink(missing_ok=True)

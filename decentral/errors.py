@@ -47,14 +47,9 @@ _CONTROLS = re.compile(r"[\0-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-
 
 
 def printable(text: str, kept: str = "\n\t") -> str:
-    """Escape the control characters in a text, so that it cannot move a terminal's cursor or reverse the writing direction.
-
-    Args:
-        text: Untrusted text, for example from a file, a spec or a name.
-        kept: The control characters to leave unchanged. Pass ``""`` to get a single line.
-    """
+    """Escape control characters other than ``kept``, so that text cannot control a terminal."""
     return _CONTROLS.sub(
-        lambda found: found[0] if found[0] in kept else found[0].encode("unicode_escape").decode(), text
+        lambda match: match[0] if match[0] in kept else match[0].encode("unicode_escape").decode(), text
     )
 
 
@@ -73,10 +68,7 @@ class DecentralError(Exception):
 
 
 def _restore_error(cls: type[DecentralError], args: tuple[Any, ...]) -> DecentralError:
-    """Recreate an exception from its class and its stored ``args`` during unpickling.
-
-    The constructor is not called, because it expects the parts of the message and ``args`` holds the finished message.
-    """
+    """Unpickle an exception without its constructor, since ``args`` has the finished message."""
     return cls.__new__(cls, *args)
 
 
@@ -103,7 +95,10 @@ class InvalidInput(DecentralError, ValueError):
     """
 
     def __init__(self, name: str, got: object, allowed: str, advice: str = "") -> None:
-        self.name, self.got, self.allowed, self.advice = name, got, allowed, advice
+        self.name = name
+        self.got = got
+        self.allowed = allowed
+        self.advice = advice
         super().__init__(f"{name}: got {shown(got)}; allowed: {allowed}." + (f" {advice}" if advice else ""))
 
     def renamed(self, name: str) -> InvalidInput:
@@ -115,7 +110,8 @@ class InvalidInput(DecentralError, ValueError):
         """
         error = copy.copy(self)
         if str(self).startswith(f"{self.name}: "):
-            error.name, error.args = name, (printable(name) + str(self).removeprefix(self.name),)
+            error.name = name
+            error.args = (printable(name) + str(self).removeprefix(self.name),)
         return error
 
     def __getstate__(self) -> dict[str, Any]:
@@ -145,7 +141,10 @@ class Conflict(InvalidInput):
     """
 
     def __init__(self, name: str, message: str, got: object = None) -> None:
-        self.name, self.got, self.allowed, self.advice = name, got, "", message
+        self.name = name
+        self.got = got
+        self.allowed = ""
+        self.advice = message
         DecentralError.__init__(self, f"{name}: {message}")
 
 
@@ -159,16 +158,13 @@ def shown(value: object) -> str:
 
 
 def described(error: BaseException) -> str:
-    """Return the text with which an exception is reported to the user.
-
-    For an error of this package, the text is just the message. For any other exception, it is ``Type: message``. If that
-    exception was raised in the user's own code, the file and the line number are appended.
-    """
+    """Return an error's message, with its type if foreign and its line if in the user's code."""
     if isinstance(error, DecentralError):
         return str(error)
-    frames, message = traceback.extract_tb(error.__traceback__), f"{type(error).__name__}: {error}"
-    others = str(Path(__file__).parent), str(Path(traceback.__file__).parent), "site-packages", "<"
-    if not frames or any(part in frames[-1].filename for part in others):
+    frames = traceback.extract_tb(error.__traceback__)
+    message = f"{type(error).__name__}: {error}"
+    library_paths = str(Path(__file__).parent), str(Path(traceback.__file__).parent), "site-packages", "<"
+    if not frames or any(part in frames[-1].filename for part in library_paths):
         return message
     return f"{message} ({frames[-1].filename}, line {frames[-1].lineno})"
 
@@ -186,7 +182,8 @@ class InvalidInputs(InvalidInput):
     """
 
     def __init__(self, where: str, problems: Iterable[str]) -> None:
-        self.name, self.problems = where, tuple(problems)
+        self.name = where
+        self.problems = tuple(problems)
         if len(self.problems) == 1:
             (message,) = self.problems
             if not message.startswith(f"{where}."):
@@ -207,15 +204,9 @@ class InvalidInputs(InvalidInput):
 
 
 def attempt(build: Callable[[], Any], problems: list[str], called: Callable[[str], str] = str) -> Any:
-    """Call a function and collect its error instead of raising it, so that several problems can be reported together.
+    """Return ``build()``, or append its errors to ``problems`` and return None.
 
-    Args:
-        build: The function to call, without arguments.
-        problems: The list to which the messages of a :class:`DecentralError` are appended.
-        called: A function that maps the name in an error to the name that the user knows, such as the dotted key in a spec.
-
-    Returns:
-        The result of ``build()``, or None if it raised a :class:`DecentralError`.
+    ``called`` maps the name in an error to the one that the user knows, such as a dotted key.
     """
     try:
         return build()
@@ -238,7 +229,9 @@ class MissingExtra(InvalidInput):
     """
 
     def __init__(self, what: str, package: str, extra: str) -> None:
-        self.name, self.package, self.extra = package, package, extra
+        self.name = package
+        self.package = package
+        self.extra = extra
         DecentralError.__init__(
             self,
             f"{what} needs the package {package}, which is not installed. Run: pip install 'decentral[{extra}]'",
@@ -317,17 +310,17 @@ WARNING_KINDS: dict[str, type[UserWarning]] = {
 
 
 def warning_kind(category: type[Warning]) -> str:
-    """Return the short name under which a class of warnings is saved with a run, such as ``"divergence"`` or ``"other"``."""
+    """Return the name under which a manifest stores a class of warnings."""
     return next((kind for kind, known in WARNING_KINDS.items() if issubclass(category, known)), "other")
 
 
 def without_numbers(message: str) -> str:
-    """Remove the numbers from a message, so that warnings which differ only in their numbers can be recognized as duplicates."""
+    """Remove the numbers from a message, so that near-duplicate warnings become equal."""
     return re.sub(r"\d+(\.\d+)?(e[+-]?\d+)?", "", message)
 
 
 def suggest(word: str, allowed: Iterable[str]) -> str:
-    """Return advice for a misspelled ``word``, which proposes the closest of the ``allowed`` names and then lists them all."""
+    """Return advice that proposes the closest allowed name and then lists them all."""
     names = sorted(allowed)
     return f"{did_you_mean(word, names)} The choices are {', '.join(names)}.".lstrip()
 
@@ -349,17 +342,18 @@ SEEDS = 2**63 - 1
 
 
 def check_integer(name: str, value: Any, minimum: int = 1, maximum: int = 2**31 - 1) -> int:
-    """Return a value as an int, or raise :class:`InvalidInput` if it is not an integer from ``minimum`` to ``maximum``."""
+    """Return a value as an int, after checking its type and its inclusive bounds."""
     is_integer = issubclass(type(value), numbers.Integral) and not isinstance(value, bool)
     if not is_integer or not minimum <= value <= maximum:
-        small = maximum in (2**31 - 1, SEEDS) and not (is_integer and value > maximum)
-        bound = f"of at least {minimum}" if small else f"from {minimum} to {maximum}"
-        raise InvalidInput(name, value, f"an integer {bound}")
+        is_too_large = is_integer and value > maximum
+        if maximum in (2**31 - 1, SEEDS) and not is_too_large:  # A technical limit would only distract.
+            raise InvalidInput(name, value, f"an integer of at least {minimum}")
+        raise InvalidInput(name, value, f"an integer from {minimum} to {maximum}")
     return int(value)
 
 
 def check_flag(name: str, value: Any) -> None:
-    """Raise :class:`InvalidInput` unless a value is a bool. Other truthy or falsy values, such as 0 and 1, are rejected."""
+    """Reject anything but a bool, including 0 and 1."""
     if not isinstance(value, bool):
         raise InvalidInput(name, value, "true or false")
 
@@ -373,32 +367,24 @@ def check_number(
     above: bool = False,
     below: bool = False,
 ) -> float:
-    """Return a value as a float, after checking that it is a finite number in an interval.
+    """Return a finite number from ``low`` to ``high`` as a float, or reject it.
 
-    Args:
-        name: The argument or dotted key, for the error message.
-        value: The value to check.
-        low: The lower bound.
-        high: The upper bound.
-        above: Whether the lower bound is excluded.
-        below: Whether the upper bound is excluded.
-
-    Raises:
-        InvalidInput: The value is not a finite number in the interval, or :func:`check_magnitude` rejects it.
+    ``above`` and ``below`` exclude the lower and the upper bound.
     """
-    real = (
+    is_finite = (
         issubclass(type(value), numbers.Real) and not isinstance(value, bool) and -math.inf < value < math.inf
     )
-    if not real or not low <= value <= high or (above and value == low) or (below and value == high):
+    if not is_finite or not low <= value <= high or (above and value == low) or (below and value == high):
         bound = f"above {low:g}" if above else f"at least {low:g}"
-        bound += "" if high == math.inf else f" and below {high:g}" if below else f" and at most {high:g}"
+        if high != math.inf:
+            bound += f" and below {high:g}" if below else f" and at most {high:g}"
         raise InvalidInput(name, value, f"a finite number that is {bound}")
     check_magnitude(name, value)
     return float(value)
 
 
 def check_choice(name: str, value: Any, allowed: Iterable[str]) -> str:
-    """Return a value if it is one of the ``allowed`` strings, or raise an :class:`InvalidInput` that proposes the closest one."""
+    """Return a value that is one of ``allowed``, or reject it and propose the closest."""
     allowed = sorted(allowed)
     if not isinstance(value, str) or value not in allowed:
         raise InvalidInput(name, value, f"one of {', '.join(allowed)}", did_you_mean(str(value), allowed))
@@ -414,18 +400,9 @@ def check_keys(
     of: str = "",
     also: Iterable[str] = (),
 ) -> None:
-    """Check that a table (a dict of settings) has all required keys and no unknown ones.
+    """Check that a table has all required keys and no unknown ones.
 
-    Args:
-        category: The dotted key of the table, for error messages.
-        table: The table to check.
-        keys: All valid keys.
-        optional: The keys that may be omitted.
-        of: The name of the function or class that receives the keys as arguments, for error messages.
-        also: Further names to propose for a misspelled key.
-
-    Raises:
-        InvalidInput: A key is unknown or missing.
+    For messages, ``of`` names the function that takes the keys, and ``also`` has further names to propose.
     """
     for key, value in table.items():
         if key not in keys:

@@ -3,6 +3,9 @@
 Files are treated as untrusted data. A file is either read completely or rejected with a single :class:`InvalidInput`. Only
 local, regular files are read, so no URL is fetched and no pipe or device can block. Writing creates a new file that then
 replaces the old one, so nothing is written through a symbolic link.
+
+The readers share the arguments of that error. ``name`` is the setting that gave the file, ``allowed`` describes
+a valid file, and ``advice`` is the last sentence, in which ``{error}`` stands for the cause.
 """
 
 from __future__ import annotations
@@ -29,7 +32,8 @@ from decentral.errors import DecentralError, InvalidInput
 FAILED = "The file could not be read: {error}"
 DEPTH = 64
 """The maximum nesting depth of tables and lists in a file. It protects the code that traverses them recursively."""
-EXPANDED_BYTES, EXPANSION = 2**30, 100
+EXPANDED_BYTES = 2**30
+EXPANSION = 100
 """The limits on an archive's uncompressed size, in bytes and as a multiple of its compressed size. The larger one applies."""
 TEMPORARY = ".decentral-*.tmp"
 """The name pattern of the temporary files that exist while a file is being written."""
@@ -43,52 +47,37 @@ def blaming(
     allowed: str = "an intact file written by decentral",
     advice: str = FAILED,
 ) -> Iterator[None]:
-    """Report any exception inside a ``with`` block as an :class:`InvalidInput` that says which file could not be read.
-
-    Exceptions that this package raises deliberately are passed on unchanged.
-
-    Args:
-        path: The file or folder that the error reports.
-        name: The option, spec key or short description by which the user knows the file.
-        allowed: A noun phrase that describes a valid file.
-        advice: The sentence that ends the error message. The placeholder ``{error}`` is replaced by the original error.
-
-    Raises:
-        InvalidInput: The block raised an exception.
-    """
+    """Report any foreign exception in a ``with`` block as an ``InvalidInput`` about ``path``."""
     try:
         yield
     except DecentralError:
         raise
     except Exception as error:  # A parser can raise any exception on untrusted bytes.
-        cause = f"{error}" if isinstance(error, OSError | ValueError) else f"{type(error).__name__}: {error}"
-        cause = f"The entry {error} is missing" if isinstance(error, KeyError) else cause
+        if isinstance(error, KeyError):
+            cause = f"The entry {error} is missing"
+        elif isinstance(error, OSError | ValueError):
+            cause = str(error)
+        else:
+            cause = f"{type(error).__name__}: {error}"
         raise InvalidInput(name, str(path), allowed, advice.format(error=cause)) from error
 
 
 @contextlib.contextmanager
 def reading(path: str | os.PathLike, name: str, allowed: str, advice: str = FAILED) -> Iterator[BinaryIO]:
-    """Open a local, regular file for binary reading in a ``with`` block, and report any failure as an :class:`InvalidInput`.
-
-    The error's message is built from ``name`` (the setting that gave the file), ``allowed`` (a description of a valid file) and
-    ``advice``, as in :func:`blaming`.
-    """
+    """Open a local, regular file for binary reading, and blame it for any failure."""
     with blaming(path, name, allowed, advice):
         if not os.path.isfile(path):
-            missing = (
-                "Only local files can be read, not URLs." if "://" in str(path) else "There is no such file."
-            )
-            raise OSError("The path is not a regular file." if os.path.exists(path) else missing)
+            if os.path.exists(path):
+                raise OSError("The path is not a regular file.")
+            if "://" in str(path):
+                raise OSError("Only local files can be read, not URLs.")
+            raise OSError("There is no such file.")
         with open(path, "rb") as file:
             yield file
 
 
 def read_text(path: str | os.PathLike, name: str, allowed: str, advice: str = FAILED) -> str:
-    """Return the contents of a UTF-8 text file, with its line endings unchanged.
-
-    If the file cannot be read, an ``InvalidInput`` is raised. Its message is built from ``name`` (the setting that gave the
-    file), ``allowed`` (a description of a valid file) and ``advice``.
-    """
+    """Return the contents of a UTF-8 text file, with its line endings unchanged."""
     with reading(path, name, allowed, advice) as file:
         return file.read().decode()
 
@@ -96,21 +85,13 @@ def read_text(path: str | os.PathLike, name: str, allowed: str, advice: str = FA
 def read_toml(
     path: str | os.PathLike, name: str, allowed: str = "a TOML file", advice: str = FAILED
 ) -> dict[str, Any]:
-    """Return the parsed contents of a TOML file as a dict.
-
-    If the file cannot be read, an ``InvalidInput`` is raised. Its message is built from ``name`` (the setting that gave the
-    file), ``allowed`` (a description of a valid file) and ``advice``.
-    """
+    """Return the parsed contents of a TOML file as a dict."""
     with reading(path, name, allowed, advice) as file:
         return _check_depth(tomllib.load(file))
 
 
 def read_json(path: str | os.PathLike, name: str, allowed: str, advice: str = FAILED) -> Any:
-    """Return the parsed contents of a JSON file.
-
-    If the file cannot be read, an ``InvalidInput`` is raised. Its message is built from ``name`` (the setting that gave the
-    file), ``allowed`` (a description of a valid file) and ``advice``.
-    """
+    """Return the parsed contents of a JSON file."""
     with reading(path, name, allowed, advice) as file:
         return _check_depth(json.load(file))
 
@@ -119,7 +100,9 @@ def _check_depth(data: Any) -> Any:
     """Return parsed data unchanged, or raise ``ValueError`` if it is nested more than ``DEPTH`` levels deep."""
     level = [[data]]
     for _ in range(DEPTH):
-        values = (value for each in level for value in (each.values() if isinstance(each, dict) else each))
+        values = []
+        for container in level:
+            values += container.values() if isinstance(container, dict) else container
         level = [value for value in values if isinstance(value, dict | list)]
         if not level:
             return data
@@ -133,11 +116,7 @@ def read_arrays(
     advice: str = FAILED,
     only: Container[str] | None = None,
 ) -> dict[str, np.ndarray]:
-    """Return the arrays of an ``.npz`` file by name, restricted to the names in ``only`` if given. Nothing is unpickled.
-
-    If the file cannot be read, an ``InvalidInput`` is raised. Its message is built from ``name`` (the setting that gave the
-    file), ``allowed`` (a description of a valid file) and ``advice``.
-    """
+    """Return the arrays of an ``.npz`` file, or ``only`` some. Nothing is unpickled."""
     archive = _Archive(path, name, allowed, advice)
     return {key: archive.read(key) for key in archive.entries if only is None or key in only}
 
@@ -149,11 +128,7 @@ def open_arrays(path: str | os.PathLike, name: str, allowed: str, advice: str = 
 
 
 class LazyArrays(Mapping[str, np.ndarray]):
-    """Named arrays that are loaded whenever they are accessed, so that they need not fit into memory together.
-
-    Args:
-        loaders: A function for each name that returns the array.
-    """
+    """Named arrays that are loaded whenever they are accessed, so that they need not fit into memory together."""
 
     def __init__(self, loaders: Mapping[str, Callable[[], np.ndarray]]) -> None:
         self._loaders = loaders
@@ -199,41 +174,30 @@ class _Archive:
 
 
 def read_array(file: Any, size: int) -> np.ndarray:
-    """Read one array in NumPy's ``.npy`` format from an open file.
-
-    Args:
-        file: A binary file, positioned at its beginning.
-        size: The size of the file in bytes. It is compared with the array's header before any memory is allocated.
-
-    Raises:
-        ValueError: The header does not match the size, the array holds Python objects, or the format is not supported.
-    """
+    """Read a ``.npy`` file of ``size`` bytes, checking its header before allocating memory."""
     read_header = _HEADERS.get(np.lib.format.read_magic(file))
     if read_header is None:
         raise ValueError(
             "The array uses an unsupported version of the .npy format. Only 1.0 and 2.0 are supported."
         )
-    shape, _, kind = read_header(file)
-    count, there = math.prod(shape), size - file.tell()
-    if kind.hasobject or count * kind.itemsize != there or count > size:
+    shape, _, dtype = read_header(file)
+    count = math.prod(shape)
+    data_bytes = size - file.tell()
+    if dtype.hasobject or count * dtype.itemsize != data_bytes or count > size:
         raise ValueError(
-            f"The header declares an array of shape {shape} and dtype {kind}, which cannot be loaded from the "
-            f"{there:,} bytes of data that follow it."
+            f"The header declares an array of shape {shape} and dtype {dtype}, which cannot be loaded from the "
+            f"{data_bytes:,} bytes of data that follow it."
         )
     file.seek(0)
     return np.lib.format.read_array(file, allow_pickle=False)
 
 
 def read_numbers(path: str | os.PathLike, name: str, allowed: str) -> np.ndarray:
-    """Return the float64 array in a ``.npy`` file, a single-array ``.npz`` file, or a ``.csv`` file with an optional header.
-
-    If the file cannot be read, an ``InvalidInput`` is raised. Its message is built from ``name`` (the setting that gave the file)
-    and ``allowed`` (a description of a valid file).
-    """
-    kind = Path(path).suffix
-    if kind not in (".npy", ".npz", ".csv"):
+    """Return the float64 array of a ``.npy``, single-array ``.npz`` or ``.csv`` file."""
+    suffix = Path(path).suffix
+    if suffix not in (".npy", ".npz", ".csv"):
         raise InvalidInput(name, str(path), allowed, "The file name must end in .npy, .npz or .csv.")
-    if kind == ".npz":
+    if suffix == ".npz":
         arrays = read_arrays(path, name, allowed)
         if len(arrays) != 1:
             raise InvalidInput(
@@ -245,28 +209,25 @@ def read_numbers(path: str | os.PathLike, name: str, allowed: str) -> np.ndarray
         with blaming(path, name, allowed):
             return next(iter(arrays.values())).astype(np.float64)
     with reading(path, name, allowed) as file:
-        if kind == ".npy":
+        if suffix == ".npy":
             return read_array(file, os.path.getsize(path)).astype(np.float64)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # NumPy warns of an empty file, which the shape shows anyway.
             values = np.genfromtxt(file, delimiter=",", ndmin=2)
-        return values[1:] if len(values) and np.isnan(values[0]).all() else values
+        has_header = len(values) > 0 and np.isnan(values[0]).all()
+        return values[1:] if has_header else values
 
 
 @contextlib.contextmanager
 def replacing(path: str | os.PathLike) -> Iterator[BinaryIO]:
-    """Open a temporary binary file for writing, which atomically replaces ``path`` when the ``with`` block ends without error."""
+    """Open a temporary file that atomically replaces ``path`` if the block succeeds."""
     with replacing_path(path) as temporary, open(temporary, "wb") as file:
         yield file
 
 
 @contextlib.contextmanager
 def replacing_path(path: str | os.PathLike) -> Iterator[Path]:
-    """Yield the path of a new empty file that replaces ``path`` when the block ends, or is removed if the block fails.
-
-    Raises:
-        OSError: The file cannot be written, or the path exists and is not a regular file.
-    """
+    """Yield the path of an empty file that atomically replaces ``path`` if the block succeeds."""
     path = Path(path)
     if path.exists() and not path.is_file():
         raise IsADirectoryError(errno.EISDIR, "The path exists and is not a regular file", str(path))

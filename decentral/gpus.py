@@ -20,7 +20,8 @@ _QUERY_TIMEOUT_S = 30
 
 def visible_gpus() -> list[str]:
     """Return the GPUs that this process may use, as entries of ``CUDA_VISIBLE_DEVICES``."""
-    if (listed := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
+    listed = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if listed is not None:
         # CUDA ignores everything from the first invalid entry on, such as -1.
         entries = map(str.strip, listed.split(","))
         return list(itertools.takewhile(_names_a_gpu, entries))
@@ -38,7 +39,8 @@ def _names_a_gpu(entry: str) -> bool:
 
 def jax_prefers_gpus() -> bool:
     """Return whether JAX would compute on a visible GPU in a new process."""
-    if platforms := os.environ.get("JAX_PLATFORMS"):
+    platforms = os.environ.get("JAX_PLATFORMS")
+    if platforms:
         return platforms.startswith(("cuda", "gpu"))
     return any("cuda" in plugin.name for plugin in importlib.metadata.entry_points(group="jax_plugins"))
 

@@ -27,11 +27,7 @@ def available_bytes() -> float:
 
 
 def release_unused_memory() -> None:
-    """Return the memory of deleted arrays to the operating system, so that :func:`available_bytes` counts it.
-
-    The allocator of the GNU C library otherwise keeps freed blocks of up to 32 MiB for reuse. Most of the memory of an earlier
-    run consists of such blocks.
-    """
+    """Return freed memory to the system, since glibc keeps blocks of up to 32 MiB for reuse."""
     gc.collect()
     with contextlib.suppress(AttributeError, OSError, TypeError):  # Other C libraries have no such function.
         ctypes.CDLL(None).malloc_trim(0)
@@ -52,11 +48,11 @@ def _address_bytes() -> float:
     try:
         import resource
 
-        most = resource.getrlimit(resource.RLIMIT_AS)[0]
-        taken = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+        limit_bytes = resource.getrlimit(resource.RLIMIT_AS)[0]
+        used_bytes = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
     except (ImportError, OSError):
         return math.inf
-    return math.inf if most == resource.RLIM_INFINITY else max(0.0, float(most - taken))
+    return math.inf if limit_bytes == resource.RLIM_INFINITY else max(0.0, float(limit_bytes - used_bytes))
 
 
 def _control_group_bytes() -> float:
@@ -68,33 +64,36 @@ def _control_group_bytes() -> float:
         groups = Path("/proc/self/cgroup").read_text().splitlines()
     except OSError:
         return math.inf
-    left = math.inf
+    free_bytes = math.inf
     for group in groups:
         _, controllers, path = group.split(":", 2)
         if controllers == "":
-            root, limit, taken = Path("/sys/fs/cgroup"), "memory.max", "anon"
+            root = Path("/sys/fs/cgroup")
+            limit_file = "memory.max"
+            usage_field = "anon"
         elif controllers == "memory":
-            root, limit, taken = Path("/sys/fs/cgroup/memory"), "memory.limit_in_bytes", "total_rss"
+            root = Path("/sys/fs/cgroup/memory")
+            limit_file = "memory.limit_in_bytes"
+            usage_field = "total_rss"
         else:
             continue
-        own = root / path.lstrip("/")
+        group_folder = root / path.lstrip("/")
         # The limits of parent groups apply too. Inside a container, the container's group is the root.
-        for folder in {own, *own.parents, root} - set(root.parents):
+        for folder in {group_folder, *group_folder.parents, root} - set(root.parents):
             try:
-                most = float((folder / limit).read_text().replace("max", "inf"))
+                limit_bytes = float((folder / limit_file).read_text().replace("max", "inf"))
                 fields = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
-                left = min(left, most - float(fields[taken]))
+                free_bytes = min(free_bytes, limit_bytes - float(fields[usage_field]))
             except (OSError, KeyError, ValueError):
                 continue
-    return left
+    return free_bytes
 
 
 def require_memory(parts: Mapping[str, float], advice: str) -> float:
-    """Check that the items in ``parts`` (bytes by description) fit into the free memory, and return their total in bytes.
-
-    If they do not fit, the error lists the largest items and ends with ``advice``.
-    """
-    needed, available, gib = sum(parts.values()), available_bytes(), 2**30
+    """Check that ``parts`` (bytes by description) fit into memory, and return their total."""
+    needed = sum(parts.values())
+    available = available_bytes()
+    gib = 2**30
     if needed > available:
         release_unused_memory()
         available = available_bytes()

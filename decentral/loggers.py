@@ -104,22 +104,21 @@ class CSVLogger(Logger):
         if received and evaluation.record <= received[-1].record:  # The algorithm has started again.
             received.clear()
         received.append(evaluation)
-        run, pending = self._latest.setdefault(name, _LoggedRun(1)), [evaluation]
+        run = self._latest.setdefault(name, _LoggedRun(1))
+        pending = [evaluation]
         if run.contradicts(evaluation):
             # Two runs often agree at first, so the records that were taken for repetitions belong to the new one too.
-            run, pending = _LoggedRun(run.number + 1), received
+            run = _LoggedRun(run.number + 1)
+            pending = received
             self._latest[name] = run
             warnings.warn(
                 f"{self.path} already holds another run of {name!r}. The new rows have run = {run.number}.",
                 stacklevel=2,
             )
-        self._append([row for each in pending for row in run.add(each)])
+        self._append([row for unlogged in pending for row in run.add(unlogged)])
 
     def _read(self) -> tuple[list[str], list[dict[str, str]]]:
-        """Return the column names and the rows of the CSV file.
-
-        An incomplete last line, which a killed process may have left, is skipped.
-        """
+        """Return the columns and rows, without an incomplete last line from a killed process."""
         if not self.path.exists():
             return list(_KEY_COLUMNS), []
         allowed = "a new file, or one that CSVLogger wrote"
@@ -127,10 +126,10 @@ class CSVLogger(Logger):
         text = files.read_text(self.path, "path", allowed, advice)
         with files.blaming(self.path, "path", allowed, advice):
             reader = csv.DictReader(io.StringIO(text[: text.rfind("\n") + 1], newline=""))
-            columns, rows = list(reader.fieldnames or (() if text else _KEY_COLUMNS)), list(reader)
-            if tuple(columns[:4]) != _KEY_COLUMNS or not all(
-                row["run"].isdecimal() and None not in row for row in rows
-            ):
+            columns = list(reader.fieldnames or (() if text else _KEY_COLUMNS))
+            rows = list(reader)
+            has_key_columns = tuple(columns[:4]) == _KEY_COLUMNS
+            if not has_key_columns or not all(row["run"].isdecimal() and None not in row for row in rows):
                 raise InvalidInput("path", str(self.path), allowed, advice)
         return columns, rows
 
@@ -138,7 +137,8 @@ class CSVLogger(Logger):
         columns, rows = self._read()
         self._latest = {}
         for row in rows:
-            name, number = row["algorithm"], int(row["run"])
+            name = row["algorithm"]
+            number = int(row["run"])
             if name not in self._latest or self._latest[name].number != number:
                 self._latest[name] = _LoggedRun(number)
             self._latest[name].remember(row)
@@ -160,11 +160,7 @@ class CSVLogger(Logger):
 
 
 class _LoggedRun:
-    """An index of the CSV rows that have been written for one run of one algorithm.
-
-    It keeps a hash of the metrics for each seed and evaluation point. The logger uses it to skip repeated rows, and to notice
-    when new values belong to a different run.
-    """
+    """Hashes of one run's rows, which reveal repeated rows and those of another run."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -182,10 +178,7 @@ class _LoggedRun:
         return any(self._hashes.get(key, value) != value for key, value in hashes)
 
     def add(self, evaluation: Evaluation) -> list[dict[str, str]]:
-        """Return the CSV rows of ``evaluation`` that have not been logged yet, and mark them as logged.
-
-        An evaluation holds the metrics at one point of a run, and gives one row per seed.
-        """
+        """Return the CSV rows of ``evaluation`` that have not been logged yet, and mark them as logged."""
         rows = [row for row in self._rows(evaluation) if (row["seed"], row["record"]) not in self._hashes]
         for row in rows:
             self.remember(row)
@@ -240,7 +233,10 @@ class TensorBoardLogger(Logger):
         from tensorboardX.proto.summary_pb2 import Summary
         from tensorboardX.record_writer import RecordWriter
 
-        name, step, times_s, events = evaluation.name, evaluation.record, _series(evaluation, "time_s"), []
+        name = evaluation.name
+        step = evaluation.record
+        times_s = _series(evaluation, "time_s")
+        events = []
         if name in self._writers and step <= self._last_record[name]:
             self._writers.pop(name).close()
         if name not in self._writers:
@@ -299,17 +295,17 @@ class WandbLogger(Logger):
                 "a run that wandb.init returned",
                 "Pass either such a run or keyword arguments for wandb.init, but not both.",
             )
-        self.run, self._owns_run, self._init_arguments = run, run is None, init_arguments
+        self.run = run
+        self._owns_run = run is None
+        self._init_arguments = init_arguments
         self._defined: set[str] = set()
 
     def __call__(self, evaluation: Evaluation) -> None:
         """Send the metrics of one evaluation point to Weights & Biases."""
         if self.run is None:
             # Without "create_new", wandb would return or finish a run that the user has open.
-            self.run, self._defined = (
-                self._wandb.init(**{"reinit": "create_new"} | self._init_arguments),
-                set(),
-            )
+            self.run = self._wandb.init(**{"reinit": "create_new"} | self._init_arguments)
+            self._defined = set()
         values = {
             f"{evaluation.name}/{key}{suffix}": value
             for key in evaluation.metrics
@@ -329,7 +325,8 @@ class WandbLogger(Logger):
 
     def _finish(self, exit_code: int) -> None:
         if self._owns_run and self.run is not None:
-            run, self.run = self.run, None
+            run = self.run
+            self.run = None
             run.finish(exit_code=exit_code)
 
 
@@ -369,12 +366,11 @@ def from_name(name: str, folder: str | os.PathLike) -> Logger:
     return WandbLogger(dir=str(folder), name=folder.resolve().name, settings=settings, **continued)
 
 
-def check_names(log: str | Sequence[str]) -> list[str]:
-    """Validate the logger names that a run was given as ``log``, such as ``"csv"``, and return them as a list without duplicates.
-
-    An error is raised if a name is unknown, or if the package that a logger needs is not installed.
-    """
-    names = log if isinstance(log, list | tuple) else [] if log is None else [log]
+def check_names(log: str | Sequence[str] | None) -> list[str]:
+    """Return the distinct logger names, after checking them and their packages."""
+    if log is None:
+        return []
+    names = log if isinstance(log, list | tuple) else [log]
     names = list(dict.fromkeys(check_choice("log", name, LOGS) for name in names))
     if "wandb" in names:  # The run is rejected before it writes anything.
         untrusted.check_wandb_settings(Path())
@@ -385,17 +381,13 @@ def check_names(log: str | Sequence[str]) -> list[str]:
 
 @contextlib.contextmanager
 def opened(names: Sequence[str], folder: Path) -> Iterator[list[Logger]]:
-    """Create the named loggers, which write into a run's output ``folder``, and close them when the ``with`` block ends."""
+    """Yield the named loggers for a run folder, and close them afterwards."""
     with contextlib.ExitStack() as stack:
         yield [stack.enter_context(from_name(name, folder)) for name in names]
 
 
 def _series(evaluation: Evaluation, key: str) -> dict[str, float]:
-    """Return the values to log for the metric ``key`` at one evaluation point, as a dict of numbers.
-
-    The dict's keys are suffixes for the metric's name. The empty suffix ``""`` holds the mean over the seeds. If there are
-    several seeds, suffixes such as ``"/seed_3"`` hold the value of each seed.
-    """
+    """Return a metric by tag suffix: ``""`` for the mean, and ``"/seed_3"`` with several seeds."""
     values = evaluation.metrics[key]
     with np.errstate(all="ignore"):  # The values of a diverging run may be infinite.
         mean = {"": float(np.mean(values))}

@@ -22,13 +22,9 @@ def _is_interactive() -> bool:
 
 
 def bar(*, shown: bool | None = True, **arguments: Any) -> Any:
-    """Return a tqdm progress bar, which is a widget in a notebook with ipywidgets and a text bar otherwise.
+    """Return a tqdm bar, unless ``TQDM_DISABLE`` hides it.
 
-    The environment variable ``TQDM_DISABLE`` hides the bar. This also works in notebooks, where tqdm itself ignores it.
-
-    Args:
-        shown: Whether to show the bar. With None, it appears in a terminal or a notebook once the work has taken two seconds.
-        **arguments: Arguments of ``tqdm``, such as ``total`` and ``desc``.
+    With ``shown=None``, it appears after ``DELAY_S`` in terminals and notebooks.
     """
     from tqdm import TqdmWarning
 

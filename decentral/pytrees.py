@@ -29,11 +29,7 @@ def static(default: Any = dataclasses.MISSING, *, kw_only: Any = dataclasses.MIS
 
 
 def _is_static(field: dataclasses.Field) -> bool:
-    """Return whether a dataclass field stays a Python value instead of being traced by JAX.
-
-    An explicit ``"static"`` entry in the field's metadata decides. Otherwise, a field is static if its annotation consists only
-    of ``int``, ``bool`` and ``str``, which may be optional or in a tuple.
-    """
+    """Return whether a dataclass field stays a Python value instead of being traced by JAX."""
     if "static" in field.metadata:
         return field.metadata["static"]
     # Annotations may be unevaluated strings, so all of them are compared as text.
@@ -59,16 +55,19 @@ def pytree(cls: Class) -> Class:
     """
     cls = dataclasses.dataclass(frozen=True)(cls)
     fields = dataclasses.fields(cls)
-    data = [field.name for field in fields if not _is_static(field)]
-    meta = [field.name for field in fields if _is_static(field)]
+    traced_names = [field.name for field in fields if not _is_static(field)]
+    static_names = [field.name for field in fields if _is_static(field)]
 
     def flatten(instance):
-        children = [(jax.tree_util.GetAttrKey(name), getattr(instance, name)) for name in data]
-        return children, tuple(getattr(instance, name) for name in meta)
+        children = [(jax.tree_util.GetAttrKey(name), getattr(instance, name)) for name in traced_names]
+        return children, tuple(getattr(instance, name) for name in static_names)
 
     def unflatten(values, children):
         instance = object.__new__(cls)
-        for name, value in (*zip(meta, values, strict=True), *zip(data, children, strict=True)):
+        for name, value in (
+            *zip(static_names, values, strict=True),
+            *zip(traced_names, children, strict=True),
+        ):
             object.__setattr__(instance, name, value)
         return instance
 

@@ -11,11 +11,7 @@ import jax.numpy as jnp
 
 
 class Draw(IntEnum):
-    """An enumeration of the purposes for which events draw random numbers, such as gradients and messages.
-
-    Each purpose has its own random stream, which is derived from the member's integer value. Renumbering the members would
-    therefore change the results of runs.
-    """
+    """The purposes of random numbers. Each value seeds a stream, so it must not change."""
 
     INITIAL_POINT = 0
     GRADIENT = 1
@@ -35,11 +31,8 @@ class Draw(IntEnum):
 
 @partial(jax.jit, static_argnums=1)
 def worker_keys(roots: Sequence[jax.Array], n: int) -> jax.Array:
-    """Derive a JAX random key for every worker from the root key of its replica (seed).
-
-    Each replica has ``n`` workers, so the result has the shape ``(len(roots) * n,)``.
-    """
+    """Derive the keys of ``n`` workers from each replica's root, shape ``(len(roots) * n,)``."""
     # Folding in 1 separates the workers' keys from the draws that all workers share.
-    own = jax.vmap(jax.random.fold_in, (0, None))(jnp.stack(roots), 1)
+    replica_keys = jax.vmap(jax.random.fold_in, (0, None))(jnp.stack(roots), 1)
     of_workers = jax.vmap(jax.random.fold_in, (None, 0))
-    return jax.vmap(of_workers, (0, None))(own, jnp.arange(n)).reshape(-1)
+    return jax.vmap(of_workers, (0, None))(replica_keys, jnp.arange(n)).reshape(-1)

@@ -14,21 +14,14 @@ Commands = argparse._SubParsersAction
 def add_command(
     commands: Commands, name: str, function: Callable, summary: str, description: str = ""
 ) -> argparse.ArgumentParser:
-    """Add the subcommand ``decentral NAME`` to the command line, and return its argument parser.
-
-    ``function`` implements the subcommand. It takes the parsed options and returns an exit status, or None for 0. ``summary`` and
-    ``description`` are its short and long help texts.
-    """
+    """Add a subcommand whose ``function`` takes the options and returns an exit status or None."""
     parser = commands.add_parser(name, help=summary, description=description or summary)
     parser.set_defaults(function=function)
     return parser
 
 
 def add_spec(parser: argparse.ArgumentParser, category: str = "experiments") -> None:
-    """Add the positional argument ``SPEC``, which is a TOML file or the name of a spec that ships with the package.
-
-    The help text refers to ``decentral list CATEGORY`` for these names.
-    """
+    """Add the argument ``SPEC``, a TOML file or the name of a packaged spec."""
     parser.add_argument(
         "spec",
         metavar="SPEC",
@@ -68,18 +61,13 @@ def add_launcher(parser: argparse.ArgumentParser, default: str | None, help: str
 
 
 def save_requested_figure(option: str, target: str, figure: Any) -> str:
-    """Save a figure to the path ``target``, which the user gave with the command-line option ``option``, and return the path.
-
-    Raises:
-        InvalidInput: The file cannot be written or has an unsupported extension. The message names the option.
-    """
+    """Save a figure and return its path. An error names the command-line ``option``."""
     from decentral.plotting.style import save_figure
 
     try:
         save_figure(figure, target)
     except (InvalidInput, OSError) as error:
         allowed = "the path of a writable file that ends in .png, .pdf or .svg"
-        raise InvalidInput(
-            option, target, allowed, "" if isinstance(error, InvalidInput) else f"{error}."
-        ) from None
+        advice = "" if isinstance(error, InvalidInput) else f"{error}."
+        raise InvalidInput(option, target, allowed, advice) from None
     return target

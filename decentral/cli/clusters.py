@@ -8,6 +8,7 @@ import json
 import math
 import os
 import sys
+from typing import Any
 
 from decentral.cli.arguments import (
     Commands,
@@ -22,6 +23,12 @@ from decentral.errors import Conflict, InvalidInput, suggest
 
 def add_commands(commands: Commands) -> None:
     """Add the subcommands ``topology``, ``cost`` and ``plan`` to the command-line parser."""
+    _add_topology(commands)
+    _add_cost(commands)
+    _add_plan(commands)
+
+
+def _add_topology(commands: Commands) -> None:
     parser = add_command(
         commands, "topology", topology, "print the constants of a graph: chi_1, chi_2, spectral gap, ..."
     )
@@ -38,6 +45,8 @@ def add_commands(commands: Commands) -> None:
     add_overrides(parser, "degree=6 (with a spec: topology.degree=6)")
     parser.add_argument("--json", action="store_true", help="print JSON")
 
+
+def _add_cost(commands: Commands) -> None:
     parser = add_command(
         commands,
         "cost",
@@ -71,6 +80,8 @@ def add_commands(commands: Commands) -> None:
     )
     parser.add_argument("--plot", metavar="FILE", help="draw the breakdown of the time (PNG, PDF, SVG)")
 
+
+def _add_plan(commands: Commands) -> None:
     parser = add_command(
         commands,
         "plan",
@@ -128,44 +139,13 @@ def _add_training_arguments(parser: argparse.ArgumentParser, example: str) -> No
 def _overrides(options: argparse.Namespace) -> list[str]:
     """Return the overrides that ``--model``, ``--devices`` and ``--set`` stand for."""
     shorthands = {"cluster.model": options.model, "cluster.devices": options.devices}
-    given = [f"{key}={json.dumps(value)}" for key, value in shorthands.items() if value is not None]
-    return [*given, *options.set]
+    expanded = [f"{key}={json.dumps(value)}" for key, value in shorthands.items() if value is not None]
+    return [*expanded, *options.set]
 
 
 def topology(options: argparse.Namespace) -> None:
-    """Run ``decentral topology``, which prints the properties of a communication graph, such as its spectral gap."""
-    from decentral.cluster.file import cluster_names, named_topology, read_cluster
-    from decentral.config.overrides import packaged, parse_override, read_tables
-    from decentral.topology import DIRECTED, TOPOLOGIES, named_directed
-
-    graphs, networks = TOPOLOGIES | DIRECTED, cluster_names()
-    if options.name in graphs or options.name in networks:
-        given = dict(map(parse_override, options.set))
-        arguments = {key.removeprefix("topology."): value for key, value in given.items()}
-        arguments["kind"] = options.name
-        if options.name in networks:
-            arguments |= {
-                "kind": "network",
-                "name": options.name,
-                "n": len(read_cluster(options.name).graph()),
-            }
-    elif os.path.exists(options.name) or options.name in packaged("experiments"):
-        tables = read_tables(options.name, overrides=options.set)
-        arguments = tables.get("topology")
-        if not isinstance(arguments, dict) or "kind" not in arguments:
-            raise InvalidInput(
-                "topology",
-                options.name,
-                "a spec with a [topology] table that sets kind",
-                'This spec does not name a graph. Add, for example, kind = "ring" under [topology].',
-            )
-        graph = graphs.get(str(arguments["kind"]))
-        if graph and "seed" in inspect.signature(graph).parameters:
-            arguments = {"seed": tables.get("seed", 0)} | arguments
-    else:
-        known = [*graphs, *networks, *packaged("experiments")]
-        allowed = "a named graph or network, or a spec"
-        raise InvalidInput("topology", options.name, allowed, suggest(options.name, known))
+    """Run ``decentral topology``, which prints the constants of a graph."""
+    arguments = _graph_arguments(options.name, options.set)
     if options.n is not None:
         arguments["n"] = options.n
     if options.rates is not None:
@@ -181,26 +161,71 @@ def topology(options: argparse.Namespace) -> None:
             f"Use --rate {arguments['rate']} instead.",
             arguments["rate"],
         )
-    if (
-        arguments["kind"] in DIRECTED
-    ):  # A directed graph has one-way messages and therefore no exchange rates.
-        summary = named_directed(**arguments).summary()
-    else:
-        chosen = named_topology(**arguments, rate=options.rate)
-        summary = chosen.summary()
-        if arguments.get("rates", "uniform") != "uniform":
-            arguments["rates"] = "uniform"
-            uniform = named_topology(**arguments, rate=options.rate)
-            summary |= {"uniform_chi_1": uniform.chi_1, "uniform_chi_2": uniform.chi_2}
-            for key, graph in (("", chosen), ("uniform_", uniform)):
-                summary[f"{key}sqrt_chi_1_chi_2"] = math.sqrt(graph.chi_1 * graph.chi_2)
+    summary = _graph_summary(arguments, options.rate)
     if options.json:
         print(json.dumps(summary, indent=2))
         return
     width = max(map(len, summary))
     for key, value in summary.items():
-        text = f"{value:.6g}" if isinstance(value, float) else "none" if value is None else str(value)
-        print(f"{key:<{width}}  {', '.join(value) if isinstance(value, list) else text}")
+        print(f"{key:<{width}}  {_format_property(value)}")
+
+
+def _graph_arguments(name: str, overrides: list[str]) -> dict[str, Any]:
+    """Return the kind and the arguments of a named graph, a network or the graph of a spec."""
+    from decentral.cluster.file import cluster_names, read_cluster
+    from decentral.config.overrides import packaged, parse_override, read_tables
+    from decentral.topology import DIRECTED, TOPOLOGIES
+
+    graphs = TOPOLOGIES | DIRECTED
+    networks = cluster_names()
+    if name in graphs or name in networks:
+        settings = dict(map(parse_override, overrides))
+        arguments = {key.removeprefix("topology."): value for key, value in settings.items()}
+        if name in networks:
+            return arguments | {"kind": "network", "name": name, "n": len(read_cluster(name).graph())}
+        return arguments | {"kind": name}
+    if not os.path.exists(name) and name not in packaged("experiments"):
+        known = [*graphs, *networks, *packaged("experiments")]
+        raise InvalidInput("topology", name, "a named graph or network, or a spec", suggest(name, known))
+
+    tables = read_tables(name, overrides=overrides)
+    arguments = tables.get("topology")
+    if not isinstance(arguments, dict) or "kind" not in arguments:
+        advice = 'This spec does not name a graph. Add, for example, kind = "ring" under [topology].'
+        raise InvalidInput("topology", name, "a spec with a [topology] table that sets kind", advice)
+    graph = graphs.get(str(arguments["kind"]))
+    if graph and "seed" in inspect.signature(graph).parameters:
+        return {"seed": tables.get("seed", 0)} | arguments
+    return arguments
+
+
+def _graph_summary(arguments: dict[str, Any], rate: float | None) -> dict[str, Any]:
+    """Return a graph's constants, next to those of uniform edge rates if it has others."""
+    from decentral.cluster.file import named_topology
+    from decentral.topology import DIRECTED, named_directed
+
+    if arguments["kind"] in DIRECTED:  # One-way messages have no exchange rates.
+        return named_directed(**arguments).summary()
+    graph = named_topology(**arguments, rate=rate)
+    summary = graph.summary()
+    if arguments.get("rates", "uniform") != "uniform":
+        uniform_arguments: dict[str, Any] = {**arguments, "rates": "uniform"}
+        uniform = named_topology(**uniform_arguments, rate=rate)
+        summary["uniform_chi_1"] = uniform.chi_1
+        summary["uniform_chi_2"] = uniform.chi_2
+        summary["sqrt_chi_1_chi_2"] = math.sqrt(graph.chi_1 * graph.chi_2)
+        summary["uniform_sqrt_chi_1_chi_2"] = math.sqrt(uniform.chi_1 * uniform.chi_2)
+    return summary
+
+
+def _format_property(value: object) -> str:
+    if value is None:
+        return "none"
+    if isinstance(value, float):
+        return f"{value:.6g}"
+    if isinstance(value, list):
+        return ", ".join(value)
+    return str(value)
 
 
 def estimate_cost(options: argparse.Namespace) -> None:
@@ -238,9 +263,18 @@ def plan(options: argparse.Namespace) -> None:
     """Run ``decentral plan``, which finds the method that trains a model fastest on a cluster."""
     from decentral.apps.planner.command import plan as make_plan
 
-    names = ("algorithms", "budget", "target", "batch", "price", "out", "launcher")
-    given = {name: getattr(options, name) for name in names}
-    recommendation = make_plan(options.spec, overrides=_overrides(options), progress=True, **given)
+    recommendation = make_plan(
+        options.spec,
+        overrides=_overrides(options),
+        progress=True,
+        algorithms=options.algorithms,
+        budget=options.budget,
+        target=options.target,
+        batch=options.batch,
+        price=options.price,
+        out=options.out,
+        launcher=options.launcher,
+    )
     folder = recommendation.folder
     print(
         f"\n{recommendation}\n\nfigure    {folder / 'plan.png'}\nmethod 1  decentral run {folder / 'winner.toml'}"

@@ -23,10 +23,7 @@ def add_commands(commands: Commands) -> None:
 
 
 def doctor(options: argparse.Namespace) -> int:
-    """Run ``decentral doctor``, which prints the package versions and the devices, and tests them.
-
-    Return the exit status, which is 1 if a bug is found and 0 otherwise.
-    """
+    """Run ``decentral doctor``, and return 1 if it finds a fault."""
     report, healthy = examine()
     print(report, end="")
     return 0 if healthy else 1
@@ -42,10 +39,8 @@ def examine() -> tuple[str, bool]:
 
     try:
         jax.devices()
-    except (
-        AssertionError,
-        RuntimeError,
-    ) as error:  # Without a GPU, JAX_PLATFORMS=cuda gives an empty AssertionError.
+    except (AssertionError, RuntimeError) as error:
+        # Without a GPU, JAX_PLATFORMS=cuda gives an empty AssertionError.
         return (
             f"FAULT: JAX found no usable device with JAX_PLATFORMS={os.environ.get('JAX_PLATFORMS', '')}. Install the JAX "
             f"build and the driver for that platform, or unset the variable to use the CPU. JAX reported: {error!r}\n"
@@ -57,7 +52,10 @@ def examine() -> tuple[str, bool]:
     lines.append(
         f"{'threads':<12}OMP_NUM_THREADS={os.environ.get('OMP_NUM_THREADS', 'not set')}, {facts['host']['cpus']} CPUs"
     )
-    checks = {"jax and jaxlib": _versions(facts["versions"]), "batched product": _rows()}
+    checks = {
+        "jax and jaxlib": _version_fault(facts["versions"]),
+        "batched product": _batched_product_fault(),
+    }
     if gpus.visible_gpus() and not os.environ.get("JAX_PLATFORMS") and jax.default_backend() == "cpu":
         checks["GPU"] = (
             f"This machine has a GPU, but JAX and PyTorch models are trained on the CPU. {gpus.INSTALL_CUDA} "
@@ -69,33 +67,27 @@ def examine() -> tuple[str, bool]:
     return "\n".join(lines) + "\n", all(fault is None for fault in checks.values())
 
 
-def _versions(versions: dict[str, str | None]) -> str | None:
-    found = {versions.get(package) for package in ("jax", "jaxlib")} & set(FAULTY)
+def _version_fault(versions: dict[str, str | None]) -> str | None:
+    faulty = {versions.get(package) for package in ("jax", "jaxlib")} & set(FAULTY)
     advice = "run: pip install --upgrade 'jax!=0.10.2,!=0.11.0,!=0.11.1' 'jaxlib!=0.10.2,!=0.11.0,!=0.11.1'"
-    faults = [f"{version} {FAULTY[version]}" for version in sorted(map(str, found))]
+    faults = [f"{version} {FAULTY[version]}" for version in sorted(map(str, faulty))]
     return "; ".join([*faults, advice]) if faults else None
 
 
-def _rows() -> str | None:
-    """Test whether the installed JAX has a known bug of version 0.10.2.
-
-    The bug gives a wrong result for a vmapped matrix-vector product that is followed by a sum of squares.
-
-    Return a description of the wrong result, or None if the result is correct.
-    """
+def _batched_product_fault() -> str | None:
+    """Test for a bug of JAX 0.10.2 in vmapped products, and describe it if it is present."""
     import jax
     import jax.numpy as jnp
     import numpy as np
 
     random = np.random.default_rng(0)
-    matrix, rows = (
-        random.normal(size=(8, 8)).astype(np.float32),
-        random.normal(size=(32769, 8)).astype(np.float32),
-    )
+    matrix = random.normal(size=(8, 8)).astype(np.float32)
+    rows = random.normal(size=(32769, 8)).astype(np.float32)
     got = jax.jit(jax.vmap(lambda row: jnp.sum((jnp.asarray(matrix) @ row) ** 2)))(rows)
-    wrong = int((np.abs(np.asarray(got) - ((rows @ matrix.T) ** 2).sum(1)) > 1e-3).sum())
+    expected = ((rows @ matrix.T) ** 2).sum(1)
+    wrong = int((np.abs(np.asarray(got) - expected) > 1e-3).sum())
+    if not wrong:
+        return None
     return (
         f"{wrong} of {len(rows)} results of a test computation are wrong. Install another version of jaxlib."
-        if wrong
-        else None
     )

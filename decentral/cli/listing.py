@@ -55,7 +55,10 @@ def _entries(category: str) -> dict[str, str]:
     if category == "hardware":
         from decentral.cluster import DEVICES, OPTICAL_UNITS
 
-        lines = {name: f"{d.vendor}, {d.memory_bytes / 1e9:.0f} GB ({d.tag})" for name, d in DEVICES.items()}
+        lines = {
+            name: f"{device.vendor}, {device.memory_bytes / 1e9:.0f} GB ({device.tag})"
+            for name, device in DEVICES.items()
+        }
         for name, unit in OPTICAL_UNITS.items():
             lines[name] = (
                 f"optical processing unit (OPU), {unit.max_inputs:,} mirrors, {unit.max_outputs:,} pixels ({unit.tag})"
@@ -66,7 +69,7 @@ def _entries(category: str) -> dict[str, str]:
 
         origins = {name: provenance(name) for name in SHIPPED}
         trained = "{by} {name}: {outer_steps} outer steps, meta-loss {meta_loss:.3g}"
-        return {name: one.get("source") or trained.format(**one) for name, one in origins.items()}
+        return {name: origin.get("source") or trained.format(**origin) for name, origin in origins.items()}
     if category == "topologies":
         from decentral.cluster.file import network_graph
         from decentral.topology import DIRECTED, TOPOLOGIES

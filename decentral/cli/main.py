@@ -13,7 +13,7 @@ import gc
 import os
 import sys
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from threading import Event
 from typing import Any, TextIO
@@ -75,11 +75,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if pressed.is_set():  # A normal exit would wait for JAX's running computation.
                 interruption.end(str(error) if isinstance(error, Interrupted) else "interrupted")
             if isinstance(error, KeyboardInterrupt):
-                message, status = str(error) or "interrupted", interruption.STATUS
+                message = str(error) or "interrupted"
+                status = interruption.STATUS
             elif isinstance(error, RunFailed):
-                message, status = f"the run failed\n{error}", 1
+                message = f"the run failed\n{error}"
+                status = 1
             elif isinstance(error, DecentralError | OSError):
-                message, status = str(error), 2
+                message = str(error)
+                status = 2
             else:
                 raise
         if arguments is None:
@@ -109,28 +112,33 @@ def _run_command(arguments: list[str]) -> int:
     # Libraries start processes too: on macOS a progress bar starts multiprocessing's resource tracker.
     with interruption.interruptible(), warnings.catch_warnings(), safe_path():
         warnings.showwarning = _show_once()
-        if getattr(options, "launcher", "inline") != "inline":
-            # This process has nothing to compute and leaves the accelerator's memory alone.
-            os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
-        if options.single_threaded:
-            # The child processes also use one thread, so results are bitwise identical with every launcher.
-            os.environ.setdefault("NPROC", "1")
-        ignore_local_configuration()
-        if options.compiles:
-            with contextlib.suppress(InvalidInput):  # A command can do without the cache.
-                enable_compilation_cache()
-        if modules := getattr(options, "imports", None):
-            from decentral.config.plugins import import_module
-
-            for module in modules:
-                import_module(module)
+        _prepare_process(options)
         ranks.initialize()  # Connected ranks report an invalid spec only once.
         status = options.function(options) or 0
     sys.stdout.flush()  # Flush here, so that main() can handle a pipe that was closed by head or less.
     return status
 
 
-def _show_once():
+def _prepare_process(options: argparse.Namespace) -> None:
+    """Configure JAX for a command, and import the user's modules."""
+    if getattr(options, "launcher", "inline") != "inline":
+        # This process has nothing to compute and leaves the accelerator's memory alone.
+        os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
+    if options.single_threaded:
+        # The child processes also use one thread, so results are bitwise identical with every launcher.
+        os.environ.setdefault("NPROC", "1")
+    ignore_local_configuration()
+    if options.compiles:
+        with contextlib.suppress(InvalidInput):  # A command can do without the cache.
+            enable_compilation_cache()
+    if getattr(options, "imports", None):
+        from decentral.config.plugins import import_module
+
+        for module in options.imports:
+            import_module(module)
+
+
+def _show_once() -> Callable[..., None]:
     """Return a ``warnings.showwarning`` function that prints each distinct message once, without its source location."""
     shown = set()
 

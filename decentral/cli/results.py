@@ -7,14 +7,23 @@ import os
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from decentral.cli.arguments import Commands, add_command, add_imports, save_requested_figure
 from decentral.errors import Conflict, InvalidInput, suggest
 
+if TYPE_CHECKING:
+    from decentral.trace.trace import Trace
+
 
 def add_commands(commands: Commands) -> None:
     """Add the subcommands ``compare``, ``report`` and ``trace`` to the command-line parser."""
+    _add_compare(commands)
+    _add_report(commands)
+    _add_trace(commands)
+
+
+def _add_compare(commands: Commands) -> None:
     parser = add_command(commands, "compare", compare, "print a table that compares finished runs")
     parser.add_argument("dir", metavar="DIR", nargs="+", help="run folders and sweep folders")
     parser.add_argument(
@@ -39,6 +48,8 @@ def add_commands(commands: Commands) -> None:
     )
     add_imports(parser)
 
+
+def _add_report(commands: Commands) -> None:
     parser = add_command(
         commands,
         "report",
@@ -48,6 +59,8 @@ def add_commands(commands: Commands) -> None:
     parser.add_argument("dir", metavar="DIR", help="a run folder or a sweep folder")
     parser.add_argument("--open", action="store_true", help="open the report in the browser")
 
+
+def _add_trace(commands: Commands) -> None:
     parser = add_command(
         commands,
         "trace",
@@ -93,12 +106,13 @@ def compare(options: argparse.Namespace) -> None:
             )
         names[old] = new
     runs = load(*options.dir)
-    runs = runs.only(*options.only.split(",")) if options.only else runs
+    if options.only:
+        runs = runs.only(*options.only.split(","))
     print(runs.table(options.columns, names, options.format, hours=options.hours), end="")
 
 
 def report(options: argparse.Namespace) -> None:
-    """Run ``decentral report``, which writes the HTML report of a run or a sweep. With ``--open``, a browser shows it."""
+    """Run ``decentral report``, which writes the HTML report of a run or a sweep."""
     from decentral.apps.report.document import report as write
 
     path = write(options.dir)
@@ -111,32 +125,15 @@ def report(options: argparse.Namespace) -> None:
 
 
 def trace(options: argparse.Namespace) -> None:
-    """Run ``decentral trace``, which prints a summary of the events of a run, exports them, or draws a Gantt chart."""
+    """Run ``decentral trace``, which summarizes, exports or draws the events of a run."""
     from decentral.analysis.perfetto import write_perfetto
     from decentral.analysis.trace_summary import trace_table
     from decentral.files import blaming
-    from decentral.protocol import Recorded
-    from decentral.results.folder import read_manifest, require_run
-    from decentral.trace.torch_profiler import profile_files
-    from decentral.trace.trace import Trace
 
-    trace_of: dict[str, str] = {}
-    if os.path.isfile(options.dir) or profile_files(Path(options.dir)):
-        traces = {Path(options.dir).stem.removeprefix("trace_"): Recorded(options.dir).trace}
-    else:
-        folder = require_run(options.dir)
-        traces = {
-            path.stem.removeprefix("trace_"): Trace.load(path) for path in sorted(folder.glob("trace_*.npz"))
-        }
-        if not traces:
-            message = (
-                f"The run in {folder} has no trace (log of events), because it ran with record.trace = false. "
-                "Set record.trace = true and run again."
-            )
-            raise Conflict("DIR", message, str(folder))
-        trace_of = read_manifest(folder).get("trace", {})
+    traces, trace_of = _load_traces(options.dir)
     if options.only is not None:
-        traces, trace_of = _selected(traces, trace_of, options.only.split(",")), {}
+        traces = _selected(traces, trace_of, options.only.split(","))
+        trace_of = {}
     shared = "".join(f"{name}: same events as {trace}\n" for name, trace in trace_of.items() if name != trace)
     with blaming(
         options.dir, "DIR", "a run folder or file with a valid trace", "The trace is damaged ({error})."
@@ -163,24 +160,41 @@ def trace(options: argparse.Namespace) -> None:
             print(shared, end="")
 
 
-def _selected(traces: Mapping[str, Any], trace_of: Mapping[str, str], names: list[str]) -> dict[str, Any]:
-    """Return the traces (logs of events) of the algorithms in ``names``, for ``decentral trace --only``.
+def _load_traces(source: str) -> tuple[dict[str, Trace], dict[str, str]]:
+    """Return the traces of a file or run by name, and the name of each algorithm's trace."""
+    from decentral.protocol import Recorded
+    from decentral.results.folder import read_manifest, require_run
+    from decentral.trace.torch_profiler import profile_files
+    from decentral.trace.trace import Trace
 
-    ``traces`` holds the stored traces by name. Algorithms with identical events share one stored trace, so ``trace_of`` is needed
-    to map each algorithm's name to the name of its trace.
-    """
-    known = {name: traces[own] for name, own in trace_of.items() if own in traces} | dict(traces)
+    if os.path.isfile(source) or profile_files(Path(source)):
+        return {Path(source).stem.removeprefix("trace_"): Recorded(source).trace}, {}
+    folder = require_run(source)
+    traces = {
+        path.stem.removeprefix("trace_"): Trace.load(path) for path in sorted(folder.glob("trace_*.npz"))
+    }
+    if not traces:
+        message = (
+            f"The run in {folder} has no trace (log of events), because it ran with record.trace = false. "
+            "Set record.trace = true and run again."
+        )
+        raise Conflict("DIR", message, str(folder))
+    return traces, read_manifest(folder).get("trace", {})
+
+
+def _selected(traces: Mapping[str, Trace], trace_of: Mapping[str, str], names: list[str]) -> dict[str, Trace]:
+    """Return the traces of the algorithms in ``names``."""
+    known = {
+        name: traces[trace_name] for name, trace_name in trace_of.items() if trace_name in traces
+    } | dict(traces)
     for name in names:
         if name not in known:
             raise InvalidInput("--only", name, "an algorithm of this run", suggest(name, known))
     return {name: known[name] for name in names}
 
 
-def _draw_gantt_charts(traces: Mapping[str, Any], target: str) -> None:
-    """Save a Gantt chart of each trace of events to the file ``target``, and print the path.
-
-    If there are several traces, the name of each is appended to the file name, as in ``gantt_NAME.png``.
-    """
+def _draw_gantt_charts(traces: Mapping[str, Trace], target: str) -> None:
+    """Save a chart of each trace, with its name in the file name if there are several."""
     from decentral.plotting.gantt import gantt_figure
 
     stem, suffix = os.path.splitext(target)

@@ -7,18 +7,28 @@ import json
 import os
 import shlex
 import sys
-from typing import Any
+from typing import TYPE_CHECKING
 
 from decentral import ranks
 from decentral.cli.arguments import Commands, add_command, add_imports, add_launcher, add_overrides, add_spec
 from decentral.cli.meta_training import print_meta_training
 from decentral.errors import Conflict
 
+if TYPE_CHECKING:
+    from decentral.results.comparison import Comparison
+    from decentral.results.result import Result
+    from decentral.runner.run import EventSource
+
 
 def add_commands(commands: Commands) -> None:
     """Add the subcommands ``run``, ``live``, ``verify`` and ``resume`` to the command-line parser."""
     _add_run_arguments(add_command(commands, "run", run, "run a spec and write a run folder"))
+    _add_live(commands)
+    _add_verify(commands)
+    _add_resume(commands)
 
+
+def _add_live(commands: Commands) -> None:
     parser = add_command(
         commands,
         "live",
@@ -51,6 +61,8 @@ def add_commands(commands: Commands) -> None:
         help="make clocks run fast or slow by this fraction, e.g. 0.01",
     )
 
+
+def _add_verify(commands: Commands) -> None:
     parser = add_command(
         commands,
         "verify",
@@ -65,6 +77,8 @@ def add_commands(commands: Commands) -> None:
     )
     add_imports(parser)
 
+
+def _add_resume(commands: Commands) -> None:
     parser = add_command(
         commands,
         "resume",
@@ -112,27 +126,17 @@ def _add_log(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _loggers(options: argparse.Namespace) -> dict[str, Any]:
-    return {"log": options.log} if options.log else {}
-
-
-def run(options: argparse.Namespace, processes: Any = None) -> None:
-    """Run ``decentral run``, which executes an experiment spec and prints its results and the paths of its files.
-
-    Args:
-        options: The parsed command-line options.
-        processes: None to simulate the workers. To run them as real processes instead, pass a
-            ``decentral.apps.live.Processes`` object.
-    """
+def run(options: argparse.Namespace, processes: EventSource | None = None) -> None:
+    """Run ``decentral run``, on real ``processes`` if given, and print the results."""
     from decentral.runner.run import run as run_spec
     from decentral.spec.spec import load_spec
 
     name = options.cluster
     if name and os.path.isfile(name):  # The run can then be resumed from any folder.
         name = os.path.abspath(name)
-    cluster = [f"cluster={json.dumps(name, ensure_ascii=False)}"] if name else []
+    cluster_override = [f"cluster={json.dumps(name, ensure_ascii=False)}"] if name else []
     spec = load_spec(
-        options.spec, overrides=[*cluster, *options.set], seeds=options.seeds, smoke=options.smoke
+        options.spec, overrides=[*cluster_override, *options.set], seeds=options.seeds, smoke=options.smoke
     )
     finished = run_spec(
         spec,
@@ -142,7 +146,7 @@ def run(options: argparse.Namespace, processes: Any = None) -> None:
         progress=sys.stderr.isatty(),
         command_line=options.command_line,
         plot=False,
-        **_loggers(options),
+        log=options.log,
     )
     _print_results(finished)
     if processes is not None:
@@ -151,35 +155,30 @@ def run(options: argparse.Namespace, processes: Any = None) -> None:
 
 
 def live(options: argparse.Namespace) -> None:
-    """Run ``decentral live``, which executes an experiment spec with one real process per worker instead of simulating it."""
+    """Run ``decentral live``, which starts one real process per worker."""
     from decentral.apps.live.api import Processes
 
-    given = {
+    settings = {
         "launcher": options.launcher,
         "listen": options.listen,
         "wait_s": options.wait,
         "clock_error": options.clock_error,
     }
-    run(options, Processes(**{name: value for name, value in given.items() if value is not None}))
+    run(options, Processes(**{name: value for name, value in settings.items() if value is not None}))
 
 
 def verify(options: argparse.Namespace) -> int:
-    """Run ``decentral verify``, which checks a run of ``decentral live`` by replaying its logged events.
-
-    The replayed states, metrics and models are compared with those that the run stored.
-
-    Return the exit status, which is 0 if everything matches and 1 otherwise.
-    """
+    """Run ``decentral verify``, and return 1 if the replay of a live run does not match it."""
     from decentral.apps.live.verification import verify as verify_run
 
-    found = verify_run(options.dir, launcher=options.launcher)
-    print(found)
-    if not found:
+    verification = verify_run(options.dir, launcher=options.launcher)
+    print(verification)
+    if not verification:
         print(
             "Check that the files of the run have not been modified. Bitwise results also depend on the processor, the "
             "package versions and XLA_FLAGS, which are recorded in manifest.json."
         )
-    return 0 if found else 1
+    return 0 if verification else 1
 
 
 def resume(options: argparse.Namespace) -> None:
@@ -206,40 +205,21 @@ def resume(options: argparse.Namespace) -> None:
 
     stop = options.stop
     if stop is not None and folder:
-        given = folder.spec.get("stop", {})
-        stop = next((kind(stop) for unit, kind in STOPS.items() if unit in given), stop)
+        stop_table = folder.spec.get("stop", {})
+        stop = next((kind(stop) for unit, kind in STOPS.items() if unit in stop_table), stop)
     _print_results(
-        resume_run(options.dir, stop=stop, progress=sys.stderr.isatty(), plot=False, **_loggers(options))
+        resume_run(options.dir, stop=stop, progress=sys.stderr.isatty(), plot=False, log=options.log)
     )
 
 
 @ranks.first_only
-def _print_results(finished) -> None:
+def _print_results(finished: Comparison) -> None:
     """Print the results of a finished run, and then save its figures and print their paths."""
     from decentral.runner.output import write_figures
 
     print(finished.table(), end="")
     for name, result in finished.results.items():
-        if cost := result.info.get("optimizer"):
-            share, synchronization_s = cost["share_of_gradient"], cost["after_meeting_s"]
-            print(
-                f"{name}: the learned optimizer adds {share:.2g} times the gradient time to each step, and "
-                f"{synchronization_s:.2g} s to each synchronization"
-            )
-        cost = result.info.get("cost", {})
-        if "traffic_money" in cost:
-            devices, traffic = (
-                "an unknown amount" if cost[key] is None else f"{cost[key]:.3g}"
-                for key in ("money", "traffic_money")
-            )
-            print(f"{name}: the devices cost {devices}, and the traffic between sites costs {traffic}")
-        if "layout" in cost:
-            energy = "" if cost["kwh"] is None else f", {cost['kwh']:.3g} kWh"
-            print(
-                f"{name}: batch {cost['batch']:g} per worker ({cost['layout']}), {cost['device_hours']:.3g} device hours{energy}"
-            )
-        for unit in next(iter(result.optical_units), ()):
-            print(f"{name}: {unit.description}" + " (first seed)" * (len(result.optical_units) > 1))
+        _print_costs(name, result)
     print(f"\nrun folder  {finished.folder}", flush=True)
     overview, *tuning = write_figures(finished)
     print(f"plot        {overview}")
@@ -251,3 +231,31 @@ def _print_results(finished) -> None:
     )
     if timed:
         print(f"timelines   decentral trace {shlex.quote(str(finished.folder))} --gantt gantt.png")
+
+
+def _print_costs(name: str, result: Result) -> None:
+    """Print what a result's learned optimizer, devices, traffic and optical units cost."""
+    optimizer = result.info.get("optimizer")
+    if optimizer:
+        print(
+            f"{name}: the learned optimizer adds {optimizer['share_of_gradient']:.2g} times the gradient time to each step, and "
+            f"{optimizer['after_meeting_s']:.2g} s to each synchronization"
+        )
+    cost = result.info.get("cost", {})
+    if "traffic_money" in cost:
+        devices = _format_money(cost["money"])
+        traffic = _format_money(cost["traffic_money"])
+        print(f"{name}: the devices cost {devices}, and the traffic between sites costs {traffic}")
+    if "layout" in cost:
+        energy = "" if cost["kwh"] is None else f", {cost['kwh']:.3g} kWh"
+        print(
+            f"{name}: batch {cost['batch']:g} per worker ({cost['layout']}), {cost['device_hours']:.3g} device hours{energy}"
+        )
+    if result.optical_units:
+        which_seed = " (first seed)" if len(result.optical_units) > 1 else ""
+        for unit in result.optical_units[0]:
+            print(f"{name}: {unit.description}{which_seed}")
+
+
+def _format_money(amount: float | None) -> str:
+    return "an unknown amount" if amount is None else f"{amount:.3g}"

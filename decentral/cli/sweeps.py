@@ -5,9 +5,13 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Container
+from typing import TYPE_CHECKING
 
 from decentral.cli.arguments import Commands, add_command, add_imports, add_launcher, add_spec
 from decentral.errors import Conflict, check_integer
+
+if TYPE_CHECKING:
+    from decentral.results.sweep import Sweep
 
 TABLE_RUNS = 32
 """The largest number of finished runs for which a sweep prints its table."""
@@ -17,6 +21,12 @@ MOST_LISTED = 5
 
 def add_commands(commands: Commands) -> None:
     """Add the subcommands ``sweep``, ``leaderboard`` and ``figures`` to the command-line parser."""
+    _add_sweep(commands)
+    _add_leaderboard(commands)
+    _add_figures(commands)
+
+
+def _add_sweep(commands: Commands) -> None:
     parser = add_command(
         commands,
         "sweep",
@@ -61,6 +71,8 @@ def add_commands(commands: Commands) -> None:
     parser.add_argument("--retry", action="store_true", help="repeat the runs that failed")
     add_imports(parser)
 
+
+def _add_leaderboard(commands: Commands) -> None:
     parser = add_command(
         commands,
         "leaderboard",
@@ -95,6 +107,8 @@ def add_commands(commands: Commands) -> None:
     )
     add_imports(parser)
 
+
+def _add_figures(commands: Commands) -> None:
     parser = add_command(
         commands,
         "figures",
@@ -120,12 +134,7 @@ def add_commands(commands: Commands) -> None:
 
 
 def sweep(options: argparse.Namespace) -> int:
-    """Run ``decentral sweep``, which repeats an experiment for many values of its settings.
-
-    With ``--dry-run``, the runs are only listed and the launcher is only checked.
-
-    Return the exit status, which is 1 if all runs failed and 0 otherwise.
-    """
+    """Run ``decentral sweep``, and return 1 if all runs failed."""
     from pathlib import Path
     from tempfile import TemporaryDirectory
 
@@ -150,18 +159,15 @@ def sweep(options: argparse.Namespace) -> int:
         # Opening the launcher checks its name and options. submitit creates a folder, which must not remain.
         with TemporaryDirectory() as folder, launcher_from(options.launcher, Path(folder)):
             return 0
-    found = run_plan(plan, launcher=options.launcher, progress=sys.stderr.isatty())
-    return _print_sweep(found, plan.specs)
+    completed = run_plan(plan, launcher=options.launcher, progress=sys.stderr.isatty())
+    return _print_sweep(completed, plan.specs)
 
 
 def leaderboard(options: argparse.Namespace) -> int:
-    """Run ``decentral leaderboard``, which ranks algorithms in several scenarios and prints the table.
-
-    Only the runs without a stored result are computed. Return the exit status, which is 1 if all runs failed and 0 otherwise.
-    """
+    """Run ``decentral leaderboard``, and return 1 if all runs failed."""
     from decentral.apps.leaderboard.run import leaderboard as run_leaderboard
 
-    found, figure = run_leaderboard(
+    board, figure = run_leaderboard(
         options.spec,
         only=options.only.split(",") if options.only else (),
         smoke=options.smoke,
@@ -171,22 +177,20 @@ def leaderboard(options: argparse.Namespace) -> int:
         recompute=options.recompute,
         progress=sys.stderr.isatty(),
     )
-    print(f"{found.table()}\nfigure     {figure}\nintervals  {figure.with_suffix('.csv')}")
-    return 0 if any(score for row in found.scores.values() for score in row.values()) else 1
+    print(f"{board.table()}\nfigure     {figure}\nintervals  {figure.with_suffix('.csv')}")
+    return 0 if any(score for row in board.scores.values() for score in row.values()) else 1
 
 
 def figures(options: argparse.Namespace) -> int:
-    """Run ``decentral figures``, which reproduces the figures of published papers and checks the papers' claims.
-
-    It first runs the experiments whose results are missing. Return the exit status, which is 1 after a failure and 0 otherwise.
-    """
+    """Run ``decentral figures``, and return 1 after a failure."""
     import importlib
     from pathlib import Path
 
     import decentral
     from decentral.config.plugins import make_importable
 
-    check_integer("--jobs", 1 if options.jobs is None else options.jobs)
+    if options.jobs is not None:
+        check_integer("--jobs", options.jobs)
     root = Path(decentral.__file__).resolve().parents[1]
     if not (root / "paper_figures" / "_lib" / "build.py").is_file():
         raise Conflict(
@@ -196,46 +200,39 @@ def figures(options: argparse.Namespace) -> int:
         )
     make_importable("paper_figures", str(root))
     build = importlib.import_module("paper_figures._lib.build")
-    runs, out = Path(options.runs or build.RUNS), Path(options.out) if options.out else None
+    runs = Path(options.runs or build.RUNS)
+    out = Path(options.out) if options.out else None
     failed = build.make_figures(
         paper=options.paper, smoke=options.smoke, runs=runs, out=out, jobs=options.jobs
     )
     return 1 if failed else 0
 
 
-def _print_sweep(found, requested: Container[str]) -> int:
-    """Print the outcome of a sweep: the failed runs, the diverged runs and the output folder.
-
-    If the sweep has few runs, its table of results is printed too.
-
-    Args:
-        found: The sweep, with all runs in its folder.
-        requested: The IDs of the runs that the command asked for. Only these are counted and listed as failed or diverged.
-
-    Returns:
-        The exit status, which is 1 if all requested runs failed and 0 otherwise.
-    """
+def _print_sweep(completed: Sweep, requested: Container[str]) -> int:
+    """Print the outcome of the runs with the ``requested`` ids, and return 1 if all failed."""
     from decentral.results.comparison import load
 
-    runs = [run for run in found.runs if run.id in requested]
+    runs = [run for run in completed.runs if run.id in requested]
     failed = [run for run in runs if run.status == "failed"]
     finished = len(runs) - len(failed)
-    if finished and len(found.having("finished")) <= TABLE_RUNS:
-        print(load(found.folder).table())
+    if finished and len(completed.having("finished")) <= TABLE_RUNS:
+        print(load(completed.folder).table())
     print(f"{finished} of {len(runs)} runs finished, {len(failed)} failed")
-    diverged = [run for run in found.diverged() if run.id in requested]
+    diverged = [run for run in completed.diverged() if run.id in requested]
     for run in diverged[:MOST_LISTED]:
         print(f"diverged      {run.id}  {run.label}")
     if len(diverged) > MOST_LISTED:
         print(f"              and {len(diverged) - MOST_LISTED} more")
     for run in failed[:MOST_LISTED]:
+        assert run.failure is not None
         print(f"failed        {run.id}  {run.label}\n              {run.failure['message']}")
     if len(failed) > MOST_LISTED:
         print(f"              and {len(failed) - MOST_LISTED} more")
-    if found.search != "random":
-        for edge in [edge for best in found.best() for edge in best.edges][:MOST_LISTED]:
+    if completed.search != "random":
+        edges = [edge for best in completed.best() for edge in best.edges]
+        for edge in edges[:MOST_LISTED]:
             print(f"grid edge     {edge}: extend the grid in this direction")
-    print(f"sweep folder  {found.folder}")
-    if finished and len(found.having("finished")) > TABLE_RUNS:
-        print(f"table         decentral compare {found.folder}")
+    print(f"sweep folder  {completed.folder}")
+    if finished and len(completed.having("finished")) > TABLE_RUNS:
+        print(f"table         decentral compare {completed.folder}")
     return 0 if finished else 1

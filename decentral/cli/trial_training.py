@@ -76,7 +76,8 @@ def training_faults() -> dict[str, str | None]:
             except Exception as error:  # A broken installation can raise anything.
                 faults[name] = described(error)
             else:
-                faults[name] = _wrong_loss(losses[name], *next(iter(losses.items())))
+                reference = next(iter(losses))
+                faults[name] = _wrong_loss(losses[name], reference, losses[reference])
     return faults
 
 

@@ -12,16 +12,13 @@ import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from decentral import files
 from decentral.config.overrides import flat, parse_override
 from decentral.errors import LARGEST, Conflict, InvalidInput, check_integer
-
-if TYPE_CHECKING:
-    pass
 
 NUMBER = r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
 RANGE = re.compile(rf"({NUMBER})\.\.({NUMBER})(:log)?")
@@ -35,14 +32,7 @@ Point = dict[str, Any]
 
 @dataclass(frozen=True)
 class Range:
-    """An interval from which a random search draws values, written ``LOW..HIGH`` or ``LOW..HIGH:log``.
-
-    Attributes:
-        low: The lower bound, inclusive.
-        high: The upper bound, inclusive.
-        log: Whether the distribution is log-uniform instead of uniform.
-        is_integer: Whether only integers are drawn, which is the case if both bounds are written as integers.
-    """
+    """An inclusive interval for a random search, written ``LOW..HIGH`` or ``LOW..HIGH:log``."""
 
     low: float
     high: float
@@ -51,44 +41,35 @@ class Range:
 
     @classmethod
     def parse(cls, key: str, text: str) -> Range | None:
-        """Parse ``LOW..HIGH`` or ``LOW..HIGH:log``, and return None if the text has neither form.
-
-        Raises:
-            InvalidInput: The lower bound is not below the upper bound, or a logarithmic range has a bound that is not positive.
-        """
-        found = RANGE.fullmatch(text.strip())
-        if found is None:
+        """Parse ``LOW..HIGH`` or ``LOW..HIGH:log``, and return None if the text has neither form."""
+        match = RANGE.fullmatch(text.strip())
+        if match is None:
             return None
-        low, high, log = float(found[1]), float(found[2]), found[3] is not None
+        low = float(match[1])
+        high = float(match[2])
+        log = match[3] is not None
         if not -LARGEST <= low < high <= LARGEST or (log and low <= 0):
             allowed = "a range LOW..HIGH with LOW < HIGH, or LOW..HIGH:log with 0 < LOW < HIGH"
             raise InvalidInput(f"--set {key}", text, allowed)
-        is_integer = all(re.fullmatch(r"[-+]?\d+", end) for end in (found[1], found[2]))
+        is_integer = all(re.fullmatch(r"[-+]?\d+", end) for end in (match[1], match[2]))
         return cls(low, high, log, is_integer)
 
     def at(self, share: float) -> float | int:
-        """Return the value at the quantile ``share`` (from 0 to 1) of the range's distribution.
-
-        A random search passes a uniform draw as ``share``. The value is rounded to an integer if the range is one of integers,
-        and otherwise to ``DIGITS`` significant digits.
-        """
-        low, high = self.low, self.high
-        if self.is_integer and not self.log:
-            low, high = low - 0.5, high + 0.5  # This makes the bounds as likely as the other integers.
-        value = low * (high / low) ** share if self.log else low + share * (high - low)
+        """Return the quantile ``share``, rounded to an integer or to ``DIGITS`` significant digits."""
+        if self.log:
+            value = self.low * (self.high / self.low) ** share
+        else:
+            margin = 0.5 if self.is_integer else 0  # This makes the bounds as likely as the other integers.
+            low = self.low - margin
+            high = self.high + margin
+            value = low + share * (high - low)
         if self.is_integer:
             return int(min(max(round(value), self.low), self.high))
         return min(max(float(f"{value:.{DIGITS}g}"), self.low), self.high)
 
 
 def parse_axes(texts: Sequence[str]) -> dict[str, Any]:
-    """Parse the ``--set`` arguments of a sweep into a dictionary from dotted keys to values.
-
-    ``KEY=V1,V2`` gives a list of values, and ``KEY=V`` gives a single value. A range such as ``1..10`` remains a string.
-
-    Raises:
-        InvalidInput: An argument has no key or an invalid value, or a key occurs twice.
-    """
+    """Parse a sweep's ``--set`` arguments. ``V1,V2`` gives a list, and a range stays a string."""
     axes: dict[str, Any] = {}
     for text in texts:
         key, _, raw = text.partition("=")
@@ -96,24 +77,24 @@ def parse_axes(texts: Sequence[str]) -> dict[str, Any]:
         if key in axes:
             message = f"The argument {text!r} sets {key} a second time. List all its values in one argument, as {key}=V1,V2."
             raise Conflict(f"--set {key}", message, got=text)
-        try:  # Commas inside quotes and brackets do not separate values.
-            found = tomllib.loads(f"values = [{raw}]")
-        except (ValueError, RecursionError):  # The values may be unquoted strings.
-            found = {}
-        values = found.get("values") if len(found) == 1 else None
-        values = values or [parse_override(f"{key}={piece}")[1] for piece in raw.split(",")]
+        values = _parse_values(key, raw)
         axes[key] = values if len(values) > 1 or isinstance(values[0], list) else values[0]
     return axes
 
 
+def _parse_values(key: str, text: str) -> list[Any]:
+    """Parse comma-separated values. Commas inside quotes and brackets do not separate."""
+    try:
+        parsed = tomllib.loads(f"values = [{text}]")
+    except (ValueError, RecursionError):  # The values may be unquoted strings.
+        parsed = {}
+    if len(parsed) == 1 and parsed["values"]:
+        return parsed["values"]
+    return [parse_override(f"{key}={piece}")[1] for piece in text.split(",")]
+
+
 def read_points(path: str | Path) -> list[Point]:
-    """Read the points of a sweep from a CSV file with one column per dotted key and one row per run.
-
-    Values are written as for ``--set``. An empty cell keeps the value of the spec.
-
-    Raises:
-        InvalidInput: The file cannot be read or has rows of different lengths, or a cell is not a valid value.
-    """
+    """Read one point per row of a CSV file. An empty cell keeps the spec's value."""
     allowed = "a CSV file with one column per dotted key and one row per run"
     text = files.read_text(path, "--list", allowed).removeprefix("\ufeff")  # Excel writes a byte order mark.
     with files.blaming(path, "--list", allowed):
@@ -138,28 +119,17 @@ def points_of(
     draws: int | None = None,
     seed: int = 0,
 ) -> list[Point]:
-    """List the runs of a grid search or a random search. Each run is a dictionary of settings, which is called a point.
+    """Return the grid of ``axes`` combined with each ``listed`` point, or ``draws`` random points.
 
-    A grid search tries all combinations of the values in ``axes``. A random search draws each setting independently.
-
-    Args:
-        axes: The values to try for each setting, keyed by its dotted name such as ``"topology.n"``. An entry is a list of values
-            or a single value. A random search also accepts a range such as ``"1e-3..1e-1:log"``.
-        listed: For a grid search, optional points that the user wrote out. Each is combined with every point of the grid.
-        draws: The number of points of a random search, or None for a grid search.
-        seed: The seed of a random search. With the same seed, adding points or settings does not change the earlier draws.
-
-    Raises:
-        InvalidInput: There are more than ``MOST_POINTS`` points, or a key is in both ``listed`` and ``axes``. The error is also
-            raised if an argument does not suit the kind of search, or if a random search has no list or range to draw from.
+    With the same seed, adding draws or axes does not change the earlier draws.
     """
-    given = {key: _plain(key, values) for key, values in axes.items()}
+    plain_axes = {key: _plain(key, values) for key, values in axes.items()}
     if draws is not None:
         if listed is not None:
             message = f"--random {draws} draws the sweep's settings, but --list also specifies them. Use only one of the two."
             raise Conflict("--random", message, got=draws)
-        return _drawn(given, draws, seed)
-    for key, values in given.items():
+        return _drawn(plain_axes, draws, seed)
+    for key, values in plain_axes.items():
         if isinstance(values, Range):
             raise Conflict(
                 f"--set {key}",
@@ -170,26 +140,23 @@ def points_of(
         listed = [{}]
     elif not isinstance(listed, Sequence) or not all(isinstance(point, Mapping) for point in listed):
         raise InvalidInput("points", listed, "a list of dictionaries that map dotted keys to values")
-    base = [dict(flat(point)) for point in listed]
-    if both := {key for point in base for key in point if key in given}:
-        keys = ", ".join(sorted(both))
+    listed_points = [dict(flat(point)) for point in listed]
+    set_twice = {key for point in listed_points for key in point if key in plain_axes}
+    if set_twice:
+        keys = ", ".join(sorted(set_twice))
         message = f"Both --set and the list of points (--list) give values for {keys}. Set each key in only one of them."
         raise Conflict("--set", message, got=keys)
-    lists = {key: values if isinstance(values, list) else [values] for key, values in given.items()}
-    total = math.prod(map(len, lists.values())) * len(base)
+    lists = {key: values if isinstance(values, list) else [values] for key, values in plain_axes.items()}
+    total = math.prod(map(len, lists.values())) * len(listed_points)
     if not 0 < total <= MOST_POINTS:
         message = f"The given values make {total:,} points, but a sweep must have from 1 to {MOST_POINTS:,}."
         raise Conflict("--set", f"{message} Change the lists of values.", got=total)
-    grid = [dict(zip(lists, chosen, strict=True)) for chosen in itertools.product(*lists.values())]
-    return [point | more for point in base for more in grid]
+    grid = points(lists)
+    return [point | grid_point for point in listed_points for grid_point in grid]
 
 
 def _plain(key: str, values: Any) -> Any:
-    """Convert the values that a sweep tries for the setting ``key`` to plain Python objects, without NumPy types.
-
-    A sequence or array becomes a list. A string such as ``"1..10"`` becomes a :class:`Range`. A single value is returned without
-    a list around it.
-    """
+    """Convert an axis to a list, a :class:`Range` or a single value, without NumPy types."""
     if isinstance(values, str):
         return Range.parse(key, values) or values
     if isinstance(values, np.ndarray | np.generic):
@@ -210,36 +177,30 @@ def _drawn(axes: Mapping[str, Any], draws: int, seed: int) -> list[Point]:
         )
     points: list[Point] = [{} for _ in range(draws)]
     for key, values in axes.items():
-        own = int.from_bytes(hashlib.sha256(key.encode()).digest()[:8], "little")
-        shares = np.random.default_rng([seed, own]).random(draws).tolist()
+        key_hash = int.from_bytes(hashlib.sha256(key.encode()).digest()[:8], "little")
+        shares = np.random.default_rng([seed, key_hash]).random(draws).tolist()
         for point, share in zip(points, shares, strict=True):
             if isinstance(values, Range):
                 point[key] = values.at(share)
+            elif isinstance(values, list):
+                point[key] = values[int(share * len(values))]
             else:
-                point[key] = values[int(share * len(values))] if isinstance(values, list) else values
+                point[key] = values
     return points
 
 
 def on_edge(tried: Mapping[str, Iterable[Any]], best: Mapping[str, Any]) -> dict[str, str]:
-    """Find the tuned hyperparameters whose best value is the smallest or the largest one that was tried.
-
-    For these, a value outside the grid may be better. Only hyperparameters with numeric values are checked.
-
-    Args:
-        tried: The values that were tried for each key.
-        best: The best value of each key.
-
-    Returns:
-        A dictionary that maps each such key to ``"smallest"`` or ``"largest"``.
-    """
-    found = {}
-    for key, given in tried.items():
-        values = set(given) if all(type(value) in (int, float) for value in given) else set()
+    """Return "smallest" or "largest" for each key whose best number is at that end of its grid."""
+    edges = {}
+    for key, candidates in tried.items():
+        if not all(type(value) in (int, float) for value in candidates):
+            continue
+        values = set(candidates)
         if len(values) > 1 and best[key] in (min(values), max(values)):
-            found[key] = "smallest" if best[key] == min(values) else "largest"
-    return found
+            edges[key] = "smallest" if best[key] == min(values) else "largest"
+    return edges
 
 
 def points(grid: Mapping[str, Sequence]) -> list[dict[str, Any]]:
-    """Return all combinations of the values in a grid, each as a dictionary from dotted keys to values."""
+    """Return all combinations of the values in a grid."""
     return [dict(zip(grid, values, strict=True)) for values in itertools.product(*grid.values())]

@@ -10,18 +10,9 @@ from decentral.errors import InvalidInput, check_choice, check_keys
 
 
 def made(name: str, recipe: Any, kinds: Mapping[str, Callable], base: Any, default: str | None = None) -> Any:
-    """Create an object, such as a link model, from a dict of settings whose key ``kind`` selects its class or function.
+    """Build an object from a table or the name of a kind, or pass on an instance of ``base``.
 
-    Args:
-        name: The dotted key of the settings, such as ``"cluster.links"``, for error messages.
-        recipe: A dict with ``kind`` and the arguments of that class or function, or just the value of ``kind`` as a string. Lists
-            in the dict become tuples. An instance of ``base`` is also accepted, and is returned unchanged.
-        kinds: A mapping from each valid value of ``kind`` to its class or function.
-        base: The type of the result.
-        default: The value of ``kind`` for a dict without this key.
-
-    Raises:
-        InvalidInput: ``recipe`` has an unsupported type, its ``kind`` or one of its keys is unknown, or an argument is missing.
+    ``name`` is the table's dotted key in errors, and ``default`` the kind of a table that has none.
     """
     if isinstance(recipe, base):
         return recipe
@@ -32,16 +23,7 @@ def made(name: str, recipe: Any, kinds: Mapping[str, Callable], base: Any, defau
 def split_table(
     name: str, recipe: Any, kinds: Iterable[str], default: str | None = None
 ) -> tuple[Any, dict[str, Any]]:
-    """Split a dict of settings into the name of the class to create and the arguments for that class.
-
-    For example, ``{"kind": "ring", "n": 8}`` gives ``("ring", {"n": 8})``.
-
-    Args:
-        name: The dotted key of the settings, for error messages.
-        recipe: The dict of settings. A string such as ``"ring"`` is short for ``{"kind": "ring"}``.
-        kinds: The valid values of ``kind``, for error messages.
-        default: The value of ``kind`` for a dict without this key.
-    """
+    """Split a table into its kind and its arguments. A string is short for ``{"kind": ...}``."""
     table = {"kind": recipe} if isinstance(recipe, str) else recipe
     if isinstance(table, type):
         kind = table.__name__
@@ -52,9 +34,8 @@ def split_table(
             recipe,
             f"an object of the matching class, or a table (dict) whose key 'kind' is one of {', '.join(sorted(kinds))}",
         )
-    return table.get("kind", default), {
-        key: as_tuples(value) for key, value in table.items() if key != "kind"
-    }
+    arguments = {key: as_tuples(value) for key, value in table.items() if key != "kind"}
+    return table.get("kind", default), arguments
 
 
 def as_tuples(value: Any) -> Any:
@@ -69,17 +50,9 @@ def function_of(
     arguments: Mapping[str, Any],
     also: Iterable[str] = (),
 ) -> Callable:
-    """Look up a class or function by name in a registry, and check that it accepts the given keyword arguments.
+    """Return the class or function of a kind, after checking the names of its arguments.
 
-    Args:
-        category: The dotted key of the settings, such as ``"topology"``, for error messages.
-        kinds: The registry, which maps names to classes or functions.
-        kind: The name to look up, such as ``"ring"``.
-        arguments: The keyword arguments that will be passed.
-        also: Further names to propose for a misspelled argument.
-
-    Raises:
-        InvalidInput: The name or an argument is unknown, or a required argument is missing.
+    ``also`` holds further names to propose for a misspelled argument.
     """
     check_choice(f"{category}.kind", kind, kinds)
     parameters = {

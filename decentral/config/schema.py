@@ -44,51 +44,46 @@ def table_type(
     types: Mapping[str, Any] | None = None,
     number: Any = None,
 ) -> type:
-    """Derive the schema of a TOML table from the signature of a class or function.
+    """Return a frozen dataclass of the arguments of ``build``, with a pydantic ``adapter``.
 
-    The schema is a frozen dataclass with one field per allowed key. Optional keys default to None. The class attribute
-    ``adapter`` is a pydantic validator, which checks a table against the schema.
-
-    Args:
-        name: The name of the dataclass.
-        build: The class or function. Each of its arguments becomes a key, with the type of its annotation.
-        more: Additional keys and their types. They are optional, except for a key named ``kind``. If ``build`` is None, they are
-            the only keys.
-        types: Replacements for the annotations of ``build``, by argument name. The value None removes the argument from the
-            schema.
-        number: A replacement for every ``float`` or ``Any`` annotation of ``build``.
+    ``more`` adds keys, which are optional except for ``kind``. ``types`` replaces annotations, where None
+    removes the argument. ``number`` replaces every ``float`` and ``Any``. Optional keys default to None.
     """
     types = types or {}
     fields: list[tuple] = [
-        (key, kind) if key == "kind" else (key, kind | None, None) for key, kind in (more or {}).items()
+        (key, annotation) if key == "kind" else (key, annotation | None, None)
+        for key, annotation in (more or {}).items()
     ]
     if build is not None:
         # For a dataclass, resolve the annotations of the class instead of __init__, so that each base uses its own module.
-        own = inspect.isclass(build) and not dataclasses.is_dataclass(build)
-        hints = typing.get_type_hints(build.__init__ if own else build, include_extras=True)
+        is_plain_class = inspect.isclass(build) and not dataclasses.is_dataclass(build)
+        hints = typing.get_type_hints(build.__init__ if is_plain_class else build, include_extras=True)
         for key, parameter in inspect.signature(build).parameters.items():
-            kind = types[key] if key in types else _readable(hints.get(key, Any), number)
-            if kind is not None:
-                needed = parameter.default is parameter.empty and key != "seed"  # The run supplies a seed.
-                fields.append((key, kind) if needed else (key, kind | None, None))
-    table = dataclasses.make_dataclass(name, sorted(fields, key=len), frozen=True)
+            annotation = types[key] if key in types else _readable(hints.get(key, Any), number)
+            if annotation is not None:
+                is_required = (
+                    parameter.default is parameter.empty and key != "seed"
+                )  # The run supplies a seed.
+                fields.append((key, annotation) if is_required else (key, annotation | None, None))
+    fields.sort(key=len)  # The fields without a default must come first.
+    table = dataclasses.make_dataclass(name, fields, frozen=True)
     table.__pydantic_config__ = ConfigDict(extra="forbid", allow_inf_nan=False)  # type: ignore[attr-defined]
     table.adapter = TypeAdapter(table)  # type: ignore[attr-defined]
     return table
 
 
 def _readable(hint: Any, number: Any) -> Any:
-    """Reduce a type annotation to the types that a TOML file can express, so that ``str | np.ndarray`` becomes ``str``.
-
-    Integers are limited to 32 bits. If ``number`` is not None, it is the type that replaces ``float`` and ``Any``.
-    """
+    """Reduce an annotation to what TOML can express: ``str | np.ndarray`` becomes ``str``."""
     parts = typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, UnionType) else (hint,)
+    replacements = {int: Int32, float: number or float}
     simple = [
-        {int: Int32, float: number or float}.get(part, part)
+        replacements.get(part, part)
         for part in parts
         if part in (int, float, str, bool, dict) or typing.get_origin(part) in (tuple, Annotated)
     ]
-    return typing.Union[tuple(simple)] if simple else number or Any  # noqa: UP007  built from a tuple
+    if not simple:
+        return number or Any
+    return typing.Union[tuple(simple)]  # noqa: UP007  built from a tuple
 
 
 def build(
@@ -102,23 +97,9 @@ def build(
     called: Callable[[str], str] = str,
     **given: Any,
 ) -> Any:
-    """Create an object by calling ``make`` with the entries of a TOML table as its keyword arguments.
+    """Validate a table against the signature of ``make`` and call it, as in :func:`read`.
 
-    The entries are first checked against the signature of ``make``. Errors are collected in ``problems`` instead of being raised.
-
-    Args:
-        key: The name of the table in error messages, such as ``"cluster.links"``. It is empty if the table is a whole file.
-        table: The table as it was read from the file.
-        make: The class or function that creates the object.
-        problems: The list to which error messages are appended.
-        types: A dict from argument names to the types that are checked instead of their annotations, as in :func:`table_type`.
-        number: The type to use for arguments that are annotated as ``float`` or ``Any``.
-        called: A function that maps an argument name of ``make`` to its TOML key, so that errors name the key that the user
-            wrote.
-        **given: Additional arguments of ``make``, which the table is not allowed to set.
-
-    Returns:
-        The result of ``make``, or None if there were errors.
+    ``given`` holds further arguments, which the table may not set.
     """
     kind = table_type(key, make, types={**(types or {}), **dict.fromkeys(given)}, number=number)
     return read(key, table, kind, lambda checked: make(**arguments(checked), **given), problems, called)
@@ -132,54 +113,46 @@ def read(
     problems: list[str],
     called: Callable[[str], str] = str,
 ) -> Any:
-    """Validate one table of a TOML configuration file, and build the object that it describes.
+    """Validate a table against the schema ``kind``, and return ``make`` of the validated table.
 
-    Errors are collected instead of being raised, so that all mistakes in a file can be reported at once.
-
-    Args:
-        key: The name of the table in error messages, such as ``"cluster.links"``. It is empty if the table is a whole file.
-        table: The parsed table, as a dictionary.
-        kind: The table's schema, which is a dataclass from :func:`table_type` with one field per allowed key.
-        make: A function that takes the validated table, as an instance of ``kind``, and builds the object.
-        problems: The list to which error messages are appended.
-        called: A function that translates an argument name in an error from ``make`` to the TOML key that the user wrote.
-
-    Returns:
-        The object, or None if there were errors.
+    Errors are appended to ``problems``, and the result is then None. In their messages, ``key`` names the
+    table, and ``called`` translates the arguments of ``make`` to the keys that the user wrote.
     """
     if not isinstance(table, Mapping):
         problems.append(str(InvalidInput(key, table, "a table")))
         return None
-    if absurd := list(_absurd(key, table)):
-        problems += absurd
+    magnitude_errors = list(_magnitude_errors(key, table))
+    if magnitude_errors:
+        problems += magnitude_errors
         return None
     try:
         # Validate as JSON, because only then does pydantic's strict mode accept a list for a tuple.
         checked = kind.adapter.validate_json(json.dumps(dict(table), default=str), strict=True)  # type: ignore[attr-defined]
     except ValidationError as error:
-        fields = {field.name: field.default is dataclasses.MISSING for field in dataclasses.fields(kind)}
-        whose = f" of {table['kind']!r}" if "kind" in table else ""
-        problems += [_explain(item, key, fields, whose) for item in error.errors()]
-        bad = {item["loc"][0] for item in error.errors()}
-        if not any(
-            fields.get(str(name)) for name in bad
-        ):  # Look for further errors without the invalid optional keys.
-            read(key, {k: v for k, v in table.items() if k not in bad}, kind, make, problems, called)
+        is_required = {field.name: field.default is dataclasses.MISSING for field in dataclasses.fields(kind)}
+        quoted_kind = repr(table["kind"]) if "kind" in table else ""
+        problems += [_explain(item, key, is_required, quoted_kind) for item in error.errors()]
+        invalid_keys = {item["loc"][0] for item in error.errors()}
+        if not any(is_required.get(str(name)) for name in invalid_keys):
+            # Look for further errors without the invalid optional keys.
+            remaining = {name: value for name, value in table.items() if name not in invalid_keys}
+            read(key, remaining, kind, make, problems, called)
         return None
     return attempt(lambda: make(checked), problems, called)
 
 
 def arguments(table: Any) -> dict[str, Any]:
-    """Return the keys and values that the user has set in a validated TOML table, as a dictionary of keyword arguments."""
+    """Return the entries that are set in a validated table."""
     pairs = ((field.name, getattr(table, field.name)) for field in dataclasses.fields(table))
     return {name: value for name, value in pairs if value is not None}
 
 
-def _absurd(key: str, value: Any) -> Iterator[str]:
-    """Yield an error message for every number in a nested value whose magnitude is too large or too small to compute with."""
+def _magnitude_errors(key: str, value: Any) -> Iterator[str]:
+    """Yield an error for each nested number that is too large or too small to compute with."""
     if isinstance(value, Mapping | list | tuple):
-        for name, item in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from _absurd(f"{key}.{name}".lstrip("."), item)
+        items = value.items() if isinstance(value, Mapping) else enumerate(value)
+        for name, item in items:
+            yield from _magnitude_errors(f"{key}.{name}".lstrip("."), item)
     elif isinstance(value, int | float):
         try:
             check_magnitude(key, value)
@@ -187,16 +160,17 @@ def _absurd(key: str, value: Any) -> Iterator[str]:
             yield str(error)
 
 
-def _explain(item: Mapping[str, Any], key: str, fields: Mapping[str, bool], whose: str) -> str:
-    """Convert one of pydantic's validation errors to a message that starts with the dotted key of the invalid value."""
+def _explain(error: Mapping[str, Any], key: str, fields: Mapping[str, bool], quoted_kind: str) -> str:
+    """Convert an error of pydantic to a message that starts with the dotted key."""
     # For a union type, pydantic's location also names each alternative. Keep only the list indices.
-    inside = [str(part) for part in item["loc"][1:] if isinstance(part, int)]
-    path = ".".join(filter(None, [key, str(item["loc"][0]), *inside]))
-    if item["type"] == "unexpected_keyword_argument":
-        return f"{path}: unknown key{whose}. {suggest(str(item['loc'][-1]), fields)}"
-    if item["type"] == "missing":
-        return f"{path}: missing{whose and f'; {whose[4:]} needs it'}."
-    allowed = item["msg"].removeprefix("Input should be ")
+    indices = [str(part) for part in error["loc"][1:] if isinstance(part, int)]
+    path = ".".join(filter(None, [key, str(error["loc"][0]), *indices]))
+    if error["type"] == "unexpected_keyword_argument":
+        of_kind = f" of {quoted_kind}" if quoted_kind else ""
+        return f"{path}: unknown key{of_kind}. {suggest(str(error['loc'][-1]), fields)}"
+    if error["type"] == "missing":
+        return f"{path}: missing; {quoted_kind} needs it." if quoted_kind else f"{path}: missing."
+    allowed = error["msg"].removeprefix("Input should be ")
     for theirs, ours in PHRASES.items():
         allowed = allowed.replace(theirs, ours)
-    return str(InvalidInput(path, item["input"], allowed))
+    return str(InvalidInput(path, error["input"], allowed))

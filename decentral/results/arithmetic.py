@@ -24,7 +24,8 @@ def arithmetic_settings() -> dict[str, str | bool]:
         "jax_matmul_precision": config.jax_default_matmul_precision or "default",
         "jax_deterministic": flag is not None,
     }
-    if (torch := sys.modules.get("torch")) is not None:
+    torch = sys.modules.get("torch")
+    if torch is not None:
         cudnn = torch.backends.cudnn
         settings["torch_matmul_tf32"] = _allows_tf32(torch.backends.cuda.matmul)
         settings["torch_convolution_tf32"] = _allows_tf32(getattr(cudnn, "conv", cudnn))

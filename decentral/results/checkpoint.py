@@ -55,11 +55,7 @@ def _write_shard(shard: Path, arrays: Mapping[str, np.ndarray]) -> LazyArrays:
 
 
 def read_checkpoint(path: Path) -> LazyArrays:
-    """Return the arrays of a checkpoint. They are read on demand, so a rank loads only its own states.
-
-    Raises:
-        InvalidInput: A file is missing or damaged. Accessing a damaged array raises this error too.
-    """
+    """Return the arrays of a checkpoint. They are read on demand, so a rank loads only its own states."""
     allowed = "an intact file written by decentral"
     common = files.open_arrays(path, "checkpoint", allowed, f"{folders.DAMAGED} {_BEGIN_AGAIN}")
     shards: dict[str, LazyArrays] = {}

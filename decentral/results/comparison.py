@@ -61,22 +61,22 @@ class Comparison:
     """
 
     def __init__(self, results: Iterable[Result] | Mapping[str, Result], folder: Path | None = None) -> None:
-        given = tuple(results.values() if isinstance(results, Mapping) else results)
-        if not given:
+        members = tuple(results.values() if isinstance(results, Mapping) else results)
+        if not members:
             raise InvalidInput("results", [], "at least one result")
-        for result in given:
+        for result in members:
             if not isinstance(result, Result):
                 advice = "Pass the results that decentral.simulate returns."
                 raise InvalidInput("results", type(result).__name__, "instances of decentral.Result", advice)
         if isinstance(results, Mapping):
-            given = tuple(replace(result, name=name) for name, result in results.items())
-        names = [result.name for result in given]
+            members = tuple(replace(result, name=name) for name, result in results.items())
+        names = [result.name for result in members]
         if len(set(names)) < len(names):
             advice = (
                 "Name them with a dictionary, as in Comparison({'small steps': one, 'large steps': other})."
             )
             raise InvalidInput("results", names, "results with distinct names", advice)
-        self.results = dict(zip(names, given, strict=True))
+        self.results = dict(zip(names, members, strict=True))
         self.folder = folder
 
     def __len__(self) -> int:
@@ -166,10 +166,10 @@ class Comparison:
             >>> runs = decentral.run("quickstart", smoke=True)
             >>> runs.table(["loss", "seconds"], names={"gossip": "Gossip SGD"}, format="latex")
         """
-        columns = [word.strip() for word in columns.split(",")] if isinstance(columns, str) else columns
-        where = self.folder or ", ".join(
-            {str(result.place.run.path): None for result in self if result.place}
-        )
+        if isinstance(columns, str):
+            columns = [word.strip() for word in columns.split(",")]
+        paths = dict.fromkeys(str(result.place.run.path) for result in self if result.place)
+        where = self.folder or ", ".join(paths)
         with files.blaming(where, "summary", advice=folders.DAMAGED):
             return table(list(self), columns, names, format, hours=hours)
 
@@ -206,10 +206,12 @@ class Comparison:
                 ``names`` matches no result, or if ``venue`` is given without ``metric``.
         """
         known = {*self.results, *map(own_name, self.results.values())}
-        if unknown := [name for name in names or {} if name not in known]:
+        names = names or {}
+        unknown = [name for name in names if name not in known]
+        if unknown:
             raise InvalidInput("names", unknown[0], "the name of a result", suggest(unknown[0], known))
-        labels = {name: renamed(name, result, names or {}) for name, result in self.results.items()}
-        labels = {name: label for name, label in labels.items() if label != name or name in (names or {})}
+        labels = {name: renamed(name, result, names) for name, result in self.results.items()}
+        labels = {name: label for name, label in labels.items() if label != name or name in names}
         return plot_metric(self.metrics, metric, against, title=title, log=log, names=labels, venue=venue)
 
     def to_dataframe(self) -> DataFrame:
@@ -279,16 +281,16 @@ def load(*directories: str | Path) -> Comparison:
         )
     paths = [Path(path) if is_sweep(path) else folders.require_run(path) for path in directories]
     if len({path.resolve() for path in paths}) < len(paths):
-        given = " ".join(map(str, paths))
+        listed = " ".join(map(str, paths))
         raise Conflict(
             "DIR",
-            f"The same folder is listed more than once among these paths: {given}. Give each folder only once.",
-            given,
+            f"The same folder is listed more than once among these paths: {listed}. Give each folder only once.",
+            listed,
         )
-    found: list[Result] = []
+    results: list[Result] = []
     for path in paths:
         if not is_sweep(path):
-            found += _results_of(path)
+            results += _results_of(path)
             continue
         sweep = Sweep.load(path)
         runs = sweep.having("finished")
@@ -298,45 +300,19 @@ def load(*directories: str | Path) -> Comparison:
                 "to compute the missing runs."
             )
             raise Conflict("DIR", message, str(path))
-        if left := len(sweep.having("missing")):
-            warnings.warn(f"{path}: {left} of its {len(sweep.runs)} runs have not run yet", stacklevel=2)
+        missing = len(sweep.having("missing"))
+        if missing:
+            warnings.warn(f"{path}: {missing} of its {len(sweep.runs)} runs have not run yet", stacklevel=2)
         for run in runs:
-            found += _results_of(run.folder, run.varied_of)
-    return Comparison(_with_unique_names(found), paths[0] if len(paths) == 1 else None)
+            results += _results_of(run.folder, run.varied_of)
+    return Comparison(_with_unique_names(results), paths[0] if len(paths) == 1 else None)
 
 
 def _results_of(path: Path, settings_of: Callable[[str], dict[str, Any]] | None = None) -> Iterator[Result]:
-    """Yield the result of each algorithm in a run folder.
-
-    ``settings_of`` is None unless the run belongs to a sweep. In a sweep, it is a function that takes an algorithm's name and
-    returns the values of the swept settings. These values are added to the result's name, as in ``"gossip (n = 16)"``.
-
-    Raises:
-        InvalidInput: The run has failed, has recorded no metrics, or is damaged.
-    """
+    """Yield the results of a run. In a sweep, their names include ``settings_of(algorithm)``."""
     run = RunFolder(path)
     if not run.finished:
-        status, error = run.manifest.get("status"), run.manifest.get("error")
-        remedy = f"If it is no longer running, continue it with: decentral resume {path}"
-        if run.manifest.get("kind") == folders.SAVED:
-            remedy = "If it is no longer running, repeat the call that wrote it."
-        if status not in ("running", "interrupted") or not run.results:
-            advice = (
-                f"Its error was: {error}"
-                if status == "failed"
-                else f"It has not recorded any metrics. {remedy}"
-            )
-            advice += folders.before_extension_advice(path, run.manifest)
-            raise Conflict(
-                "DIR", f"The run in {path}, whose status is {status!r}, cannot be loaded. {advice}", str(path)
-            )
-        reached = ", ".join(
-            f"{name} {result.metrics['time_s'][0, -1]:g} s" for name, result in run.results.items()
-        )
-        warnings.warn(
-            f"{path} has not finished (its status is {status!r}). Its metrics so far end at: {reached}. {remedy}",
-            stacklevel=3,
-        )
+        _check_unfinished(run)
     for name, result in run.results.items():
         if settings_of is None:
             yield titled(result, run.manifest)
@@ -347,6 +323,30 @@ def _results_of(path: Path, settings_of: Callable[[str], dict[str, Any]] | None 
         yield replace(result, name=f"{name} ({label})" if label else name, place=place)
 
 
+def _check_unfinished(run: RunFolder) -> None:
+    """Warn that a run is unfinished, or reject it if it has failed or has no metrics."""
+    status = run.manifest.get("status")
+    if run.manifest.get("kind") == folders.SAVED:
+        remedy = "If it is no longer running, repeat the call that wrote it."
+    else:
+        remedy = f"If it is no longer running, continue it with: decentral resume {run.path}"
+    if status not in ("running", "interrupted") or not run.results:
+        if status == "failed":
+            advice = f"Its error was: {run.manifest.get('error')}"
+        else:
+            advice = f"It has not recorded any metrics. {remedy}"
+        advice += folders.before_extension_advice(run.path, run.manifest)
+        message = f"The run in {run.path}, whose status is {status!r}, cannot be loaded. {advice}"
+        raise Conflict("DIR", message, str(run.path))
+    reached = ", ".join(
+        f"{name} {result.metrics['time_s'][0, -1]:g} s" for name, result in run.results.items()
+    )
+    warnings.warn(
+        f"{run.path} has not finished (its status is {status!r}). Its metrics so far end at: {reached}. {remedy}",
+        stacklevel=4,
+    )
+
+
 def titled(result: Result, manifest: Mapping[str, Any]) -> Result:
     """Return a result under the name that the user chose, which may differ from the name of its files."""
     return replace(result, name=str(manifest.get("titles", {}).get(result.name, result.name)))
@@ -354,12 +354,14 @@ def titled(result: Result, manifest: Mapping[str, Any]) -> Result:
 
 def _with_unique_names(results: Sequence[Result]) -> list[Result]:
     """Prefix duplicate result names with the name of their folder, or with its path if the folders have the same name."""
-    times = Counter(result.name for result in results)
+    occurrences = Counter(result.name for result in results)
     paths = {result.place.run.path for result in results if result.place}
-    short = len({path.resolve().name for path in paths}) == len(paths)
-    return [
-        replace(result, name=f"{path.resolve().name if short else path}: {result.name}")
-        if times[result.name] > 1 and result.place and (path := result.place.run.path)
-        else result
-        for result in results
-    ]
+    folder_names_differ = len({path.resolve().name for path in paths}) == len(paths)
+    unique = []
+    for result in results:
+        if occurrences[result.name] > 1 and result.place:
+            path = result.place.run.path
+            prefix = path.resolve().name if folder_names_differ else path
+            result = replace(result, name=f"{prefix}: {result.name}")
+        unique.append(result)
+    return unique

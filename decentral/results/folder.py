@@ -54,11 +54,7 @@ BEFORE_EXTENSION = "checkpoint/before_extension"
 
 
 def require_free(out: str | os.PathLike | None, overwrite: bool = False) -> None:
-    """Check that a run can be written to the folder ``out`` without destroying anything by accident.
-
-    Raises:
-        InvalidInput: ``out`` is a file, or it is not empty and ``overwrite`` is false, or its contents are not those of a run.
-    """
+    """Check that a run can be written to the folder ``out`` without destroying anything by accident."""
     if out is None or not os.path.exists(out):
         return
     folder = Path(out)
@@ -84,25 +80,18 @@ def require_free(out: str | os.PathLike | None, overwrite: bool = False) -> None
 def create(
     out: str | os.PathLike | None, name: str, manifest: Mapping[str, Any], *, overwrite: bool = False
 ) -> Path:
-    """Create a run folder with its manifest, and return its path. The default is ``runs/NAME-001`` or the next free number.
-
-    Raises:
-        InvalidInput: ``out`` is not empty and may not be overwritten, or the folder cannot be written.
-    """
+    """Create a run folder with its manifest, by default ``runs/NAME-001`` or the next number."""
     require_free(out, overwrite)
     try:
         if out is None:
-            folder = _next(Path("runs"), name)
+            folder = _create_numbered(Path("runs"), name)
         else:
             folder = Path(out)
             folder.mkdir(parents=True, exist_ok=True)
         with exclusive(folder):
             require_free(folder, overwrite)  # Another run may have used the folder in the meantime.
-            for path in _written(folder, manifest) if (folder / "manifest.json").is_file() else ():
-                if path.name in LOGS.values() and path.is_dir() and not path.is_symlink():
-                    shutil.rmtree(path)
-                else:
-                    path.unlink()
+            if (folder / "manifest.json").is_file():
+                _remove_earlier_run(folder, manifest)
             write_json(folder / "manifest.json", manifest)
     except OSError as error:
         where = "runs" if out is None else str(out)
@@ -110,18 +99,19 @@ def create(
     return folder
 
 
+def _remove_earlier_run(folder: Path, manifest: Mapping[str, Any]) -> None:
+    for path in _written(folder, manifest):
+        if path.name in LOGS.values() and path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+
+
 @contextlib.contextmanager
 def fresh(out: str | os.PathLike | None, name: str) -> Iterator[Path]:
-    """Create an empty folder for the output files of a command, and yield its path to a ``with`` block.
-
-    If the block raises an exception before it has written a file, the folder is removed again.
-
-    Args:
-        out: The folder that the user requested, which must be new or empty. With None, a numbered folder is created in ``runs``.
-        name: The prefix of the numbered folder. For example, ``"cost"`` gives ``runs/cost-001``, or the next unused number.
-    """
+    """Yield an empty output folder, and remove it if the block fails before writing to it."""
     with files.blaming(out or "runs", "--out", "a folder that is new or empty", "{error}."):
-        folder = _next(Path("runs"), name) if out is None else Path(out)
+        folder = _create_numbered(Path("runs"), name) if out is None else Path(out)
         folder.mkdir(parents=True, exist_ok=True)
         if any(folder.iterdir()):
             raise OSError("This folder is not empty, so choose another one")
@@ -133,7 +123,7 @@ def fresh(out: str | os.PathLike | None, name: str) -> Iterator[Path]:
         raise
 
 
-def _next(root: Path, name: str) -> Path:
+def _create_numbered(root: Path, name: str) -> Path:
     root.mkdir(exist_ok=True)
     for number in itertools.count(1):
         folder = root / f"{name}-{number:03d}"
@@ -146,58 +136,45 @@ def _next(root: Path, name: str) -> Path:
 
 
 def _written(folder: Path, manifest: Mapping[str, Any]) -> list[Path]:
-    """List the files that must be deleted from a run folder before a new run overwrites it.
-
-    Only files with the names that a run writes are listed, so other files that the user has added are kept.
-
-    Args:
-        folder: The run folder, which must contain a ``manifest.json``.
-        manifest: The manifest of the new run. It determines the names of the files that the new run will write.
-    """
+    """List the files that the earlier run wrote or the new run will write, but not the user's."""
     earlier = read_manifest(folder)
     algorithms = {*earlier.get("trace", {}), *manifest.get("trace", {})}
     names = {*WRITTEN, *(form.format(name) for form in OF_ALGORITHMS for name in algorithms)}
     names |= {LOGS[name] for name in (*logs_of(earlier), *logs_of(manifest))}
-    there = [path for path in folder.iterdir() if path.name in names]
+    paths = [path for path in folder.iterdir() if path.name in names]
     for name in algorithms:
-        there += shards_of(folder / f"final_{name}.npz") if _NAME.fullmatch(name) else []
-    there += folder.glob("checkpoint/*.shard")
-    return [*there, *folder.glob(TEMPORARY), *folder.glob("checkpoint/*.npz")]
+        if _NAME.fullmatch(name):
+            paths += shards_of(folder / f"final_{name}.npz")
+    paths += folder.glob("checkpoint/*.shard")
+    return [*paths, *folder.glob(TEMPORARY), *folder.glob("checkpoint/*.npz")]
 
 
 def prepare_extension(folder: Path) -> None:
-    """Back up a finished run before it is continued for longer, and remove its outdated figure and report.
+    """Back up a finished run, and remove its outdated figure and report.
 
-    The backup is a complete run folder in ``checkpoint/before_extension``.
-
-    It consists of hard links instead of copies. That is safe because extending a run replaces files and never modifies them in
-    place.
+    The backup consists of hard links, which is safe because files are replaced and never modified.
     """
-    kept = no_link(folder / BEFORE_EXTENSION)
-    shutil.rmtree(kept, ignore_errors=True)
-    kept.mkdir()
+    backup = no_link(folder / BEFORE_EXTENSION)
+    shutil.rmtree(backup, ignore_errors=True)
+    backup.mkdir()
     for path in [*_written(folder, {}), folder / "manifest.json"]:
         if path.parent != folder or path.match(TEMPORARY):
             path.unlink()  # The finished run was killed before it could remove these.
         elif path.name not in LOGS.values():
             try:
-                os.link(path, kept / path.name)
+                os.link(path, backup / path.name)
             except OSError:  # Some file systems have no hard links.
-                shutil.copyfile(path, kept / path.name)
+                shutil.copyfile(path, backup / path.name)
     for name in ("overview.png", "report.html"):
         (folder / name).unlink(missing_ok=True)
 
 
 def before_extension_advice(folder: Path, manifest: Mapping[str, Any]) -> str:
-    """Return a sentence that tells the user where the backup of a run is, to be appended to an error message.
-
-    A backup is made before a finished run is continued for longer. The sentence starts with a space. If the folder has no backup,
-    an empty string is returned.
-    """
-    kept = folder / BEFORE_EXTENSION
-    if not manifest.get("extended") or not (kept / "manifest.json").is_file():
+    """Return where an extended run's backup is, with a leading space, or an empty string."""
+    backup = folder / BEFORE_EXTENSION
+    if not manifest.get("extended") or not (backup / "manifest.json").is_file():
         return ""
-    return f" The finished run from before the extension is in {kept}. To go back to it, move that folder elsewhere."
+    return f" The finished run from before the extension is in {backup}. To go back to it, move that folder elsewhere."
 
 
 def logs_of(manifest: Mapping[str, Any]) -> list[str]:
@@ -207,18 +184,14 @@ def logs_of(manifest: Mapping[str, Any]) -> list[str]:
 
 
 def tidy(folder: Path) -> None:
-    """Remove from a finished run's folder the intermediate checkpoints and temporary files, which are no longer needed."""
+    """Remove a finished run's intermediate checkpoints and temporary files."""
     shutil.rmtree(folder / "checkpoint", ignore_errors=True)
     for path in folder.glob(TEMPORARY):
         path.unlink()
 
 
 def no_link(path: Path) -> Path:
-    """Return the path of a subfolder of a run or sweep folder, after checking that it is not a symbolic link.
-
-    Raises:
-        InvalidInput: The path is a symbolic link, through which files would be written elsewhere.
-    """
+    """Return a path after checking that it is not a symbolic link."""
     if path.is_symlink():
         raise Conflict(
             "DIR",
@@ -230,22 +203,15 @@ def no_link(path: Path) -> Path:
 
 @contextlib.contextmanager
 def exclusive(folder: Path, *, what: str = "a run", lock: str = "lock", wait: bool = False) -> Iterator[None]:
-    """Lock a folder so that only one process works in it. The operating system releases the lock if the process dies.
+    """Lock a folder until the block ends or the process dies.
 
-    Args:
-        folder: The folder to lock.
-        what: A description of the work in the folder, such as ``"a run"``, for the error message.
-        lock: The name of the lock file in the folder's ``checkpoint/``.
-        wait: Whether to wait without a time limit until another process releases the lock.
-
-    Raises:
-        InvalidInput: Another process holds the lock, or the folder is not writable.
+    ``lock`` names the lock file in ``checkpoint/``, and ``what`` describes the work for the error message.
     """
     try:
-        place = no_link(folder / "checkpoint")
-        place.mkdir(exist_ok=True)
+        lock_folder = no_link(folder / "checkpoint")
+        lock_folder.mkdir(exist_ok=True)
         # The file could be a malicious symbolic link, so it is neither truncated nor followed.
-        file = os.open(place / lock, os.O_RDWR | os.O_CREAT | getattr(os, "O_NOFOLLOW", 0), 0o666)
+        descriptor = os.open(lock_folder / lock, os.O_RDWR | os.O_CREAT | getattr(os, "O_NOFOLLOW", 0), 0o666)
     except OSError as error:
         raise InvalidInput("DIR", str(folder), "a writable folder", f"Writing failed: {error}.") from None
     try:
@@ -253,7 +219,7 @@ def exclusive(folder: Path, *, what: str = "a run", lock: str = "lock", wait: bo
             import fcntl
 
             try:
-                fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+                fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
             except BlockingIOError:
                 message = f"Another process is working on {what} in {folder}. Wait until it has finished, or stop it."
                 raise Conflict("DIR", message, str(folder)) from None
@@ -261,7 +227,7 @@ def exclusive(folder: Path, *, what: str = "a run", lock: str = "lock", wait: bo
                 pass
         yield
     finally:
-        os.close(file)
+        os.close(descriptor)
 
 
 def write_bytes(path: Path, content: bytes) -> None:
@@ -274,7 +240,7 @@ def write_json(path: Path, data: Mapping[str, Any]) -> None:
     """Write indented JSON atomically. NaN is stored as null, and infinity as ``1e999``, which parsers read as infinity."""
     text = json.dumps(in_json(data), indent=2)
     # The word "Infinity" inside a string is left unchanged.
-    text = _INFINITE.sub(lambda found: found[0] if found[0][0] == '"' else f"{found[1]}1e999", text)
+    text = _INFINITE.sub(lambda match: match[0] if match[0][0] == '"' else f"{match[1]}1e999", text)
     write_bytes(path, (text + "\n").encode())
 
 
@@ -298,11 +264,7 @@ DAMAGED = "The file is missing or damaged ({error})."
 
 
 def read_arrays(path: Path, what: str) -> dict[str, np.ndarray]:
-    """Return the arrays of a file that :func:`write_arrays` wrote. ``what`` names the file in error messages.
-
-    Raises:
-        InvalidInput: The file is missing or damaged.
-    """
+    """Return the arrays of a file that :func:`write_arrays` wrote. ``what`` names the file in error messages."""
     return files.read_arrays(path, what, "an intact file written by decentral", DAMAGED)
 
 
@@ -311,11 +273,7 @@ def _damaged(what: str, path: Path, reason: str) -> InvalidInput:
 
 
 def read_metrics(folder: Path) -> dict[str, np.ndarray]:
-    """Return the arrays of a run's ``metrics.npz``, which have the keys ``ALGORITHM/METRIC`` and the shape ``(seeds, records)``.
-
-    Raises:
-        InvalidInput: The file is missing or damaged.
-    """
+    """Return a run's metrics by ``ALGORITHM/METRIC``, each of shape ``(seeds, records)``."""
     path = folder / "metrics.npz"
     arrays = read_arrays(path, "metrics")
     for key, values in arrays.items():
@@ -325,21 +283,13 @@ def read_metrics(folder: Path) -> dict[str, np.ndarray]:
 
 
 def read_spec(folder: Path) -> str:
-    """Return the text of a run's ``spec.toml``, or an empty string if the file is missing.
-
-    Raises:
-        InvalidInput: The file cannot be read.
-    """
+    """Return the text of a run's ``spec.toml``, or an empty string if the file is missing."""
     path = folder / "spec.toml"
     return files.read_text(path, "spec.toml", "the readable spec of a run folder") if path.is_file() else ""
 
 
 def read_json(path: Path, what: str) -> dict[str, Any]:
-    """Return the JSON object in a file. ``what`` names the file in error messages.
-
-    Raises:
-        InvalidInput: The file is missing or damaged.
-    """
+    """Return the JSON object in a file. ``what`` names the file in error messages."""
     data = files.read_json(path, what, "an intact file written by decentral", DAMAGED)
     if not isinstance(data, dict):
         raise _damaged(what, path, "not a JSON object")
@@ -369,11 +319,7 @@ KINDS = {
 
 
 def read_manifest(folder: Path) -> dict[str, Any]:
-    """Return the contents of a run's ``manifest.json``.
-
-    Raises:
-        InvalidInput: The file is missing or damaged.
-    """
+    """Return the contents of a run's ``manifest.json``."""
     path = folder / "manifest.json"
     manifest = read_json(path, "manifest")
     for key, kind in KINDS.items():
@@ -383,11 +329,7 @@ def read_manifest(folder: Path) -> dict[str, Any]:
 
 
 def require_run(folder: str | os.PathLike) -> Path:
-    """Return the path of a folder, after checking that it is a run folder.
-
-    Raises:
-        InvalidInput: The folder has no ``manifest.json``.
-    """
+    """Return the path of a folder, after checking that it is a run folder."""
     folder = Path(folder)
     if not os.path.isfile(folder / "manifest.json"):
         raise InvalidInput(
@@ -440,6 +382,5 @@ def in_json(value: Any) -> Any:
         return value
     if hasattr(value, "tolist"):
         return in_json(value.tolist())
-    return getattr(
-        value, "__qualname__", type(value).__qualname__
-    )  # A hyperparameter can be a function or any object.
+    # A hyperparameter can be a function or any object.
+    return getattr(value, "__qualname__", type(value).__qualname__)

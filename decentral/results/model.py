@@ -60,7 +60,7 @@ class FinalModels:
         paths, structure = jax.tree.flatten_with_path(parameters[0])
         names = [jax.tree_util.keystr(path, simple=True, separator=".") or BARE for path, _ in paths]
         # Different paths can have the same name, for example {"a.b": ...} and {"a": {"b": ...}}.
-        names = [name if names.count(name) == 1 else f"{name}#{k}" for k, name in enumerate(names)]
+        names = [name if names.count(name) == 1 else f"{name}#{index}" for index, name in enumerate(names)]
         layout = _layout(parameters[0], iter(range(len(names))))
         return cls(names, [jax.tree.leaves(tree) for tree in parameters], layout, structure)
 
@@ -69,7 +69,10 @@ class FinalModels:
         """Create the final models from the pytrees ``parameters[seed_index][worker]``, without copying their arrays."""
         import jax
 
-        leaves = [list(map(list, zip(*map(jax.tree.leaves, workers), strict=True))) for workers in parameters]
+        leaves = []
+        for workers in parameters:
+            by_worker = [jax.tree.leaves(tree) for tree in workers]
+            leaves.append([list(copies) for copies in zip(*by_worker, strict=True)])
         return replace(cls.of(parameters[0][:1]), leaves=leaves)
 
     @classmethod
@@ -81,13 +84,7 @@ class FinalModels:
         )
 
     def select(self, replica: int, worker: int | None, like: Any = None) -> Any:
-        """Return a copy of the trained parameters of one worker, or the average of the workers that are up, as a pytree.
-
-        Args:
-            replica: The index of the seed in the run's list of seeds.
-            worker: The index of the worker, or None for the average.
-            like: An optional example pytree with the same leaf shapes. If it is given, the result has its tree structure.
-        """
+        """Return a copy of a worker's parameters, or for None the average, structured as ``like``."""
         stacked = self.leaves[replica]
         if worker is None:
             leaves = [self._average(replica, index) for index in range(len(stacked))]
@@ -100,17 +97,17 @@ class FinalModels:
                 "worker. In a job with several ranks, ask for it only if decentral.ranks.is_first() is true."
             )
         if like is None:
-            return (
-                _nested(self.layout, leaves) if self.structure is None else self.structure.unflatten(leaves)
-            )
+            if self.structure is None:
+                return _nested(self.layout, leaves)
+            return self.structure.unflatten(leaves)
         import jax
 
-        theirs, structure = jax.tree.flatten(like)
+        template_leaves, structure = jax.tree.flatten(like)
         shapes = [leaf.shape for leaf in leaves]
-        if [np.shape(leaf) for leaf in theirs] != shapes:
+        if [np.shape(leaf) for leaf in template_leaves] != shapes:
             raise InvalidInput(
                 "like",
-                [np.shape(leaf) for leaf in theirs],
+                [np.shape(leaf) for leaf in template_leaves],
                 f"a pytree whose leaves have the shapes of the saved arrays, {shapes}",
             )
         return jax.tree.unflatten(structure, leaves)
@@ -148,81 +145,79 @@ class FinalModels:
     def _tensors(self, seeds: Sequence[int]) -> Iterator[tuple[str, np.ndarray]]:
         for replica, (seed, leaves) in enumerate(zip(seeds, self.leaves, strict=True)):
             for index, (name, leaf) in enumerate(zip(self.names, leaves, strict=True)):
-                parts = (
-                    {f"worker_{k}": own for k, own in enumerate(leaf)}
-                    if isinstance(leaf, list)
-                    else {"workers": leaf}
-                )
-                for part, tensor in (parts | {"average": self._average(replica, index)}).items():
+                if isinstance(leaf, list):
+                    parts = {f"worker_{worker}": tensor for worker, tensor in enumerate(leaf)}
+                else:
+                    parts = {"workers": leaf}
+                parts["average"] = self._average(replica, index)
+                for part, tensor in parts.items():
                     yield f"seed_{seed}/{part}/{name}", np.asarray(tensor, order="C")
 
     @classmethod
     def load(cls, path: Path, seeds: Sequence[int]) -> FinalModels:
-        """Read the final models of the given seeds from a safetensors file that :meth:`save` wrote.
-
-        Raises:
-            InvalidInput: The file is damaged.
-        """
+        """Read the final models of the given seeds from a safetensors file that :meth:`save` wrote."""
         from safetensors import SafetensorError, safe_open
-
-        def read(prefix: str) -> FinalModels:
-            def leaf(seed: int, name: str) -> Any:
-                if header.get(f"{prefix}workers") == 0:
-                    return []
-                if f"{prefix}seed_{seed}/worker_0/{name}" not in stored:
-                    return file.get_tensor(f"{prefix}seed_{seed}/workers/{name}")
-                keys = (f"{prefix}seed_{seed}/worker_{k}/{name}" for k in itertools.count())
-                return [file.get_tensor(key) for key in itertools.takewhile(stored.__contains__, keys)]
-
-            names, layout = header[f"{prefix}names"], header[f"{prefix}layout"]
-            leaves = [[leaf(seed, name) for name in names] for seed in seeds]
-            _nested(layout, leaves[0])
-            if f"{prefix}workers" in header:
-                averages = [
-                    [file.get_tensor(f"{prefix}seed_{seed}/average/{name}") for name in names]
-                    for seed in seeds
-                ]
-                return cls(names, leaves, layout, averages=averages)
-            if f"{prefix}members" not in header:
-                return cls(names, leaves, layout)
-            members = np.array([header[f"{prefix}members"][str(seed)] for seed in seeds], bool)
-            if members.shape != (len(seeds), len(leaves[0][0])) or not members.any(axis=1).all():
-                raise ValueError("the list of the workers that are up is invalid")
-            return cls(names, leaves, layout, members=members)
 
         try:
             with safe_open(path, framework="numpy") as file:
-                header, stored = json.loads(file.metadata()["decentral"]), set(file.keys())
-                return replace(read(""), state=read("state/") if "state/names" in header else None)
+                header = json.loads(file.metadata()["decentral"])
+                models = _read_models(file, header, "", seeds)
+                if "state/names" in header:
+                    return replace(models, state=_read_models(file, header, "state/", seeds))
+                return models
         except (SafetensorError, OSError, LookupError, TypeError, ValueError, RecursionError) as error:
             advice = f"The saved models cannot be read, because the file is damaged ({error})."
             raise InvalidInput("model", str(path), "an intact file written by decentral", advice) from None
 
 
-def average(leaf: np.ndarray | list[np.ndarray], members: np.ndarray | None = None) -> np.ndarray:
-    """Average one parameter array over the workers, summing in double precision and returning the original dtype.
+def _read_models(file: Any, header: dict[str, Any], prefix: str, seeds: Sequence[int]) -> FinalModels:
+    """Read the parameters, or with the prefix ``state/`` the model state, from an open file."""
+    stored = set(file.keys())
 
-    Integer and boolean arrays are not averaged. The value of the first worker is returned for them.
-    If the mask ``members`` is given, only the workers in it count.
-    """
+    def read_leaf(seed: int, name: str) -> np.ndarray | list[np.ndarray]:
+        if header.get(f"{prefix}workers") == 0:
+            return []
+        if f"{prefix}seed_{seed}/worker_0/{name}" not in stored:
+            return file.get_tensor(f"{prefix}seed_{seed}/workers/{name}")
+        keys = (f"{prefix}seed_{seed}/worker_{worker}/{name}" for worker in itertools.count())
+        return [file.get_tensor(key) for key in itertools.takewhile(lambda key: key in stored, keys)]
+
+    names = header[f"{prefix}names"]
+    layout = header[f"{prefix}layout"]
+    leaves = [[read_leaf(seed, name) for name in names] for seed in seeds]
+    _nested(layout, leaves[0])  # This fails if the layout is damaged.
+    if f"{prefix}workers" in header:
+        averages = [
+            [file.get_tensor(f"{prefix}seed_{seed}/average/{name}") for name in names] for seed in seeds
+        ]
+        return FinalModels(names, leaves, layout, averages=averages)
+    if f"{prefix}members" not in header:
+        return FinalModels(names, leaves, layout)
+    members = np.array([header[f"{prefix}members"][str(seed)] for seed in seeds], bool)
+    if members.shape != (len(seeds), len(leaves[0][0])) or not members.any(axis=1).all():
+        raise ValueError("the list of the workers that are up is invalid")
+    return FinalModels(names, leaves, layout, members=members)
+
+
+def average(leaf: np.ndarray | list[np.ndarray], members: np.ndarray | None = None) -> np.ndarray:
+    """Average a leaf over ``members`` in float64. Integers and booleans come from the first."""
     if members is not None and not members.all():
         leaf = [leaf[worker] for worker in np.flatnonzero(members)]
     first = np.asarray(leaf[0])
-    if first.dtype.kind in "iub" or (isinstance(leaf, list) and all(own is leaf[0] for own in leaf)):
+    if first.dtype.kind in "iub" or (isinstance(leaf, list) and all(array is leaf[0] for array in leaf)):
         return np.array(first, order="C")
     total = np.zeros(first.shape, np.result_type(first, np.float64))
-    for own in leaf if isinstance(leaf, list) else [leaf.sum(0, dtype=total.dtype)]:
-        total += own
+    if isinstance(leaf, list):
+        for array in leaf:
+            total += array
+    else:
+        total += leaf.sum(0, dtype=total.dtype)
     total /= len(leaf)
     return np.asarray(total, first.dtype, order="C")
 
 
-def _layout(node: Any, indices: Any) -> Any:
-    """Describe the nesting of a pytree as JSON data, so that it can be rebuilt from its saved leaves.
-
-    Each leaf is replaced by the next integer from the iterator ``indices``. A node of a custom class is described as a dictionary
-    of its children.
-    """
+def _layout(node: Any, indices: Iterator[int]) -> Any:
+    """Describe a pytree's nesting as JSON, with indices for leaves and dicts for custom nodes."""
     import jax
 
     if node is None:
@@ -241,8 +236,8 @@ def _layout(node: Any, indices: Any) -> Any:
     }
 
 
-def _nested(layout: Any, leaves: Sequence[np.ndarray]) -> Any:
-    """Rebuild nested dictionaries, lists and tuples from their leaves and the description that :func:`_layout` returned."""
+def _nested(layout: Any, leaves: Sequence[object]) -> Any:
+    """Rebuild a pytree from its :func:`_layout` and its leaves."""
     if not isinstance(layout, dict):
         return None if layout is None else leaves[layout]
     ((kind, items),) = layout.items()

@@ -17,11 +17,9 @@ PACKAGES = ("jax", "jaxlib", "optax", "networkx", "numpy", "scipy", "numba", "ma
 
 
 def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[str, Any]:
-    """Return the provenance of a run: package versions, git commit, command line, host, device and JAX flags.
+    """Return the package versions, commit, command line, host, device and JAX flags.
 
-    Args:
-        command_line: The command that started the run, if there is one.
-        device: Whether to describe JAX's devices. Querying them initializes them, which may reserve GPU memory.
+    ``device=False`` avoids initializing the devices, which may reserve GPU memory.
     """
     import jax
 
@@ -31,7 +29,7 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
             versions[package] = importlib.metadata.version(package)
         except importlib.metadata.PackageNotFoundError:
             versions[package] = None
-    known: dict[str, Any] = {
+    facts: dict[str, Any] = {
         "versions": versions,
         "commit": _commit(),
         "command_line": command_line,
@@ -39,23 +37,23 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
         "host": {"name": platform.node(), "system": platform.platform(), "cpus": os.cpu_count()},
     }
     if device:
-        one = jax.devices()[0]
-        known["device"] = {"platform": one.platform, "kind": one.device_kind, "count": jax.device_count()}
+        first = jax.devices()[0]
+        facts["device"] = {"platform": first.platform, "kind": first.device_kind, "count": jax.device_count()}
     if ranks.count() > 1:
-        known["ranks"] = ranks.count()
+        facts["ranks"] = ranks.count()
     x64 = bool(jax.config.read("jax_enable_x64"))
-    return known | {"flags": {"x64": x64, "XLA_FLAGS": os.environ.get("XLA_FLAGS", "")}}
+    return facts | {"flags": {"x64": x64, "XLA_FLAGS": os.environ.get("XLA_FLAGS", "")}}
 
 
 def _commit() -> dict[str, Any] | None:
     """Return the git commit from which this package runs and whether it has local changes, or None outside a checkout."""
-    here = Path(__file__).resolve().parents[2]
-    if not (here / ".git").exists():
+    checkout = Path(__file__).resolve().parents[2]
+    if not (checkout / ".git").exists():
         return None
-    command = ["git", "-C", str(here), "describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]
+    command = ["git", "-C", str(checkout), "describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)
+        process = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)
     except (OSError, subprocess.SubprocessError):
         return None
-    commit, _, dirty = done.stdout.strip().partition("-")
+    commit, _, dirty = process.stdout.strip().partition("-")
     return {"hash": commit, "modified": bool(dirty)}

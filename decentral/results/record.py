@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -110,22 +110,7 @@ class Record:
             if values is None:
                 continue
             object.__setattr__(self, name, as_tuples(values))
-            try:
-                values = np.asarray(values, float)
-            except (TypeError, ValueError):
-                raise InvalidInput(f"record.{name}", values, "a list of numbers") from None
-            if (
-                values.ndim != 1
-                or not values.size
-                or not np.isfinite(values).all()
-                or values.min() < 0
-                or (np.diff(values) <= 0).any()
-            ):
-                raise InvalidInput(
-                    f"record.{name}",
-                    getattr(self, name),
-                    "a strictly increasing list of non-negative numbers",
-                )
+            _check_increasing(f"record.{name}", values)
 
     def evaluated_workers(self, problem: Problem) -> int:
         """Return the maximum number of workers whose own models are evaluated in addition to the average model.
@@ -153,8 +138,8 @@ class Record:
     @property
     def number(self) -> int:
         """The total number of records (evaluations of the metrics), including the one at time 0 if there is one."""
-        given = self.events if self.times_s is None else self.times_s
-        return self.count + 1 if given is None else len(given)
+        listed = self.events if self.times_s is None else self.times_s
+        return self.count + 1 if listed is None else len(listed)
 
     def schedule(self, trace: Trace | Stream) -> tuple[np.ndarray, np.ndarray]:
         """Return the times at which a run evaluates its metrics, and the number of events before each evaluation.
@@ -254,3 +239,13 @@ class Record:
             int(self.events[-1]),
             f"event counts of at most {events}, the number of events in the run",
         )
+
+
+def _check_increasing(name: str, values: Sequence[float]) -> None:
+    try:
+        array = np.asarray(values, float)
+    except (TypeError, ValueError):
+        raise InvalidInput(name, values, "a list of numbers") from None
+    is_finite_list = array.ndim == 1 and array.size > 0 and np.isfinite(array).all()
+    if not is_finite_list or array.min() < 0 or (np.diff(array) <= 0).any():
+        raise InvalidInput(name, as_tuples(values), "a strictly increasing list of non-negative numbers")

@@ -56,23 +56,21 @@ Callback = Callable[[Evaluation], Any]
 
 
 class Info(Mapping[str, Any]):
-    """A read-only mapping of JSON data, in which some entries are deferred, meaning that they are computed on first access.
+    """A read-only mapping of JSON data, some of whose entries are computed on first access.
 
-    Args:
-        values: The initial entries. If this is another ``Info``, its deferred entries are taken over without being computed.
-        deferred: A mapping from a tuple of keys to a function that returns a dict with these keys. The function is called when
-            any of the keys is first read.
+    ``deferred`` maps a tuple of keys to the function that returns their entries.
     """
 
     def __init__(
         self, values: Mapping[str, Any], deferred: Mapping[Any, Callable[[], Mapping[str, Any]]] | None = None
     ) -> None:
-        known, pending = (values._known, values._pending) if isinstance(values, Info) else (values, {})
-        self._known: dict[str, Any] = folders.in_json(known)
-        self._pending = {
-            **pending,
-            **{key: compute for keys, compute in (deferred or {}).items() for key in keys},
-        }
+        self._pending: dict[str, Callable[[], Mapping[str, Any]]] = {}
+        if isinstance(values, Info):
+            self._pending |= values._pending
+            values = values._known
+        self._known: dict[str, Any] = folders.in_json(values)
+        for keys, compute in (deferred or {}).items():
+            self._pending |= dict.fromkeys(keys, compute)
 
     def __getitem__(self, key: str) -> Any:
         if key in self._pending:
@@ -141,10 +139,7 @@ class Session:
 
     @property
     def message_sizes(self) -> tuple[float, ...] | None:
-        """The sizes in bytes of the data that the run sends, as a tuple ``(worker's message, server's reply, whole model)``.
-
-        The value is None if the run replayed a given list of events and had no communication graph.
-        """
+        """The bytes of a message, a reply and a model, or None for a replay without a graph."""
         environment = self.setup.environments[0]
         return environment and (
             environment.costs.message_bytes,
@@ -448,9 +443,11 @@ class Result:
         """
         if self.session is not None:
             return self.session.link_load and self.session.link_load()
-        if self.place is None or (file := self._stored("links.npz")) is None:
+        file = self._stored("links.npz")
+        if self.place is None or file is None:
             return None
-        arrays, prefix = folders.read_arrays(file, "links"), f"{self.place.algorithm}/"
+        arrays = folders.read_arrays(file, "links")
+        prefix = f"{self.place.algorithm}/"
         return {key.removeprefix(prefix): values for key, values in arrays.items() if key.startswith(prefix)}
 
     def save(self, out: str | os.PathLike, *, overwrite: bool = False) -> Path:
@@ -474,10 +471,7 @@ class Result:
         return save_results([self], out, overwrite=overwrite)
 
     def _stored(self, pattern: str) -> Path | None:
-        """Return the path of one of this result's files, or None if the file is missing or the run has not finished.
-
-        ``pattern`` is the file name with a placeholder for the algorithm's name, such as ``"final_{}.npz"``.
-        """
+        """Return a finished run's file, if it exists. ``{}`` stands for the algorithm's name."""
         if self.place is None or not self.place.run.finished:
             return None
         self.place.run.require_current()
@@ -528,8 +522,10 @@ class Result:
         """
         from decentral.analysis.optical_units import OpticalUnitUsage
 
-        kept, names = self.info.get("optical_units", ()), OpticalUnitUsage._fields
-        return tuple(tuple(OpticalUnitUsage(*map(unit.get, names)) for unit in of_seed) for of_seed in kept)
+        def usage(entry: Mapping[str, Any]) -> OpticalUnitUsage:
+            return OpticalUnitUsage._make(entry.get(name) for name in OpticalUnitUsage._fields)
+
+        return tuple(tuple(map(usage, units)) for units in self.info.get("optical_units", ()))
 
     @property
     def idle_share(self) -> float | None:
@@ -543,10 +539,11 @@ class Result:
         if "timeline" in self.info:
             return self.info["timeline"]["idle_mean"]
         # The folder of an unfinished run has its trace, but no summary.
-        if (trace := self.trace) is None or trace.duration_s is None or not trace.horizon_s:
+        trace = self.trace
+        if trace is None or trace.duration_s is None or not trace.horizon_s:
             return None
-        found = [utilization(trace.replica(index)) for index in range(len(trace.replicas))]
-        return float(np.mean([each.idle_share for each in found]))
+        per_seed = [utilization(trace.replica(index)) for index in range(len(trace.replicas))]
+        return float(np.mean([usage.idle_share for usage in per_seed]))
 
     def interval(self, metric: str) -> tuple[np.ndarray, np.ndarray]:
         """Return the mean of a metric over the seeds, and the half-width of its 95% confidence interval (Student's t).
@@ -594,8 +591,8 @@ class Result:
             array([inf, inf])
         """
         axis, unit = axis_metric(axis)
-        for name, value in (("metric", metric), ("axis", axis)):
-            require_recorded(name, value, self.metrics)
+        require_recorded("metric", metric, self.metrics)
+        require_recorded("axis", axis, self.metrics)
         side = require_direction(metric, direction)
         return np.atleast_1d(time_to_target(self.metrics[axis] / unit, self.metrics[metric], target, side))
 
@@ -680,10 +677,7 @@ KEPT_STATE_BYTES = 2**30
 
 
 def without_large_state(result: Result) -> Result:
-    """Drop a result's final states and checkpoint if they exceed 1 GiB, to free memory for the next run.
-
-    The reduced result is returned as a copy. It keeps the final model parameters.
-    """
+    """Return a result without its final states and checkpoint if they are too large to keep."""
     session = result.session
     if session is None or session.state_bytes <= KEPT_STATE_BYTES:
         return result
@@ -711,7 +705,7 @@ def details_html(results: Sequence[Result]) -> str:
         folded(f"{result.name}: settings and statistics", facts(how_it_ran(result))) for result in results
     ]
     metrics = {result.name: result.metrics for result in results}
-    if any(values.size for own in metrics.values() for values in own.values()):
+    if any(values.size for recorded in metrics.values() for values in recorded.values()):
         content, size = plot_metric(metrics)._repr_png_()
         caption = f"Metrics of {' and '.join(metrics)} against simulated time"
         source = f"data:image/png;base64,{base64.b64encode(content).decode()}"
@@ -737,14 +731,7 @@ _NOT_INFO = ("seeds", "problem", "topology", "final", "trace")
 
 
 class RunFolder:
-    """A run folder whose files are read on first access. An unfinished run may lack some of the files.
-
-    Args:
-        path: The path of the folder.
-
-    Raises:
-        InvalidInput: The path is not a run folder. Attributes raise this error too if their file is damaged.
-    """
+    """A run folder whose files are read on first access. An unfinished run may lack some of the files."""
 
     def __init__(self, path: str | os.PathLike) -> None:
         self.path: Path = folders.require_run(path)
@@ -771,10 +758,7 @@ class RunFolder:
         return folders.read_manifest(self.path) != self.manifest
 
     def require_current(self) -> None:
-        """Raise ``NotHeld`` if the folder has been extended or overwritten since this object first read it.
-
-        Its files would then no longer belong to the metrics that were read earlier.
-        """
+        """Raise ``NotHeld`` if the folder has been extended or overwritten since this object first read it."""
         if self.is_outdated():
             raise NotHeld(f"{self.path} has been extended or overwritten since it was loaded. Load it again.")
 
@@ -805,13 +789,14 @@ class RunFolder:
 
         The algorithms are in the order in which the run's spec lists them.
         """
-        there = self.finished or (self.path / "metrics.npz").is_file()
-        found: dict[str, dict[str, np.ndarray]] = {}
-        for key, values in (folders.read_metrics(self.path) if there else {}).items():
+        if not self.finished and not (self.path / "metrics.npz").is_file():
+            return {}
+        by_algorithm: dict[str, dict[str, np.ndarray]] = {}
+        for key, values in folders.read_metrics(self.path).items():
             name, _, metric = key.rpartition("/")
-            found.setdefault(name, {})[metric] = values
-        order = [*(name for name in self.manifest.get("trace", {}) if name in found), *found]
-        return {name: found[name] for name in dict.fromkeys(order)}
+            by_algorithm.setdefault(name, {})[metric] = values
+        order = [*(name for name in self.manifest.get("trace", {}) if name in by_algorithm), *by_algorithm]
+        return {name: by_algorithm[name] for name in dict.fromkeys(order)}
 
     @property
     def algorithms(self) -> list[str]:
@@ -819,13 +804,11 @@ class RunFolder:
         return list(self.metrics)
 
     def metric(self, algorithm: str, name: str) -> np.ndarray:
-        """Return one metric of one algorithm, as an array of shape ``(seeds, records)``.
-
-        Raises:
-            InvalidInput: The algorithm did not record this metric.
-        """
+        """Return one metric of one algorithm, as an array of shape ``(seeds, records)``."""
         recorded = {
-            f"{own}/{key}": values for own, found in self.metrics.items() for key, values in found.items()
+            f"{owner}/{key}": values
+            for owner, metrics in self.metrics.items()
+            for key, values in metrics.items()
         }
         return recorded[require_recorded("metric", f"{algorithm}/{name}", recorded)]
 
@@ -838,10 +821,15 @@ class RunFolder:
         if self.finished or (self.path / "summary.json").is_file():
             return folders.read_json(self.path / "summary.json", "summary")
         seeds = self.manifest.get("seeds") or []
-        entries = {name: {"seeds": seeds, "final": final_metrics(of)} for name, of in self.metrics.items()}
+        entries = {
+            name: {"seeds": seeds, "final": final_metrics(metrics)} for name, metrics in self.metrics.items()
+        }
         return {
-            "name": self.name, "seeds": seeds, "paired": self.manifest.get("paired"), "algorithms": entries,
-        }  # fmt: skip
+            "name": self.name,
+            "seeds": seeds,
+            "paired": self.manifest.get("paired"),
+            "algorithms": entries,
+        }
 
     def trace(self, algorithm: str) -> Trace | None:
         """Return the events on which an algorithm ran, or None if they were not kept."""
@@ -855,7 +843,8 @@ class RunFolder:
     def results(self) -> dict[str, Result]:
         """The result of every algorithm that has recorded metrics, by name."""
         with files.blaming(self.path / "summary.json", "summary", advice=folders.DAMAGED):
-            spec, wall_s = self.spec, self.manifest.get("wall_s", {})
+            spec = self.spec
+            wall_s = self.manifest.get("wall_s", {})
             return {
                 name: Result(
                     name,

@@ -17,20 +17,19 @@ def save_results(results: Sequence[Any], out: str | os.PathLike, *, overwrite: b
     """Write results to a new run folder and return its path. See :meth:`decentral.Result.save`."""
     names = folders.file_names([result.name for result in results])
     results = [dataclasses.replace(result, name=names[result.name]) for result in results]
-    if any(result.place and result.place.run.path.resolve() == Path(out).resolve() for result in results):
-        message = f"One of the results is already stored in {out}, so saving would overwrite it. Choose another folder."
-        raise Conflict("--out", message, str(out))
-    if any(result.seeds != results[0].seeds for result in results):
-        seeds = [result.seeds for result in results]
-        message = f"All results in a run folder must have the same seeds, but these have {seeds}. Save them separately."
-        raise Conflict("seeds", message, seeds)
+    _check_savable(results, out)
     # Values that are computed on demand may fail, and an existing run must not be removed before that is known.
     infos = {result.name: dict(result.info) for result in results}
     for result in results:
         _ = result.final_models
-    first = {tuple(info.get("trace_hash", name)): name for name, info in reversed(infos.items())}
-    trace_names = {name: first[tuple(info.get("trace_hash", name))] for name, info in infos.items()}
-    traces = {result.name: result.trace for result in results if result.name in first.values()}
+
+    # A shared trace is stored once, under the name of its first result.
+    name_by_hash = {}
+    trace_names = {}
+    for name, info in infos.items():
+        trace_hash = tuple(info.get("trace_hash", name))
+        trace_names[name] = name_by_hash.setdefault(trace_hash, name)
+    traces = {result.name: result.trace for result in results if result.name in name_by_hash.values()}
     labels = next((trace.replicas[0].labels for trace in traces.values() if trace is not None), ())
     hashes = {name: infos[name].get("trace_hash", ()) for name in traces}
     manifest = new_manifest(
@@ -52,18 +51,28 @@ def save_results(results: Sequence[Any], out: str | os.PathLike, *, overwrite: b
     return writer.path
 
 
-def _description(manifest: Mapping[str, Any], results: Sequence[Any]) -> bytes:
-    """Return the contents of ``spec.toml`` for a folder that ``Result.save`` or ``Comparison.save`` writes.
+def _check_savable(results: Sequence[Any], out: str | os.PathLike) -> None:
+    if any(result.place and result.place.run.path.resolve() == Path(out).resolve() for result in results):
+        message = f"One of the results is already stored in {out}, so saving would overwrite it. Choose another folder."
+        raise Conflict("--out", message, str(out))
+    if any(result.seeds != results[0].seeds for result in results):
+        seeds = [result.seeds for result in results]
+        message = f"All results in a run folder must have the same seeds, but these have {seeds}. Save them separately."
+        raise Conflict("seeds", message, seeds)
 
-    The file only describes the saved results. Unlike the ``spec.toml`` of other run folders, it cannot be used to repeat the run.
-    """
+
+def _description(manifest: Mapping[str, Any], results: Sequence[Any]) -> bytes:
+    """Return a ``spec.toml`` that describes saved results but cannot be run."""
     import tomli_w
 
     first = results[0]
+    topology = {"description": first.topology}
+    if first.info.get("workers"):
+        topology["n"] = first.info["workers"]
     tables = {
         "name": manifest["name"],
         "seeds": len(first.seeds),
-        "topology": {"description": first.topology} | ({"n": n} if (n := first.info.get("workers")) else {}),
+        "topology": topology,
         "problem": {"description": first.problem},
         "algorithm": [{"name": result.name} for result in results],
     }

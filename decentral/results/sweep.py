@@ -7,7 +7,6 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import reduce
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -61,15 +60,15 @@ class SweepRun:
 
         Settings of other algorithms are left out, and the algorithm's own keys lose their prefix ``algorithm.NAME.``.
         """
-        found: dict[str, Any] = {}
+        settings: dict[str, Any] = {}
         for key, value in self.varied.items():
             if not key.startswith("algorithm."):
-                found[key] = value
+                settings[key] = value
                 continue
-            owners, own = _owners(self.tables, key)
+            owners, setting = _owners(self.tables, key)
             if algorithm in owners:
-                found[own] = _under(owners[algorithm], own)
-        return found
+                settings[setting] = _under(owners[algorithm], setting)
+        return settings
 
 
 class Best(NamedTuple):
@@ -130,15 +129,19 @@ class Sweep:
         folder = Path(directory)
         record = read(folder)
         with files.blaming(folder / FILE, "sweep", advice=folders.DAMAGED):
-            given = [changed(record["source"], run["set"]) for run in record["runs"]]
+            specs = [changed(record["source"], run["set"]) for run in record["runs"]]
             keys = dict.fromkeys(key for run in record["runs"] for key in run["set"])
-            columns = {key: [value_at(tables, key) for tables in given] for key in keys}
-            columns = {key: column for key, column in columns.items() if any(v != column[0] for v in column)}
+            columns = {key: [value_at(tables, key) for tables in specs] for key in keys}
+            columns = {
+                key: column for key, column in columns.items() if any(value != column[0] for value in column)
+            }
             runs = []
-            for place, (run, tables) in enumerate(zip(record["runs"], given, strict=True)):
-                varied = {key: column[place] for key, column in columns.items()}
-                where = folder / "runs" / run["id"]
-                runs.append(SweepRun(run["id"], run["set"], varied, tables, where, *status_of(where)))
+            for position, (run, tables) in enumerate(zip(record["runs"], specs, strict=True)):
+                varied = {key: column[position] for key, column in columns.items()}
+                run_folder = folder / "runs" / run["id"]
+                runs.append(
+                    SweepRun(run["id"], run["set"], varied, tables, run_folder, *status_of(run_folder))
+                )
             return cls(
                 folder, record["name"], record["source"], record["search"], record["provenance"], tuple(runs)
             )
@@ -192,58 +195,66 @@ class Sweep:
 
         A run in which the algorithm diverged for some seed is never the best.
         """
-        # Each item is a run, the name of an algorithm, and the final mean of each metric.
-        found: list[tuple[SweepRun, str, dict[str, float | None]]] = []
-        for run in self.having("finished"):
-            for name, entry in RunFolder(run.folder).summary["algorithms"].items():
-                if entry.get("diverged_seeds"):  # It may have reached the target before it diverged.
-                    continue
-                means = {metric: final["mean"] for metric, final in entry["final"].items()}
-                # Without record.target, each run chooses its own target, so the times are not comparable.
-                if entry.get("to_target") and "target" in run.tables.get("record", {}):
-                    means["time_s_to_target"] = entry["to_target"]["time_s"]["mean"]
-                found.append((run, name, means))
-        metric = next((one for one in DECIDE if all(one in means for *_, means in found)), None)
-        if metric is None or all(_task(run) == run.varied for run in self.runs):
+        candidates = [candidate for run in self.having("finished") for candidate in _candidates(run)]
+        shared_metrics = [name for name in DECIDE if all(name in candidate.means for candidate in candidates)]
+        varies_algorithms = any(_task(run) != run.varied for run in self.runs)
+        if not shared_metrics or not varies_algorithms:
             return []
-        tasks: dict[tuple[str, str], list[tuple[float, SweepRun]]] = {}
-        side = 1 if better_direction(metric) == "below" else -1
-        for run, name, means in found:
-            if (mean := means[metric]) is not None:
+        metric = shared_metrics[0]
+        sign = 1 if better_direction(metric) == "below" else -1
+
+        contests: dict[tuple[str, str], list[tuple[float, SweepRun]]] = {}
+        for run, algorithm, means in candidates:
+            mean = means[metric]
+            if mean is not None:
                 task = json.dumps(_task(run), default=str)
-                tasks.setdefault((name, task), []).append((side * mean, run))
+                contests.setdefault((algorithm, task), []).append((sign * mean, run))
         best = []
-        for (name, _), tried in tasks.items():
-            _, run = min(tried, key=lambda one: one[0])
-            best.append(Best(run, name, metric, _edges(run, name, [other for _, other in tried])))
+        for (algorithm, _), scored_runs in contests.items():
+            _, winner = min(scored_runs, key=lambda scored: scored[0])
+            edges = _edges(winner, algorithm, [run for _, run in scored_runs])
+            best.append(Best(winner, algorithm, metric, edges))
         return best
 
 
+class _Candidate(NamedTuple):
+    """An algorithm in one run, with the mean of each final metric."""
+
+    run: SweepRun
+    algorithm: str
+    means: dict[str, float | None]
+
+
+def _candidates(run: SweepRun) -> Iterator[_Candidate]:
+    """Yield the algorithms of a finished run that did not diverge."""
+    for name, entry in RunFolder(run.folder).summary["algorithms"].items():
+        if entry.get("diverged_seeds"):  # It may have reached the target before it diverged.
+            continue
+        means = {metric: final["mean"] for metric, final in entry["final"].items()}
+        # Without record.target, each run chooses its own target, so the times are not comparable.
+        if entry.get("to_target") and "target" in run.tables.get("record", {}):
+            means["time_s_to_target"] = entry["to_target"]["time_s"]["mean"]
+        yield _Candidate(run, name, means)
+
+
 def _edges(best: SweepRun, algorithm: str, tried: Sequence[SweepRun]) -> list[str]:
-    own = {key: value for key, value in best.varied_of(algorithm).items() if key not in best.varied}
-    values = {key: [run.varied_of(algorithm).get(key) for run in tried] for key in own}
+    settings = {key: value for key, value in best.varied_of(algorithm).items() if key not in best.varied}
+    values = {key: [run.varied_of(algorithm).get(key) for run in tried] for key in settings}
     task = ", ".join(f"{key} = {value}" for key, value in _task(best).items())
     where = f"{algorithm} at {task}" if task else algorithm
     return [
-        f"{where}: the best {key}, {own[key]:g}, is the {end} that was tried"
-        for key, end in on_edge(values, own).items()
+        f"{where}: the best {key}, {settings[key]:g}, is the {end} that was tried"
+        for key, end in on_edge(values, settings).items()
     ]
 
 
 def _task(run: SweepRun) -> dict[str, Any]:
-    """Return the settings that define which task a run of a sweep solves, such as its topology.
-
-    They are all the settings that the sweep varies, except those of the algorithms.
-    """
+    """Return the varied settings other than the algorithms', such as the topology."""
     return {key: value for key, value in run.varied.items() if not key.startswith("algorithm.")}
 
 
 def read(folder: Path) -> dict[str, Any]:
-    """Return the contents of a folder's ``sweep.json``.
-
-    Raises:
-        InvalidInput: The file is missing or damaged.
-    """
+    """Return the contents of a folder's ``sweep.json``."""
     if not is_sweep(folder):
         advice = "The command decentral sweep SPEC creates one."
         raise InvalidInput("DIR", str(folder), f"a sweep folder (one with a {FILE})", advice)
@@ -261,53 +272,43 @@ def read(folder: Path) -> dict[str, Any]:
 
 
 def status_of(folder: Path) -> tuple[str, dict[str, Any] | None]:
-    """Return the status of one run of a sweep, and its error message if it has failed.
-
-    Returns:
-        The status ``"finished"``, ``"failed"`` or ``"missing"`` (not started or not finished), and ``{"message": ...}`` for a
-        failed run or None otherwise.
-
-    Raises:
-        InvalidInput: The manifest is damaged, or the folder is a symbolic link.
-    """
+    """Return the ``status`` and the ``failure`` of a run, as in :class:`SweepRun`."""
     if not (folders.no_link(folder) / "manifest.json").is_file():
         return "missing", None
     manifest = folders.read_manifest(folder)
     if manifest.get("status") == "failed":
         return "failed", {"message": manifest.get("error")}
-    return "finished" if manifest.get("status") == "finished" else "missing", None
+    if manifest.get("status") == "finished":
+        return "finished", None
+    return "missing", None
 
 
 def value_at(tables: Mapping[str, Any], key: str) -> Any:
-    """Return the value of a dotted key, such as ``"topology.n"``, in a spec (an experiment's configuration).
-
-    None is returned if the key is unset, or if it applies to several algorithms that have different values.
-    """
+    """Return the value of a dotted key, or None if it is unset or the algorithms disagree."""
     places: Sequence[Any] = [tables]
     if key.startswith("algorithm."):
         owners, key = _owners(tables, key)
         places = list(owners.values())
-    found = [_under(place, key) for place in places]
-    return found[0] if found and all(value == found[0] for value in found) else None
+    values = [_under(place, key) for place in places]
+    return values[0] if values and all(value == values[0] for value in values) else None
 
 
 def _owners(tables: Mapping[str, Any], key: str) -> tuple[dict[str, dict[str, Any]], str]:
-    """Find the algorithms of an experiment that a swept setting applies to.
-
-    Args:
-        tables: The experiment's configuration (spec), as a dictionary.
-        key: The dotted key of the setting. It is ``algorithm.SETTING``, or ``algorithm.NAME.SETTING`` for one named algorithm.
-
-    Returns:
-        A dictionary from the name of each matching algorithm to its settings, and the part ``SETTING`` of the key.
-    """
+    """Return the tables of the algorithms that a key addresses, and the key within them."""
     names = algorithm_names(tables)
-    selected, own = addressed(key.removeprefix("algorithm."), names, key, None)
-    first, _, deeper = own.partition(".")
+    selected, setting = addressed(key.removeprefix("algorithm."), names, key, None)
+    first, _, deeper = setting.partition(".")
     # A first part that is not among an algorithm's tables may be the name of an algorithm that only other runs have.
     pairs = zip(names, algorithm_tables(tables), strict=True)
-    return {name: table for name, table in pairs if name in selected and (not deeper or first in table)}, own
+    return {
+        name: table for name, table in pairs if name in selected and (not deeper or first in table)
+    }, setting
 
 
 def _under(table: Any, key: str) -> Any:
-    return reduce(lambda at, part: at.get(part) if isinstance(at, Mapping) else None, key.split("."), table)
+    """Return the value of a dotted key, or None if it is unset."""
+    for part in key.split("."):
+        if not isinstance(table, Mapping):
+            return None
+        table = table.get(part)
+    return table

@@ -1,4 +1,7 @@
-"""The summary table of several results: the choice of its columns, and the paired test that marks the best value."""
+"""The summary table of several results: the choice of its columns, and the paired test that marks the best value.
+
+A *raw* table, in CSV or JSON, has plain values under the keys of its columns instead of text for display.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +23,22 @@ from decentral.results.result import Result
 MAX_COLUMNS = 6
 """The number of columns, including that of the names, in a printed table for which no columns were requested."""
 PREFERRED = (
-    "time_s", "time_s_to_target", "goodput", "validation_accuracy", "bytes", "tokens", "gradients", "seeds",
-    "validation_perplexity", "consensus_distance", "validation_accuracy_worst", "loss", "distance_to_optimum", "updates",
+    "time_s",
+    "time_s_to_target",
+    "goodput",
+    "validation_accuracy",
+    "bytes",
+    "tokens",
+    "gradients",
+    "seeds",
+    "validation_perplexity",
+    "consensus_distance",
+    "validation_accuracy_worst",
+    "loss",
+    "distance_to_optimum",
+    "updates",
     "samples",
-)  # fmt: skip
+)
 """The order in which default columns are chosen, after the metric by which the results are ranked."""
 BOLD = "bold: significantly better than every other row (paired over seeds, 95% level, not corrected for multiple comparisons)"
 PERFORMANCE = {
@@ -61,26 +76,20 @@ class Cell(NamedTuple):
 
 
 class Row(NamedTuple):
-    """One row of the table that compares the results of several algorithms.
+    """A result with its cells by column key.
 
-    Attributes:
-        result: The result that the row shows.
-        common: The conditions of the run, such as its seeds, its problem and its number of workers. Two rows can be compared in a
-            paired test over the seeds only if their conditions are equal.
-        events: An identifier of the run's sequence of events (gradients and exchanges). Two rows have the same identifier if
-            their algorithms ran on the same sequence.
-        cells: A dictionary from the key of each column to the row's cell in that column.
+    Rows can be compared seed by seed if their conditions ``common`` are equal. ``events`` identifies the trace.
     """
 
     result: Result
     common: dict[str, Any]
-    events: Any
+    events: list[str]
     cells: dict[str, Cell]
 
     def differences(self, other: Row) -> str:
-        """Return a phrase, such as ``"problem and seeds"``, for the differences that prevent comparing two rows seed by seed."""
-        mine, theirs = self.common, other.common
-        return " and ".join(key for key in sorted(mine | theirs) if mine.get(key) != theirs.get(key))
+        """Name the conditions in which two rows differ, such as ``"problem and seeds"``."""
+        keys = sorted(self.common | other.common)
+        return " and ".join(key for key in keys if self.common.get(key) != other.common.get(key))
 
 
 def table(
@@ -91,37 +100,15 @@ def table(
     *,
     hours: bool = False,
 ) -> str:
-    """Return the summary table of several results, as described in :meth:`decentral.Comparison.table`.
-
-    Args:
-        results: The results, which have distinct names.
-        columns: The keys or headings of the columns, in order. The default is the most informative columns, or all standard
-            columns in CSV and JSON.
-        names: New names for results and columns, by their old names.
-        format: A format of :func:`decentral.analysis.comparison_table`.
-        hours: Whether to add a note with the wall time of the runs.
-
-    Raises:
-        InvalidInput: A column, a name or the format is unknown.
-    """
-    is_raw, names = format in ("csv", "json"), dict(names or {})
+    """Return the summary table of several results, as described in :meth:`decentral.Comparison.table`."""
+    is_raw = format in ("csv", "json")
+    names = dict(names or {})
     rows = _rows(results, is_raw)
-    known = {cell.column.heading: name for row in rows for name, cell in row.cells.items()}
-    known |= {alias: key for alias, key in ALIASES.items() if key in known.values()}
-    known |= {name: name for row in rows for name in row.cells}
-    own_names = {name for row in rows for name in (row.result.name, own_name(row.result))}
-    for argument, given, there, listed in (
-        ("columns", columns or (), known, set(known.values())),
-        ("names", names, {*own_names, *known, "algorithm"}, own_names | set(known.values())),
-    ):
-        if unknown := [name for name in given if name not in there]:
-            allowed = (
-                "columns of this table" if argument == "columns" else "algorithms or columns of this table"
-            )
-            raise InvalidInput(argument, ", ".join(unknown), allowed, suggest(unknown[0], listed))
+    column_keys = _column_keys(rows)
+    _check_request(results, columns or (), names, column_keys)
     names = {key: names[alias] for alias, key in ALIASES.items() if alias in names} | names
     if columns is not None:
-        chosen = [known[column] for column in columns]
+        chosen = [column_keys[column] for column in columns]
     elif is_raw:
         chosen = list(
             dict.fromkeys(name for row in rows for name, cell in row.cells.items() if not cell.on_request)
@@ -137,49 +124,63 @@ def table(
     notes = list(_notes(rows))
     if columns is None:
         notes += _protocol_notes(results, names)
-    there = dict.fromkeys(name for row in rows for name in row.result.metrics)
-    others = [name for name in COLUMNS if name in there and name not in chosen]
-    if others and columns is None and format != "html":
-        notes.append(f"more columns (--columns): {', '.join(others)}")
-    if {"latex": r"\mathbf", "html": "<b>"}.get(format, "no mark") in text:
+    recorded = dict.fromkeys(name for row in rows for name in row.result.metrics)
+    not_shown = [name for name in COLUMNS if name in recorded and name not in chosen]
+    if not_shown and columns is None and format != "html":
+        notes.append(f"more columns (--columns): {', '.join(not_shown)}")
+    if (format == "latex" and r"\mathbf" in text) or (format == "html" and "<b>" in text):
         notes.append(BOLD)
-    notes += [_wall_time_note(results)] if hours else []
+    if hours:
+        notes.append(_wall_time_note(results))
+    return text + _format_notes(notes, format)
+
+
+def _column_keys(rows: Sequence[Row]) -> dict[str, str]:
+    """Return the key of each column by all of its names: heading, alias and key."""
+    keys = {cell.column.heading: key for row in rows for key, cell in row.cells.items()}
+    keys |= {alias: key for alias, key in ALIASES.items() if key in keys.values()}
+    keys |= {key: key for row in rows for key in row.cells}
+    return keys
+
+
+def _check_request(
+    results: Sequence[Result],
+    columns: Sequence[str],
+    names: Mapping[str, str],
+    column_keys: Mapping[str, str],
+) -> None:
+    """Reject unknown columns, and new names for anything that the table does not have."""
+    keys = set(column_keys.values())
+    unknown = [column for column in columns if column not in column_keys]
+    if unknown:
+        raise InvalidInput("columns", ", ".join(unknown), "columns of this table", suggest(unknown[0], keys))
+    algorithms = {name for result in results for name in (result.name, own_name(result))}
+    unknown = [name for name in names if name not in {*algorithms, *column_keys, "algorithm"}]
+    if unknown:
+        advice = suggest(unknown[0], algorithms | keys)
+        raise InvalidInput("names", ", ".join(unknown), "algorithms or columns of this table", advice)
+
+
+def _format_notes(notes: Sequence[str], format: str) -> str:
     if format == "html":
-        return text + "".join(f"<p>{escape(note)}</p>\n" for note in notes)
+        return "".join(f"<p>{escape(note)}</p>\n" for note in notes)
     mark = "% " if format == "latex" else ""
-    return text + "".join(f"{mark}{printable(note, kept='')}\n" for note in notes)
+    return "".join(f"{mark}{printable(note, kept='')}\n" for note in notes)
 
 
 def _entries(
     rows: Sequence[Row], chosen: Sequence[str], names: Mapping[str, str], *, is_raw: bool, differences: bool
 ) -> tuple[dict[str, dict[str, Any]], dict[str, Column]]:
-    """Assemble the values and column headings of the table that compares several results.
-
-    A mean that is significantly better than all others in its column is marked as the best.
-
-    Args:
-        rows: One row per result, with all of its available cells.
-        chosen: The keys of the columns to show, in order.
-        names: The user's new names for columns and results, by their old names.
-        is_raw: Whether to use the columns' keys as their headings, as in CSV and JSON.
-        differences: Whether to add columns with each result's difference from the best result.
-
-    Returns:
-        Two dictionaries ``(entries, described)``. ``entries[result_name][heading]`` is the value of one cell.
-        ``described[heading]`` is the :class:`Column` that says how to print the column.
-    """
+    """Return the values as ``entries[result name][heading]``, and the column of each heading."""
     entries: dict[str, dict[str, Any]] = {row.result.name: {} for row in rows}
     compared: dict[tuple, list[tuple[Row, Cell]]] = {}
     described: dict[str, Column] = {}
     for name in chosen:
-        found = [(row, row.cells[name]) for row in rows if name in row.cells]
-        headings = [
-            names.get(name, names.get(cell.column.heading, name if is_raw else cell.column.heading))
-            for _, cell in found
-        ]
+        filled = [(row, row.cells[name]) for row in rows if name in row.cells]
+        headings = [_heading(name, cell.column, names, is_raw) for _, cell in filled]
         for entry in entries.values():
             entry |= dict.fromkeys(headings)
-        for heading, (row, cell) in zip(headings, found, strict=True):
+        for heading, (row, cell) in zip(headings, filled, strict=True):
             described[heading] = cell.column._replace(heading=heading)
             value = cell.value() if callable(cell.value) else cell.value
             entries[row.result.name][heading] = dict(value) if isinstance(value, Mapping) else value
@@ -197,15 +198,20 @@ def _entries(
     return entries, described
 
 
-def renamed(label: str, result: Result, names: Mapping[str, str]) -> str:
-    """Return the label of a result in a table or a figure, after applying the user's mapping ``names`` from old to new names.
+def _heading(key: str, column: Column, names: Mapping[str, str], is_raw: bool) -> str:
+    if key in names:
+        return names[key]
+    if column.heading in names:
+        return names[column.heading]
+    return key if is_raw else column.heading
 
-    An old name may match the whole label, or only the algorithm's name in a label such as ``"gossip (n = 16)"``.
-    """
-    own = own_name(result)
-    if label in names or own not in names:
+
+def renamed(label: str, result: Result, names: Mapping[str, str]) -> str:
+    """Apply ``names`` to a whole label, or to the algorithm in one like ``"gossip (n = 16)"``."""
+    algorithm = own_name(result)
+    if label in names or algorithm not in names:
         return names.get(label, label)
-    return re.sub(rf"(?:(?<=: )|^){re.escape(own)}(?= \(|$)", lambda _: names[own], label)
+    return re.sub(rf"(?:(?<=: )|^){re.escape(algorithm)}(?= \(|$)", lambda _: names[algorithm], label)
 
 
 def own_name(result: Result) -> str:
@@ -214,11 +220,7 @@ def own_name(result: Result) -> str:
 
 
 def _rows(results: Sequence[Result], is_raw: bool) -> list[Row]:
-    """Convert each result to a :class:`Row` of the table that compares the results.
-
-    Besides its cells, a row records the seeds, the problem and the number of workers. These determine which rows can be compared
-    in a paired test. With ``is_raw``, the cells hold plain values for CSV and JSON instead of text for display.
-    """
+    """Return one row per result."""
     runs = [result.place.run if result.place else None for result in results]
     # Spec tables are preferred, because the hash of a problem depends on the version of JAX.
     have_specs = all(run and run.manifest.get("kind") != SAVED for run in runs)
@@ -232,32 +234,48 @@ def _rows(results: Sequence[Result], is_raw: bool) -> list[Row]:
         else:
             common["problem"] = "the same" if one_problem else result.info.get("problem_hash", result.name)
             common["workers"] = result.info.get("workers")
-        if run is None:
-            events = result.info.get("trace_hash", [result.name])
-        else:
-            if not run.finished:  # One algorithm may have progressed further than another.
-                common["end"] = result.metrics["time_s"][:, -1].tolist()
-            name = own_name(result)
-            events = run.manifest.get("trace_hash", {}).get(run.manifest.get("trace", {}).get(name)) or [
-                str(run.path),
-                name,
-            ]
-        rows.append(Row(result, common, [*events], dict(_cells(result, is_raw))))
+        if run is not None and not run.finished:  # One algorithm may have progressed further than another.
+            common["end"] = result.metrics["time_s"][:, -1].tolist()
+        rows.append(Row(result, common, _events_id(result), dict(_cells(result, is_raw))))
     for row in rows:
-        comparable = [other.events for other in rows if other.common == row.common]
-        same = all(events == row.events for events in comparable)
-        row.cells["paired"] = Cell(
-            column_of("paired"), "-" if len(comparable) == 1 else "trace" if same else "random_streams"
-        )
+        row.cells["paired"] = Cell(column_of("paired"), _pairing(row, rows))
     return rows
 
 
-def _cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
-    """Yield ``(column key, cell)`` for every column of the summary table in which a result has an entry.
+def _events_id(result: Result) -> list[str]:
+    """Return the hashes of a result's events, or else a value that is unique to the result."""
+    if result.place is None:
+        return list(result.info.get("trace_hash", [result.name]))
+    run = result.place.run
+    trace_name = run.manifest.get("trace", {}).get(own_name(result))
+    hashes = run.manifest.get("trace_hash", {}).get(trace_name)
+    return list(hashes) if hashes else [str(run.path), own_name(result)]
 
-    ``is_raw`` selects plain numbers, for CSV and JSON, instead of text for display.
-    """
-    place, name = result.place, own_name(result)
+
+def _pairing(row: Row, rows: Sequence[Row]) -> str:
+    """Return what a row shares with those that it can be compared to seed by seed."""
+    comparable = [other for other in rows if other.common == row.common]
+    if len(comparable) == 1:
+        return "-"
+    if all(other.events == row.events for other in comparable):
+        return "trace"
+    return "random_streams"
+
+
+def _cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
+    """Yield the key and the cell of every column in which a result has an entry."""
+    yield from _sweep_cells(result, is_raw)
+    yield from _metric_cells(result)
+    yield from _target_cells(result, is_raw)
+    for key, value in result.info.get("tuned", {}).items():
+        heading = key.removeprefix("inner.").removeprefix("optimizer.")
+        yield f"{TUNED}{heading}", Cell(Column(f"tuned {heading}"), _tuned_value(value, is_raw))
+    yield from _performance_cells(result, is_raw)
+    yield from _run_cells(result)
+
+
+def _sweep_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
+    place = result.place
     if place is not None and place.settings is not None:
         yield "run", Cell(Column("run"), place.run.path.name)
         for key, value in place.settings.items():
@@ -265,41 +283,62 @@ def _cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
             as_given = value is None or isinstance(value, str) or (is_raw and number)
             # A setting is printed as it was given, without rounding.
             yield key, Cell(Column(key), value if as_given else json.dumps(value))
+
+
+def _metric_cells(result: Result) -> Iterator[tuple[str, Cell]]:
     final = final_metrics(result.metrics)
     for metric in dict.fromkeys([*COLUMNS, *final]):
         if metric in final:
-            seeds, side = result.metrics[metric][:, -1], better_direction(metric) or ""
-            yield (
-                metric,
-                Cell(column_of(metric), final[metric], seeds, side, on_request=metric not in COLUMNS),
-            )
-    if target := result.info.get("to_target"):
-        metric, level = target["metric"], target["target"]
-        side = require_direction(metric, target.get("direction"))
-        for axis in (axis for axis in AXES if axis in target):
-            summary = target[axis]
-            value: Any = {"mean": summary["mean"], "half_width": summary["half_width"]}
-            if summary["mean"] is None and not is_raw:
-                some = f"reached in {summary['reached']} of {summary['seeds']} seeds"
-                value = some if summary["reached"] else "not reached"
-            times = np.atleast_1d(time_to_target(result.metrics[axis], result.metrics[metric], level, side))
-            column = column_of(f"{axis}_to_target", f"{column_of(metric).heading} {level:.6g}")
-            yield f"{axis}_to_target", Cell(column, value, times, "below", (metric, level))
-        yield "target_metric", Cell(column_of("target_metric"), metric)
-        yield "target", Cell(column_of("target"), level)
-    for key, value in result.info.get("tuned", {}).items():
-        heading = key.removeprefix("inner.").removeprefix("optimizer.")
-        yield f"{TUNED}{heading}", Cell(Column(f"tuned {heading}"), _tuned_value(value, is_raw))
-    if (performance := result.performance) is not None:
-        for key in ("samples_per_s" if performance.tokens_per_s is None else "tokens_per_s", "memory_bytes"):
-            yield key, Cell(PERFORMANCE[key], getattr(performance, key))
-        yield "mfu", Cell(PERFORMANCE["mfu"], performance.mfu if is_raw else f"{100 * performance.mfu:.3g}%")
+            per_seed = result.metrics[metric][:, -1]
+            side = better_direction(metric) or ""
+            cell = Cell(column_of(metric), final[metric], per_seed, side, on_request=metric not in COLUMNS)
+            yield metric, cell
+
+
+def _target_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
+    """Yield the cost of reaching the target along each axis, and the target itself."""
+    target = result.info.get("to_target")
+    if not target:
+        return
+    metric = target["metric"]
+    level = target["target"]
+    side = require_direction(metric, target.get("direction"))
+    for axis in AXES:
+        if axis not in target:
+            continue
+        summary = target[axis]
+        value = {"mean": summary["mean"], "half_width": summary["half_width"]}
+        if summary["mean"] is None and not is_raw:
+            partly = f"reached in {summary['reached']} of {summary['seeds']} seeds"
+            value = partly if summary["reached"] else "not reached"
+        per_seed = np.atleast_1d(time_to_target(result.metrics[axis], result.metrics[metric], level, side))
+        column = column_of(f"{axis}_to_target", f"{column_of(metric).heading} {level:.6g}")
+        yield f"{axis}_to_target", Cell(column, value, per_seed, "below", (metric, level))
+    yield "target_metric", Cell(column_of("target_metric"), metric)
+    yield "target", Cell(column_of("target"), level)
+
+
+def _performance_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
+    performance = result.performance
+    if performance is None:
+        return
+    if performance.tokens_per_s is None:
+        yield "samples_per_s", Cell(PERFORMANCE["samples_per_s"], performance.samples_per_s)
+    else:
+        yield "tokens_per_s", Cell(PERFORMANCE["tokens_per_s"], performance.tokens_per_s)
+    yield "memory_bytes", Cell(PERFORMANCE["memory_bytes"], performance.memory_bytes)
+    yield "mfu", Cell(PERFORMANCE["mfu"], performance.mfu if is_raw else f"{100 * performance.mfu:.3g}%")
+
+
+def _run_cells(result: Result) -> Iterator[tuple[str, Cell]]:
+    """Yield the cells that say how the result was computed."""
+    place = result.place
     yield "protocol", Cell(Column("protocol"), result.info.get("protocol"))
     others: dict[str, Any] = {"goodput": result.info["goodput"]} if "goodput" in result.info else {}
     others |= {
         "seeds": len(result.seeds),
         "paired": "-",  # This is filled in once all rows are known.
-        "steps": None if place is None else place.run.manifest.get("steps", {}).get(name),
+        "steps": None if place is None else place.run.manifest.get("steps", {}).get(place.algorithm),
         "compute_hours": sum(result.wall_s.values()) / 3600 if result.wall_s else None,
         "tuning_hours": _tuning_hours(result),
     }
@@ -315,95 +354,90 @@ def _tuned_value(value: Any, is_raw: bool) -> Any:
 
 
 def _default_columns(rows: Sequence[Row]) -> list[str]:
-    """Choose the columns of a table of results when the user has not chosen any, and return their keys in order.
-
-    The settings that a sweep varies come first, and are always shown. The main metric follows. Further columns fill the table up
-    to :data:`MAX_COLUMNS`, with priority for those whose values differ between the rows. The tuned values come in addition.
-
-    If the rows got their step sizes in different ways (tuned, given or derived from theory), the last column says how.
-    """
-    found: dict[str, list[Cell]] = {}
+    """Choose the swept settings, the main metric, and then preferably columns that differ."""
+    cells: dict[str, list[Cell]] = {}
     for row in rows:
         for name, cell in row.cells.items():
             if not cell.on_request:
-                found.setdefault(name, []).append(cell)
+                cells.setdefault(name, []).append(cell)
     values = {
         name: [cell.value["mean"] if isinstance(cell.value, Mapping) else cell.value for cell in column]
-        for name, column in found.items()
+        for name, column in cells.items()
     }
-    differs = {name: len({*map(format_value, each)}) > 1 for name, each in values.items()}
+    differs = {name: len({*map(format_value, column_values)}) > 1 for name, column_values in values.items()}
 
     def useful(name: str) -> bool:
-        one = (
-            len({cell.column.heading for cell in found.get(name, [])}) == 1
-        )  # The runs of a sweep may have different targets.
-        return one and any(values[name]) and (differs[name] or name != "seeds")
+        # The runs of a sweep may have different targets, and so different headings.
+        headings = {cell.column.heading for cell in cells.get(name, [])}
+        return len(headings) == 1 and any(values[name]) and (differs[name] or name != "seeds")
 
     places = [row.result.place for row in rows]
     settings = dict.fromkeys(key for place in places if place for key in place.settings or ())
-    tuned = [name for name in found if name.startswith(TUNED)]
+    tuned = [name for name in cells if name.startswith(TUNED)]
     steps = ["steps"] if differs["steps"] else []
-    targets = {cell.value for cell in found.get("target_metric", [])}
-    deciding = [*(targets if len(targets) == 1 else ()), *DECIDING]
-    first = [name for name in deciding if useful(name)][:1]
-    others = [name for name in PREFERRED if useful(name) and name not in first]
-    chosen = [*settings, *first, *sorted(others, key=lambda name: not differs[name])]
-    performance = [name for name in PERFORMANCE if name in found]
-    return [*chosen[: max(MAX_COLUMNS - 1 - len(steps), len(settings) + 1)], *performance, *tuned, *steps]
+    targets = {cell.value for cell in cells.get("target_metric", [])}
+    deciding = [*targets, *DECIDING] if len(targets) == 1 else DECIDING
+    main_metric = [name for name in deciding if useful(name)][:1]
+    others = [name for name in PREFERRED if useful(name) and name not in main_metric]
+    chosen = [*settings, *main_metric, *sorted(others, key=lambda name: not differs[name])]
+    performance = [name for name in PERFORMANCE if name in cells]
+    room = max(MAX_COLUMNS - 1 - len(steps), len(settings) + 1)
+    return [*chosen[:room], *performance, *tuned, *steps]
 
 
 def _mark_best(
     heading: str, column: Sequence[tuple[Row, Cell]], entries: dict[str, dict[str, Any]], *, differences: bool
 ) -> None:
-    """Mark the winner in one column of a table of results, if it is significantly better than every other result.
+    """Mark in ``entries`` the result that beats all others in a paired test, if there is one.
 
-    Significance is decided by a paired test over the seeds. The winner's cell gets the entry ``"best": True``.
-
-    Args:
-        heading: The heading of the column.
-        column: A pair ``(row, cell)`` for each result to compare.
-        entries: The table, as ``entries[result_name][heading]``. It is modified in place.
-        differences: Whether to also add the column ``{heading}_minus_best``, with each result's difference from the best mean.
+    With ``differences``, each result's difference from the best mean is added as a column.
     """
     sign = 1 if column[0][1].side == "below" else -1
 
-    def mean(one: tuple[Row, Cell]) -> float:
-        value = sign * one[1].seeds.mean()
+    def mean(row_and_cell: tuple[Row, Cell]) -> float:
+        value = sign * row_and_cell[1].seeds.mean()
         return value if np.isfinite(value) else np.inf
 
-    best, chosen = min(column, key=mean)
-    better = []
+    best, best_cell = min(column, key=mean)
+    beats = []
     for row, cell in column:
         if row is best:
             continue
-        difference = paired(cell.seeds, chosen.seeds) if row.common == best.common else None
-        better.append(difference is not None and difference.sign == sign)
-        if differences:
-            entries[row.result.name][f"{heading}_minus_best"] = {
-                "mean": difference and difference.difference,
-                "half_width": difference and difference.difference_half_width,
-            } | ({} if difference else {"not_paired": f"they differ in {row.differences(best)}"})
-    if len(column) == len(entries) > 1 and all(better):
+        difference = paired(cell.seeds, best_cell.seeds) if row.common == best.common else None
+        beats.append(difference is not None and difference.sign == sign)
+        if not differences:
+            continue
+        if difference is None:
+            entry = {
+                "mean": None,
+                "half_width": None,
+                "not_paired": f"they differ in {row.differences(best)}",
+            }
+        else:
+            entry = {"mean": difference.difference, "half_width": difference.difference_half_width}
+        entries[row.result.name][f"{heading}_minus_best"] = entry
+    if len(column) == len(entries) > 1 and all(beats):
         entries[best.result.name][heading]["best"] = True
 
 
 def _notes(rows: Sequence[Row]) -> Iterator[str]:
-    """Yield the notes below a summary table, which give the number of seeds and say if the rows are comparable seed by seed."""
+    """Yield the notes on the number of seeds and on which rows are paired."""
     counts = sorted({len(row.result.seeds) for row in rows})
-    number = " to ".join(map(str, dict.fromkeys((counts[0], counts[-1]))))
-    seeds = (
-        f"mean ± half-width of the 95% confidence interval over {number} seeds"
-        if counts[-1] > 1
-        else "one seed"
-    )
-    shared = {row.cells["paired"].value for row in rows}
-    if all(row.common == rows[0].common for row in rows) and "-" not in shared:
-        seeds += ", on the same events" if shared == {"trace"} else ", with common random numbers"
-    yield seeds
+    if counts[-1] > 1:
+        number = str(counts[0]) if len(counts) == 1 else f"{counts[0]} to {counts[-1]}"
+        note = f"mean ± half-width of the 95% confidence interval over {number} seeds"
+    else:
+        note = "one seed"
+    pairings = {row.cells["paired"].value for row in rows}
+    if all(row.common == rows[0].common for row in rows) and "-" not in pairings:
+        note += ", on the same events" if pairings == {"trace"} else ", with common random numbers"
+    yield note
     alone = [row for row in rows if row.cells["paired"].value == "-"]
     if alone and len(rows) > 1:
-        why = dict.fromkeys(row.differences(other) for row in alone for other in rows[:2] if other is not row)
-        yield f"not paired by seed, because they differ in {' or '.join(why)}: {', '.join(row.result.name for row in alone)}"
+        reasons = dict.fromkeys(
+            row.differences(other) for row in alone for other in rows[:2] if other is not row
+        )
+        yield f"not paired by seed, because they differ in {' or '.join(reasons)}: {', '.join(row.result.name for row in alone)}"
 
 
 def _protocol_notes(results: Sequence[Result], names: Mapping[str, str]) -> list[str]:
@@ -413,8 +447,8 @@ def _protocol_notes(results: Sequence[Result], names: Mapping[str, str]) -> list
         if "protocol" in result.info:
             labels.setdefault(result.info["protocol"], []).append(renamed(result.name, result, names))
     parts = [
-        protocol if len(own) == len(results) else f"{protocol} for {', '.join(own)}"
-        for protocol, own in labels.items()
+        protocol if len(users) == len(results) else f"{protocol} for {', '.join(users)}"
+        for protocol, users in labels.items()
     ]
     return [f"protocol: {'; '.join(parts)}"] if parts else []
 
@@ -428,12 +462,14 @@ def _tuning_hours(result: Result) -> float:
 
 def _wall_time_note(results: Sequence[Result]) -> str:
     """Return a note with the total wall time of the runs and the devices on which they ran."""
-    if unknown := [result.name for result in results if not result.wall_s]:
+    unknown = [result.name for result in results if not result.wall_s]
+    if unknown:
         return f"compute: the wall time is unknown for {', '.join(unknown)}"
     manifests = [result.place.run.manifest if result.place else {} for result in results]
     devices = dict.fromkeys(str(manifest.get("device", {}).get("kind", "?")) for manifest in manifests)
     tuning = sum(map(_tuning_hours, results))
     total = tuning + sum(sum(result.wall_s.values()) / 3600 for result in results)
-    return f"compute: {total:.3g} hours on {', '.join(devices)}" + (
-        f", including {tuning:.3g} for tuning" if tuning else ""
-    )
+    note = f"compute: {total:.3g} hours on {', '.join(devices)}"
+    if tuning:
+        note += f", including {tuning:.3g} for tuning"
+    return note

@@ -25,12 +25,7 @@ NOT_RUNNABLE = "# These results were saved from Python. This file describes them
 def new_manifest(
     name: str, command_line: list[str] | None = None, *, device: bool = True, **entries: Any
 ) -> dict[str, Any]:
-    """Return the initial contents of ``manifest.json`` for a run that starts now.
-
-    The manifest has the run's name, status and provenance, and any further keyword arguments.
-
-    With ``device=False``, the JAX devices are not described, which avoids initializing them.
-    """
+    """Return the manifest of a run that starts now, with any further ``entries``."""
     manifest = {"status": "running", "name": name, "start": folders.now(), "end": None}
     return (
         manifest | provenance(command_line, device=device) | {"warnings": [], "warning_kinds": {}} | entries
@@ -38,39 +33,33 @@ def new_manifest(
 
 
 def mark_resumed(manifest: dict[str, Any]) -> None:
-    """Update a run's manifest in place when the run is resumed: set its status to running, and log the time and the versions."""
-    here = provenance(None)
-    again = {"start": folders.now(), "versions": here["versions"], "commit": here["commit"]}
-    if "ranks" in here:
-        again["ranks"] = here["ranks"]
+    """Set a manifest's status to running, and log the time and the versions."""
+    current = provenance(None)
+    resumption = {"start": folders.now(), "versions": current["versions"], "commit": current["commit"]}
+    if "ranks" in current:
+        resumption["ranks"] = current["ranks"]
     manifest |= {
         "status": "running",
         "end": None,
         "error": None,
-        "resumed": [*manifest.get("resumed", []), again],
+        "resumed": [*manifest.get("resumed", []), resumption],
     }
     manifest.pop("diverged", None)
 
 
 @contextlib.contextmanager
 def keeping_warnings(manifest: dict[str, Any], *, aloud: bool = True) -> Iterator[None]:
-    """Record in a run's manifest the user warnings that are issued inside a ``with`` block.
-
-    Each distinct message is stored once, with its category.
-
-    Args:
-        manifest: The manifest, which receives the entries ``warnings`` and ``warning_kinds``.
-        aloud: Whether to show the warnings too. Otherwise the caller reports them.
-    """
-    messages, kinds = manifest.setdefault("warnings", []), manifest.setdefault("warning_kinds", {})
+    """Record each distinct user warning in the manifest, and show it too if ``aloud``."""
+    messages = manifest.setdefault("warnings", [])
+    kinds = manifest.setdefault("warning_kinds", {})
     original = warnings.showwarning
 
     def show(message, category, filename, lineno, file=None, line=None) -> None:
-        ours = issubclass(category, UserWarning)
-        if ours and str(message) not in messages:
+        is_user_warning = issubclass(category, UserWarning)
+        if is_user_warning and str(message) not in messages:
             messages.append(str(message))
             kinds[str(message)] = warning_kind(category)
-        if aloud or not ours:
+        if aloud or not is_user_warning:
             original(message, category, filename, lineno, file, line)
 
     # This makes Python forget which warnings it has shown, so that a second run in the same process shows them again.
@@ -106,17 +95,14 @@ def require_shared(path: Path) -> None:
 
 
 class RunWriter:
-    """The writer of the files of one run folder. The caller must hold the folder's lock.
+    """The writer of a run folder, which changes ``manifest`` in place. The caller holds the lock.
 
-    All ranks of a job make the same calls. Only rank 0 writes, except that each rank writes its part of a checkpoint.
-
-    Args:
-        path: The folder.
-        manifest: The run's manifest, which the writer changes in place.
+    All ranks make the same calls. Only rank 0 writes, except for each rank's part of a checkpoint.
     """
 
     def __init__(self, path: Path, manifest: dict[str, Any]) -> None:
-        self.path, self.manifest = path, manifest
+        self.path = path
+        self.manifest = manifest
         self._metrics: dict[str, np.ndarray] | None = None
 
     @classmethod
@@ -124,18 +110,7 @@ class RunWriter:
     def create(
         cls, out: str | os.PathLike | None, manifest: dict[str, Any], *, overwrite: bool = False
     ) -> Iterator[RunWriter]:
-        """Create and lock a run folder, and yield its writer.
-
-        When the ``with`` block ends, the manifest records whether the run finished, failed or was interrupted.
-
-        Args:
-            out: The folder. The default is ``runs/NAME-001``, or the next free number.
-            manifest: The manifest that :func:`new_manifest` returned.
-            overwrite: Whether to replace a run that the folder holds.
-
-        Raises:
-            InvalidInput: The folder holds something else, is in use, or cannot be written.
-        """
+        """Create and lock a run folder, yield its writer, and record how the block ended."""
         # If only rank 0 makes this call, the job must fail before an earlier run is overwritten.
         ranks.barrier("the creation of a run folder")
         path = ranks.on_first(
@@ -149,7 +124,7 @@ class RunWriter:
 
     @contextlib.contextmanager
     def recording_status(self) -> Iterator[None]:
-        """Return a context that writes to ``manifest.json`` whether the code inside it finished, failed or was interrupted."""
+        """Record in the manifest whether the block finished, failed or was interrupted."""
         try:
             with watchdog.on_failure(self._record_failure):
                 yield
@@ -195,14 +170,7 @@ class RunWriter:
     def write_metrics(
         self, name: str, metrics: Mapping[str, np.ndarray], *, is_complete: bool = False
     ) -> None:
-        """Store the metrics of one algorithm in the run's ``metrics.npz``, next to those of the other algorithms.
-
-        Args:
-            name: The name of the algorithm.
-            metrics: The values of each metric so far, as arrays of shape ``(seeds, records)``.
-            is_complete: Whether these are the final metrics, which always replace the stored ones. Otherwise, a stored metric
-                is left unchanged if it has more records than the new one.
-        """
+        """Store an algorithm's metrics. Unless complete, they never replace longer ones."""
         file = self.path / "metrics.npz"
         if self._metrics is None:  # The caller holds the lock, so the file needs to be read only once.
             self._metrics = folders.read_metrics(self.path) if file.exists() else {}
@@ -216,31 +184,28 @@ class RunWriter:
             folders.write_arrays(file, arrays)
 
     def write_result(self, result: Any, final: str | None = None) -> None:
-        """Save the result of one algorithm in the run folder.
-
-        Args:
-            result: The :class:`~decentral.Result` to save.
-            final: The data to save besides the metrics. ``"none"`` saves nothing else, and ``"model"`` saves the trained models.
-                ``"checkpoint"`` or None saves the trained models and a checkpoint from which the run can be continued.
-        """
+        """Write an algorithm's metrics, and whatever ``Record.final`` asks to keep."""
         self.write_metrics(result.name, result.metrics, is_complete=True)
         self.manifest.setdefault("wall_s", {})[result.name] = result.wall_s
-        if ranks.is_first() and final != "none" and (models := result.final_models) is not None:
-            models.save(self.path / f"model_{result.name}.safetensors", result.seeds)
-        if final in (None, "checkpoint") and (checkpoint := result.checkpoint()) is not None:
-            write_checkpoint(self.path / f"final_{result.name}.npz", checkpoint)
+        if ranks.is_first() and final != "none" and result.final_models is not None:
+            result.final_models.save(self.path / f"model_{result.name}.safetensors", result.seeds)
+        if final in (None, "checkpoint"):
+            checkpoint = result.checkpoint()
+            if checkpoint is not None:
+                write_checkpoint(self.path / f"final_{result.name}.npz", checkpoint)
 
     @ranks.first_only
     def write_summary(self, results: Sequence[Any]) -> None:
         """Write ``summary.json`` and ``links.npz`` for all the results of the run."""
         folders.write_json(self.path / "summary.json", summary_of(self.manifest, results))
-        loads, arrays = {}, {}
+        loads = {}
+        arrays = {}
         for result in results:
             # Algorithms that share their events and message sizes have the same load, which takes time to compute.
-            same = self.manifest["trace"][result.name], result.session and result.session.message_sizes
-            if same not in loads:
-                loads[same] = result.link_load() or {}
-            arrays |= {f"{result.name}/{field}": values for field, values in loads[same].items()}
+            traffic = self.manifest["trace"][result.name], result.session and result.session.message_sizes
+            if traffic not in loads:
+                loads[traffic] = result.link_load() or {}
+            arrays |= {f"{result.name}/{field}": values for field, values in loads[traffic].items()}
         if arrays:
             folders.write_arrays(self.path / "links.npz", arrays)
 
@@ -251,21 +216,18 @@ def event_entries(
     hashes: Mapping[str, Sequence[str]],
     labels: Sequence[Any] = (),
 ) -> dict[str, Any]:
-    """Return the entries of a run's ``manifest.json`` that record the events on which each algorithm ran.
-
-    A sequence of events (gradients and exchanges) is called a trace. Several algorithms may share one trace, and the entries show
-    whether they did.
-
-    Args:
-        seeds: The seeds of the run.
-        trace_names: A mapping from the name of each algorithm to the name of its trace.
-        hashes: A mapping from the name of each trace to the hashes of its events, one per seed.
-        labels: The names of the workers, if they have any.
-    """
-    paired = None if len(trace_names) == 1 else "trace" if len(hashes) == 1 else "random_streams"
+    """Return the manifest's entries for each algorithm's trace and each trace's hashes."""
+    if len(trace_names) == 1:
+        paired = None
+    elif len(hashes) == 1:
+        paired = "trace"
+    else:
+        paired = "random_streams"
     entries = {"seeds": list(seeds), "trace": dict(trace_names), "paired": paired}
-    entries["trace_hash"] = {name: list(own) for name, own in hashes.items()}
-    return entries | ({"labels": list(map(str, labels))} if labels else {})
+    entries["trace_hash"] = {name: list(per_seed) for name, per_seed in hashes.items()}
+    if labels:
+        entries["labels"] = [str(label) for label in labels]
+    return entries
 
 
 def summary_of(manifest: Mapping[str, Any], results: Sequence[Any]) -> dict[str, Any]:

@@ -282,7 +282,8 @@ def _unchanged_spec(writer: RunWriter) -> tuple[Spec, dict[str, Any] | None]:
     if x64_now != x64_before:
         raise Conflict(
             "jax_enable_x64",
-            f"JAX's float64 mode is {x64_now} now, but was {x64_before} when the run started. Set JAX_ENABLE_X64={int(bool(x64_before))}.",
+            f"JAX's float64 mode is {x64_now} now, but was {x64_before} when the run started. "
+            f"Set JAX_ENABLE_X64={int(bool(x64_before))}.",
             got=x64_now,
         )
     if (path / "spec.toml").is_file():

@@ -85,7 +85,10 @@ class Tune:
             self._check_values(full_key, values)
             owners, setting = addressed(key, names, full_key, values)
             if setting in ("kind", "name"):
-                message = f"The key {setting!r} cannot be tuned. To compare algorithms, add one [[algorithm]] table for each of them."
+                message = (
+                    f"The key {setting!r} cannot be tuned. "
+                    "To compare algorithms, add one [[algorithm]] table for each of them."
+                )
                 raise Conflict(full_key, message, got=list(values))
             entries.append((owners, setting, list(values)))
         grids: dict[str, dict[str, list]] = {name: {} for name in names}
