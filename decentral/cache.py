@@ -194,7 +194,7 @@ def cache_root() -> Path:
 
 
 def _processor_folder() -> str:
-    """Return a folder name for this processor's instruction set and number of threads. Compiled programs depend on both."""
+    """Return a folder name for this instruction set and number of threads."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
         processor = next(line for line in lines if line.startswith(("flags", "Features")))

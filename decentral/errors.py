@@ -332,7 +332,7 @@ def did_you_mean(word: str, names: Iterable[str]) -> str:
 
 
 def check_magnitude(name: str, value: Any) -> None:
-    """Raise :class:`InvalidInput` if a finite, nonzero value has a magnitude above ``LARGEST`` or below ``1 / LARGEST``."""
+    """Reject a finite, nonzero magnitude above ``LARGEST`` or below its inverse."""
     if 0 < abs(value) < 1 / LARGEST or LARGEST < abs(value) < math.inf:
         raise InvalidInput(name, value, f"0, or a magnitude from {1 / LARGEST:g} to {LARGEST:g}")
 

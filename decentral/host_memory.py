@@ -14,7 +14,7 @@ from decentral.errors import Conflict
 
 
 def available_bytes() -> float:
-    """Return the bytes that this process can still allocate, given the machine and any container or batch job limits."""
+    """Return the bytes that the machine, container and batch job still allow."""
     try:
         fields = dict(line.split(":") for line in Path("/proc/meminfo").read_text().splitlines())
         machine = 1024 * float(fields["MemAvailable"].split()[0])
@@ -44,7 +44,7 @@ def used_mapping_fraction() -> float | None:
 
 
 def _address_bytes() -> float:
-    """Return the bytes that remain under the address space limit (``ulimit -v``), which some batch systems set."""
+    """Return the bytes that remain under ``ulimit -v``, which some batch systems set."""
     try:
         import resource
 
@@ -56,10 +56,7 @@ def _address_bytes() -> float:
 
 
 def _control_group_bytes() -> float:
-    """Return the bytes that remain under the memory limits of Linux control groups (Docker, Kubernetes, SLURM).
-
-    The page cache does not count as used memory.
-    """
+    """Return the bytes that remain in Linux's control groups. The page cache counts as free."""
     try:
         groups = Path("/proc/self/cgroup").read_text().splitlines()
     except OSError:

@@ -126,7 +126,7 @@ class CSVLogger(Logger):
         text = files.read_text(self.path, "path", allowed, advice)
         with files.blaming(self.path, "path", allowed, advice):
             reader = csv.DictReader(io.StringIO(text[: text.rfind("\n") + 1], newline=""))
-            columns = list(reader.fieldnames or (() if text else _KEY_COLUMNS))
+            columns = list(reader.fieldnames or ()) if text else list(_KEY_COLUMNS)
             rows = list(reader)
             has_key_columns = tuple(columns[:4]) == _KEY_COLUMNS
             if not has_key_columns or not all(row["run"].isdecimal() and None not in row for row in rows):

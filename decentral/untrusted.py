@@ -52,7 +52,7 @@ def _import(package: str) -> Any:
 
 
 def check_wandb_settings(folder: Path) -> None:
-    """Raise ``Conflict`` if a folder has settings of Weights & Biases that could send the API key or the logs elsewhere."""
+    """Reject wandb settings that could send the API key or the logs elsewhere."""
     from decentral import files  # It imports NumPy, which `decentral --help` must not wait for.
 
     # Ignoring the file instead would upload the runs of a user who has typed `wandb offline`.
@@ -70,7 +70,7 @@ def check_wandb_settings(folder: Path) -> None:
 
 
 def check_wandb_links(folder: Path) -> None:
-    """Raise ``Conflict`` if Weights & Biases could write or upload files outside a run folder through a symbolic link."""
+    """Reject symbolic links through which wandb could reach files outside a run folder."""
     for root in (folder / "wandb", folder / ".wandb"):
         inside = folder.resolve() / root.name
         for path in itertools.chain([root], root.rglob("*")):

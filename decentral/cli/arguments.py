@@ -30,7 +30,7 @@ def add_spec(parser: argparse.ArgumentParser, category: str = "experiments") -> 
 
 
 def add_overrides(parser: argparse.ArgumentParser, example: str) -> None:
-    """Add the option ``--set KEY=VALUE``, which overrides entries of a spec. ``example`` is shown in its help text."""
+    """Add the option ``--set KEY=VALUE``."""
     parser.add_argument(
         "--set",
         metavar="KEY=VALUE",

@@ -30,7 +30,7 @@ def add_commands(commands: Commands) -> None:
 
 
 def list_names(options: argparse.Namespace) -> None:
-    """Run ``decentral list``, which prints the available algorithms, topologies, problems and so on, one per line."""
+    """Run ``decentral list``, which prints the names that a spec can use."""
     categories = [options.what] if options.what else LISTED
     for category in categories:
         if len(categories) > 1:
@@ -42,7 +42,7 @@ def list_names(options: argparse.Namespace) -> None:
 
 
 def _entries(category: str) -> dict[str, str]:
-    """Return the name and a one-line description of everything in one category of ``decentral list``, such as algorithms."""
+    """Return a one-line description of each name in a category."""
     if category in ("experiments", "cost_specs", "meta_trainings"):
         from decentral.config.overrides import packaged
 

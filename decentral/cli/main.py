@@ -92,7 +92,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 class _Escaping:
-    """An output stream that escapes control characters, so that text from files and specs cannot control the terminal."""
+    """A stream that keeps text from files and specs from controlling the terminal."""
 
     def __init__(self, stream: TextIO) -> None:
         self.unescaped = stream
@@ -139,7 +139,7 @@ def _prepare_process(options: argparse.Namespace) -> None:
 
 
 def _show_once() -> Callable[..., None]:
-    """Return a ``warnings.showwarning`` function that prints each distinct message once, without its source location."""
+    """Return a ``showwarning`` that prints each message once, without its location."""
     shown = set()
 
     def show(message, category, filename, lineno, file=None, line=None) -> None:

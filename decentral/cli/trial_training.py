@@ -65,7 +65,7 @@ PROBLEMS = {"jax": _jax_problem, "torch": _torch_problem, "flax": _flax_problem,
 
 
 def training_faults() -> dict[str, str | None]:
-    """Train with each installed framework on each device, and return each run's fault, or None if it is correct."""
+    """Train with each framework on each device, and return each run's fault or None."""
     faults: dict[str, str | None] = {}
     losses: dict[str, float] = {}
     for device in dict.fromkeys([host_device(), *jax.local_devices()]):

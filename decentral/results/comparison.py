@@ -353,7 +353,7 @@ def titled(result: Result, manifest: Mapping[str, Any]) -> Result:
 
 
 def _with_unique_names(results: Sequence[Result]) -> list[Result]:
-    """Prefix duplicate result names with the name of their folder, or with its path if the folders have the same name."""
+    """Prefix duplicate names with the name of their folder, or if necessary its path."""
     occurrences = Counter(result.name for result in results)
     paths = {result.place.run.path for result in results if result.place}
     folder_names_differ = len({path.resolve().name for path in paths}) == len(paths)

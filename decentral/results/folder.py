@@ -237,7 +237,7 @@ def write_bytes(path: Path, content: bytes) -> None:
 
 
 def write_json(path: Path, data: Mapping[str, Any]) -> None:
-    """Write indented JSON atomically. NaN is stored as null, and infinity as ``1e999``, which parsers read as infinity."""
+    """Write JSON atomically, with null for NaN and ``1e999`` for infinity."""
     text = json.dumps(in_json(data), indent=2)
     # The word "Infinity" inside a string is left unchanged.
     text = _INFINITE.sub(lambda match: match[0] if match[0][0] == '"' else f"{match[1]}1e999", text)
@@ -371,7 +371,7 @@ _INFINITE = re.compile(r'"(?:[^"\\]|\\.)*"|(-?)Infinity')
 
 
 def in_json(value: Any) -> Any:
-    """Return a value as :func:`write_json` stores it: with lists for tuples, None for NaN, and no NumPy scalars."""
+    """Return a value with lists for tuples, None for NaN, and no NumPy types."""
     if isinstance(value, Mapping):
         return {str(key): in_json(item) for key, item in value.items()}
     if isinstance(value, list | tuple):

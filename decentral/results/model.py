@@ -66,7 +66,7 @@ class FinalModels:
 
     @classmethod
     def of_workers(cls, parameters: Sequence[Sequence[Any]]) -> FinalModels:
-        """Create the final models from the pytrees ``parameters[seed_index][worker]``, without copying their arrays."""
+        """Collect the pytrees ``parameters[seed_index][worker]`` without copying arrays."""
         import jax
 
         leaves = []
@@ -118,7 +118,7 @@ class FinalModels:
         return average(self.leaves[replica][index], None if self.members is None else self.members[replica])
 
     def save(self, path: Path, seeds: Sequence[int]) -> None:
-        """Write the models of all seeds and workers, and each seed's average model, to a safetensors file atomically."""
+        """Write all models and their averages to a safetensors file atomically."""
         from safetensors.numpy import save_file
 
         tensors, header = self.contents(seeds)

@@ -46,7 +46,7 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
 
 
 def _commit() -> dict[str, Any] | None:
-    """Return the git commit from which this package runs and whether it has local changes, or None outside a checkout."""
+    """Return this package's git commit and whether it is modified, if it is a checkout."""
     checkout = Path(__file__).resolve().parents[2]
     if not (checkout / ".git").exists():
         return None

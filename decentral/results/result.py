@@ -700,7 +700,7 @@ _SHOWN_METRICS = (
 
 
 def details_html(results: Sequence[Result]) -> str:
-    """Return the HTML that a notebook shows below the table of some results: their settings and an overview figure."""
+    """Return the settings and the overview figure that a notebook shows below a table."""
     parts = [
         folded(f"{result.name}: settings and statistics", facts(how_it_ran(result))) for result in results
     ]
@@ -774,7 +774,7 @@ class RunFolder:
 
     @cached_property
     def spec(self) -> dict[str, Any]:
-        """The parsed contents of ``spec.toml``, the run's configuration, or an empty dictionary if the file is missing."""
+        """The tables of ``spec.toml``, which are empty if the file is missing."""
         return files.read_toml(self.path / "spec.toml", "spec.toml") if self.spec_text else {}
 
     @cached_property
@@ -785,10 +785,7 @@ class RunFolder:
 
     @cached_property
     def metrics(self) -> dict[str, dict[str, np.ndarray]]:
-        """The recorded metrics. ``metrics[algorithm_name][metric_name]`` is an array of shape ``(seeds, records)``.
-
-        The algorithms are in the order in which the run's spec lists them.
-        """
+        """The arrays ``(seeds, records)`` by algorithm, in the spec's order, and by metric."""
         if not self.finished and not (self.path / "metrics.npz").is_file():
             return {}
         by_algorithm: dict[str, dict[str, np.ndarray]] = {}

@@ -215,7 +215,7 @@ def renamed(label: str, result: Result, names: Mapping[str, str]) -> str:
 
 
 def own_name(result: Result) -> str:
-    """Return the plain name of a result's algorithm, such as ``"gossip"`` for the result ``"gossip (n = 16)"``."""
+    """Return the algorithm's name, such as ``"gossip"`` for ``"gossip (n = 16)"``."""
     return result.name if result.place is None else result.place.algorithm
 
 

@@ -156,12 +156,7 @@ def resume(
                 if trials is not None:
                     spec = tuned(spec, trials, tuning or {}, writer, progress=progress)
                     setups = checked_setups(_as_executed(spec, manifest))
-                if trials is None and not manifest.get("extended"):
-                    write_traces(writer, setups)  # The first start may have ended before it wrote them.
-                else:
-                    if ranks.is_first():
-                        (path / "summary.json").unlink(missing_ok=True)
-                    write_inputs(writer, spec, setups)
+                _update_inputs(writer, spec, setups, just_tuned=trials is not None)
                 if simulations is None:
                     simulations = simulations_of(setups)
                 results = execute(
@@ -172,7 +167,9 @@ def resume(
                     callbacks=[*open_loggers, *callbacks],
                 )
     finished = stored(results, path, plot=plot)
-    return finished[run.place.algorithm] if isinstance(run, Result) and run.place else finished
+    if isinstance(run, Result) and run.place:
+        return finished[run.place.algorithm]
+    return finished
 
 
 def _prepare_folder(writer: RunWriter, setups: Sequence[Setup], *, starts_extension: bool) -> None:
@@ -187,6 +184,16 @@ def _prepare_folder(writer: RunWriter, setups: Sequence[Setup], *, starts_extens
             ranks.on_first(lambda: folders.prepare_extension(writer.path), "the extension of a run")
         # The first manifest that mentions the extension must have everything that is needed to resume it.
         writer.manifest |= manifest_events(setups)
+
+
+def _update_inputs(writer: RunWriter, spec: Spec, setups: Sequence[Setup], *, just_tuned: bool) -> None:
+    """Write the inputs that tuning or an extension has changed, or that may be missing."""
+    if just_tuned or writer.manifest.get("extended"):
+        if ranks.is_first():
+            (writer.path / "summary.json").unlink(missing_ok=True)
+        write_inputs(writer, spec, setups)
+    else:
+        write_traces(writer, setups)  # The first start may have ended before it wrote them.
 
 
 def _extend_in_memory(
@@ -217,7 +224,10 @@ def _extend_in_memory(
 
 
 def _folder_of(run: Any) -> Path:
-    folder = run.place.run.path if isinstance(run, Result) and run.place else getattr(run, "folder", run)
+    if isinstance(run, Result) and run.place:
+        folder = run.place.run.path
+    else:
+        folder = getattr(run, "folder", run)
     if not isinstance(folder, str | os.PathLike):
         raise InvalidInput(
             "run",

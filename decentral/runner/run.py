@@ -195,7 +195,8 @@ def run_spec(
                 RunWriter.create(destination.out, manifest, overwrite=destination.overwrite)
             )
             stack.enter_context(explaining_failures(writer))
-            on_interrupt(how_to_continue(writer) + ("" if live else flags(spec.as_dict())))
+            import_flags = "" if live else flags(spec.as_dict())
+            on_interrupt(how_to_continue(writer) + import_flags)
 
         if trials is not None:
             spec = tuned(spec, trials, {}, writer, progress=progress)

@@ -72,6 +72,6 @@ def _standardized(losses: np.ndarray) -> np.ndarray:
 
 
 def _covariance(some: np.ndarray, others: np.ndarray) -> np.ndarray:
-    """Return the Matérn 5/2 covariance matrix between two sets of points, of shape ``(len(some), len(others))``."""
+    """Return the Matérn 5/2 covariances, of shape ``(len(some), len(others))``."""
     distance = np.sqrt(5) * scipy.spatial.distance.cdist(some, others)
     return (1 + distance + distance**2 / 3) * np.exp(-distance)

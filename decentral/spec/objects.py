@@ -23,7 +23,7 @@ from decentral.topology import DirectedTopology, Topology
 
 
 class PerSeed(NamedTuple):
-    """A graph or a problem of ``n`` workers as the user gave it, and the object that was built for the first seed."""
+    """A graph or problem as the user gave it, and as it was built for the first seed."""
 
     given: Any
     first: Any
@@ -88,7 +88,7 @@ def _below(name: str, values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _replaced(component: Any, values: Mapping[str, Any], where: str) -> Any:
-    """Return a copy of a component with new values for dotted keys. They are set together, because they may be related."""
+    """Return a copy with new values for dotted keys, which are validated together."""
     if not values:
         return component
     if isinstance(component, Optimizer | optax.GradientTransformation | optax.MultiSteps):

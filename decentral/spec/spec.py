@@ -101,7 +101,7 @@ class Spec:
 
     @property
     def dtype(self) -> str:
-        """The dtype of the model parameters. If the ``[problem]`` table does not set it, the problem's default is used."""
+        """The dtype of the model's parameters."""
         table = self.problem
         while getattr(table, "inner", None) is not None:
             table = table.inner

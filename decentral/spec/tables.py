@@ -201,7 +201,7 @@ def _arguments(category: str, table: Any) -> dict[str, Any]:
 
 
 def default_dtype(build: Callable) -> str | None:
-    """Return ``"float64"`` for a built-in problem whose dtype follows JAX's x64 mode, on which a spec must not depend."""
+    """Return "float64" for a built-in problem whose dtype would follow JAX's x64 mode."""
     parameter = inspect.signature(build).parameters.get("dtype")
     is_built_in = getattr(build, "__module__", "").startswith("decentral.")
     return "float64" if is_built_in and parameter is not None and parameter.default is None else None
