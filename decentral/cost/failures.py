@@ -17,16 +17,10 @@ CHECKPOINT_BYTES = 14
 
 
 def checkpoint_interval_s(checkpoint_s: ArrayLike, worker_mtbf_s: ArrayLike, n: ArrayLike) -> np.ndarray:
-    """Return the optimal seconds of work between two checkpoints, sqrt(2 checkpoint_s worker_mtbf_s / n).
+    """Return the optimal seconds of work between two checkpoints of a job with ``n`` workers.
 
-    This is the leading-order result for checkpoints that are much shorter than the time between failures (Young 1974 and
-    Daly 2006). It is checked against the third-party implementation of Young's formula in SCR (https://github.com/LLNL/scr,
-    ``scr_ckpt_interval.py``).
-
-    Args:
-        checkpoint_s: The seconds for which a checkpoint pauses the job.
-        worker_mtbf_s: The mean time between failures of one worker, in seconds.
-        n: The number of workers. A failure of any of them stops the job.
+    This is the leading-order result for short checkpoints (Young 1974, Daly 2006). It is checked against the
+    third-party ``scr_ckpt_interval.py`` of https://github.com/LLNL/scr.
     """
     checkpoint_s = check_numbers("checkpoint_s", checkpoint_s, 0)
     return np.sqrt(2 * checkpoint_s * _job_mtbf_s(worker_mtbf_s, n))
@@ -39,18 +33,10 @@ def synchronous_goodput(
     n: ArrayLike,
     interval_s: ArrayLike | None = None,
 ) -> np.ndarray:
-    """Return the fraction of the time spent on useful work, for a job that restarts from a checkpoint after every failure.
+    """Return the share of useful time of a job that restarts from a checkpoint after a failure.
 
-    Let M = worker_mtbf_s / n be the mean time between failures of the job. The fraction is interval / (M exp(restart / M)
-    (exp((interval + checkpoint) / M) - 1)). This is exact for memoryless failures, including those during a restart (Daly 2006;
-    not checked against the paper). To leading order, it is 1 - checkpoint / interval - (interval / 2 + restart) / M.
-
-    Args:
-        checkpoint_s: The seconds for which a checkpoint pauses the job.
-        restart_s: The seconds from a failure until useful work resumes.
-        worker_mtbf_s: The mean time between failures of one worker, in seconds.
-        n: The number of workers.
-        interval_s: The seconds of useful work between checkpoints. The default is :func:`checkpoint_interval_s`.
+    The formula is exact for memoryless failures, including those during a restart (Daly 2006; not checked
+    against the paper). ``interval_s`` is the useful work between checkpoints, and is optimal by default.
     """
     mtbf_s = _job_mtbf_s(worker_mtbf_s, n)
     checkpoint_s = check_numbers("checkpoint_s", checkpoint_s, 0, above=interval_s is None)
@@ -72,20 +58,13 @@ def checkpoint_s(
 ) -> np.ndarray:
     """Return the seconds to write a checkpoint that is divided evenly among the nodes.
 
-    For reference, BLOOM on Jean-Zay wrote 2.3 TB from 384 processes in 40 s, or 57.5 GB/s (stas00/ml-engineering,
-    storage/README.md).
-
-    Args:
-        size_bytes: The total size of the checkpoint.
-        nodes: The number of nodes that write.
-        node_bytes_per_s: The rate at which one node can write.
-        storage_bytes_per_s: The rate that the storage accepts from all nodes together. It is infinite for local drives.
+    ``storage_bytes_per_s`` limits all nodes together, and is infinite for local drives.
     """
-    size_bytes, nodes = check_numbers("size_bytes", size_bytes, 0), check_numbers("nodes", nodes, 1)
-    each = check_numbers("node_bytes_per_s", node_bytes_per_s, 0, above=True)
-    return size_bytes / np.minimum(
-        nodes * each, check_numbers("storage_bytes_per_s", storage_bytes_per_s, 0, above=True)
-    )
+    size_bytes = check_numbers("size_bytes", size_bytes, 0)
+    nodes = check_numbers("nodes", nodes, 1)
+    node_bytes_per_s = check_numbers("node_bytes_per_s", node_bytes_per_s, 0, above=True)
+    storage_bytes_per_s = check_numbers("storage_bytes_per_s", storage_bytes_per_s, 0, above=True)
+    return size_bytes / np.minimum(nodes * node_bytes_per_s, storage_bytes_per_s)
 
 
 def restart_goodput(cluster: Cluster, parameters: float) -> float:

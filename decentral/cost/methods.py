@@ -43,8 +43,8 @@ def spec_tables(source: Source, algorithms: Sequence[str] = ()) -> dict[str, Any
             tables = {"name": "cluster", "cluster": {"file": source}}
         tables.setdefault("name", Path(source).stem)
     if algorithms:
-        given = dict(zip(algorithm_names(tables), algorithm_tables(tables), strict=True))
-        tables["algorithm"] = [given.get(name, {"kind": name}) for name in algorithms]
+        tables_by_name = dict(zip(algorithm_names(tables), algorithm_tables(tables), strict=True))
+        tables["algorithm"] = [tables_by_name.get(name, {"kind": name}) for name in algorithms]
     return tables
 
 
@@ -91,7 +91,8 @@ class Methods:
     @property
     def workers(self) -> int | None:
         """The number of workers if the spec determines it."""
-        if (workers := self.tables.get("topology", {}).get("n")) is not None:
+        workers = self.tables.get("topology", {}).get("n")
+        if workers is not None:
             return check_integer("topology.n", workers)
         if self.cluster.job.model is None:
             return len(self.cluster.cluster().hardware)
@@ -103,7 +104,9 @@ class Methods:
         links = self.cluster.base.links
         names = ("tcp_window_bytes", "host_s_per_byte", "host_s_per_message", "duplex", "jitter", "handshake")
         keys = [f"cluster.links.{name}" for name in names if getattr(links, name) != getattr(Links, name)]
-        return keys if self.cluster.job.message_bits in (None, 16) else [*keys, "cluster.message_bits"]
+        if self.cluster.job.message_bits not in (None, 16):
+            keys.append("cluster.message_bits")
+        return keys
 
     def price_with(self, name: str, workers: int) -> Price:
         """Price the algorithm ``name`` with a given number of workers."""
@@ -136,8 +139,12 @@ class Methods:
         # With one worker, any other method would not communicate, and faults and speeds would not count.
         base = self.cluster.base
         is_uniform = base.faults == Faults() and self.cluster.outage_trace is None and not base.unequal
-        is_plain = self.spec.protocol_of(name, preferred, None) == AllReduce()
-        alone = [1] if 1 in counts and is_uniform and is_plain and not self.keys_between_workers else []
+        is_plain_all_reduce = self.spec.protocol_of(name, preferred, None) == AllReduce()
+        alone = (
+            [1]
+            if 1 in counts and is_uniform and is_plain_all_reduce and not self.keys_between_workers
+            else []
+        )
         return [*fewer, *alone, *more] or counts
 
     def best_price(self, name: str) -> Price | TooLarge:
@@ -151,10 +158,12 @@ class Methods:
         errors: list[InvalidInput] = []
         too_large: dict[int, TooLarge] = {}
         for workers in self.worker_counts(name):
-            if workers > min(too_large, default=workers):
-                break
-            if best is not None and workers > (best.workers if keeps_merging else 1):
-                continue
+            if too_large and workers > min(too_large):
+                break  # Even smaller workers cannot fit either.
+            if best is not None:
+                most_workers = best.workers if keeps_merging else 1
+                if workers > most_workers:
+                    continue
             try:
                 result = self.price_with(name, workers)
             except TooLarge as error:
@@ -179,8 +188,9 @@ class Methods:
             for result in prices.values()
             if isinstance(result, Price)
         ]
-        for message in sorted(set.intersection(*messages)) if messages else ():
-            warnings.warn(message, stacklevel=3)
+        if messages:
+            for message in sorted(set.intersection(*messages)):
+                warnings.warn(message, stacklevel=3)
         return prices
 
 

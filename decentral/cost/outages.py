@@ -4,63 +4,67 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from typing import NamedTuple
 
 from decentral.cluster import Faults
 
-ROUNDS_UP, ROUNDS_DOWN = 100, 8
-"""The minimum mean uptime and downtime of a worker, in rounds, when outages are made shorter and more frequent.
-
-This rescaling lets a short simulation contain many outages. Each outage wastes one round, which biases the throughput by 1%.
-"""
+ROUNDS_UP = 100
+"""The shortest mean uptime after rescaling, in rounds. An outage wastes one round, so the bias is 1%."""
+ROUNDS_DOWN = 8
+"""The shortest mean downtime after rescaling, in rounds."""
 OUTAGES = 400
 """The number of random outages that a throughput simulation should contain. Outages are rescaled in time to reach it."""
 
 
-def _span_s(faults: Faults) -> float:
-    """Return the length in seconds of the period that a fault model's scheduled outages and network partitions cover.
+class RescaledFaults(NamedTuple):
+    """Faults that were sped up by ``factor``. The scheduled ones cover ``span_s``, which is 0 without any."""
 
-    This is the latest finite time at which one of them starts or ends, or 0 if there is no such time.
-    """
-    times = [time for _, *both in faults.down for time in both]
-    times += [time for *both, _ in faults.partitions for time in both]
-    return max((time for time in times if time < math.inf), default=0.0)
+    faults: Faults
+    factor: float
+    span_s: float
+    notes: list[str]
+
+
+def _span_s(faults: Faults) -> float:
+    """Return the last finite time at which a scheduled fault starts or ends, or 0."""
+    times_s = []
+    for _, start_s, end_s in faults.down:
+        times_s += [start_s, end_s]
+    for start_s, end_s, _ in faults.partitions:
+        times_s += [start_s, end_s]
+    return max((time_s for time_s in times_s if time_s < math.inf), default=0.0)
 
 
 def mean_uptime_s(faults: Faults, n: int) -> float:
-    """Return the approximate mean time in seconds between two faults that hit the same worker, in a cluster of ``n`` workers."""
-    scheduled = len(faults.down) / n + len(faults.partitions)
-    return min(faults.crash_every_s, _span_s(faults) / scheduled if _span_s(faults) else math.inf)
+    """Approximate the mean time between two faults that hit the same one of ``n`` workers."""
+    span_s = _span_s(faults)
+    if not span_s:
+        return faults.crash_every_s
+    faults_per_worker = len(faults.down) / n + len(faults.partitions)
+    return min(faults.crash_every_s, span_s / faults_per_worker)
 
 
 def rescale_faults(
     faults: Faults, n: int, horizon_s: float, round_s: float, has_barriers: bool
-) -> tuple[Faults, float, float, list[str]]:
-    """Compress a cluster's faults in time, so that a short simulation can measure their effect on throughput.
+) -> RescaledFaults:
+    """Make outages shorter and more frequent, so that ``horizon_s`` contains enough of them.
 
-    A simulation of ``horizon_s`` seconds could miss rare, long outages entirely. This function therefore makes all outages
-    shorter and more frequent by the same factor, so that workers are still down for the same fraction of the time. The throughput
-    barely changes as long as an outage lasts much longer than a communication round (``round_s``).
-
-    Returns:
-        A tuple ``(faults, factor, span_s, notes)``. ``faults`` is the fault model, compressed by ``factor``.
-        ``span_s`` is the last time at which one of
-        its scheduled (not random) faults starts or ends, or 0 if it has none. ``notes`` holds sentences for the cost report.
+    The share of downtime stays the same, and so does the throughput as long as an outage lasts many rounds.
     """
     span_s = _span_s(faults)
-    needed = span_s / horizon_s
-    if not span_s:
-        # Without barriers, the workers' phases remember an outage for many rounds, so more outages would change the result.
+    notes = []
+    if span_s:
+        factor = span_s / horizon_s
+        notes.append(f"The step time is the mean over the {span_s:.6g} s that the scheduled faults cover.")
+    else:
+        factor = 20 * faults.down_s / horizon_s
+        # Without barriers, the workers' phases remember an outage, so more outages would change the result.
         if has_barriers and faults.down_s:
-            needed = OUTAGES * (faults.crash_every_s + faults.down_s) / (n * horizon_s)
-        needed = min(max(needed, 20 * faults.down_s / horizon_s), faults.down_s / (ROUNDS_DOWN * round_s))
-    factor = min(needed, mean_uptime_s(faults, n) / (ROUNDS_UP * round_s))
-    notes = (
-        [f"The step time is the mean over the {span_s:.6g} s that the scheduled faults cover."]
-        if span_s
-        else []
-    )
+            factor = max(OUTAGES * (faults.crash_every_s + faults.down_s) / (n * horizon_s), factor)
+        factor = min(factor, faults.down_s / (ROUNDS_DOWN * round_s))
+    factor = min(factor, mean_uptime_s(faults, n) / (ROUNDS_UP * round_s))
     if factor <= 1:
-        return faults, 1.0, span_s, notes
+        return RescaledFaults(faults, 1.0, span_s, notes)
     faster = dataclasses.replace(
         faults,
         crash_every_s=faults.crash_every_s / factor,
@@ -71,4 +75,4 @@ def rescale_faults(
     notes.append(
         f"Outages were simulated {factor:.3g} times as short and as frequent, which adds at most about 1%."
     )
-    return faster, factor, span_s / factor, notes
+    return RescaledFaults(faster, factor, span_s / factor, notes)

@@ -164,9 +164,8 @@ def _with_model_size(cluster: Cluster, parameters: float | None, message_bits: f
             raise Conflict(
                 "parameters", "Real devices need the shape of the model. Set cluster.model instead."
             )
-        job = dataclasses.replace(
-            job, model=Measured(check_number("parameters", parameters, above=True), 1.0)
-        )
+        parameters = check_number("parameters", parameters, above=True)
+        job = dataclasses.replace(job, model=Measured(parameters, forward_flops=1.0))
     if message_bits is not None:
         job = dataclasses.replace(job, message_bits=check_number("message_bits", message_bits, above=True))
     return dataclasses.replace(cluster, workload=job)
@@ -193,7 +192,8 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
         notes.append("Skipped messages depend on the workers' states, so all workers are assumed to send.")
         requirements = dataclasses.replace(requirements, may_stay_silent=False)
         environment = dataclasses.replace(environment, requirements=requirements)
-    fault_free = rates = measure(protocol, with_faults(environment, Faults()), environment.seed)
+    fault_free = measure(protocol, with_faults(environment, Faults()), environment.seed)
+    rates = fault_free
     if cluster.faults != Faults():
         rates = measure(protocol, environment, environment.seed, fault_free)
     if fault_free.gradients < 0.97 * rates.gradients:
@@ -209,6 +209,9 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
     # A lone worker of a synchronous method still all-reduces among its own devices.
     reduces_within = rates.updates and any(worker.devices > 1 for worker in cluster.hardware)
     is_one_copy = workers in (1, len(environment.costs.stages)) and not reduces_within
+    requested_exchanges = 0.0
+    if isinstance(protocol, ClusterProtocol):
+        requested_exchanges = protocol.exchange_rate(requirements)
     return Price(
         step_s=step_s,
         fault_free_step_s=max(1 / fault_free.gradients, compute_s),
@@ -218,9 +221,7 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
         between_sites_bytes=sent_bytes * rates.between_sites,
         traffic_money=cluster.prices.of_traffic(workers * sent_bytes, rates.routes, cluster.server_site),
         exchanges=None if is_one_copy else rates.exchanges / rates.gradients,
-        requested_exchanges=protocol.exchange_rate(requirements)
-        if isinstance(protocol, ClusterProtocol)
-        else 0.0,
+        requested_exchanges=requested_exchanges,
         gradients_per_update=rates.gradients * events_per_update / rates.updates if rates.updates else 1.0,
         protocol=protocol,
         environment=environment,
@@ -232,7 +233,8 @@ def _compute_s(environment: Environment) -> float:
     """Return the seconds per step of workers that never wait."""
     cluster = environment.cluster_or_default
     gradients_per_s = float((1 / cluster.gradient_s(environment.topology.n, environment.seed)).mean())
-    if (step := environment.worker_step) is not None:
+    step = environment.worker_step
+    if step is not None:
         mean_speed = gradients_per_s * cluster.compute.mean_s
         return step.step_s * step.stages / mean_speed
     service = environment.costs.service
@@ -247,7 +249,9 @@ def _share_without_failures(environment: Environment) -> float:
         return 1.0
     requirements = environment.requirements
     is_one_job = {"gradient", "batches", "stages", "feedback"} & set(requirements.patterns)
-    if environment.has_server or not (is_one_job or requirements.fixed_weights or requirements.exact_rounds):
+    needs_all_workers = is_one_job or requirements.fixed_weights or requirements.exact_rounds
+    if environment.has_server or not needs_all_workers:
+        # A failure stops only the worker that it hits.
         uptime_s = failures.device_mtbf_s / max(worker.devices for worker in cluster.hardware)
         return uptime_s / (uptime_s + failures.restart_s)
     share = restart_goodput(cluster, float(environment.worker_step.estimate.model.trainable_parameters))

@@ -25,6 +25,14 @@ from decentral.units import format_number
 
 WIDTH = 110
 DOES_NOT_FIT = "does not fit"
+_LEGEND = (
+    "A worker is a group of GPUs, and the method runs between workers. In one step, all workers "
+    "together process one batch. MFU is the share of the GPUs' 16-bit peak that the model's own FLOPs "
+    "use. Within a worker, dp, tp and pp are the degrees of data, tensor and pipeline parallelism. "
+    "The memory includes Adam's state, unless a method has an optimizer other than plain SGD. "
+    "A method that exchanges rarely may need more data; compare losses with decentral run or "
+    "decentral plan."
+)
 _TOTALS = {
     "hours": "hours",
     "kwh": "kWh",
@@ -143,28 +151,24 @@ class CostReport:
     def __repr__(self) -> str:
         sections = [self.table()]
         if self.prices:
-            legend = (
-                "A worker is a group of GPUs, and the method runs between workers. In one step, all workers "
-                "together process one batch. MFU is the share of the GPUs' 16-bit peak that the model's own FLOPs "
-                "use. Within a worker, dp, tp and pp are the degrees of data, tensor and pipeline parallelism. "
-                "The memory includes Adam's state, unless a method has an optimizer other than plain SGD. "
-                "A method that exchanges rarely may need more data; compare losses with decentral run or "
-                "decentral plan."
-            )
-            sections.append(textwrap.fill(legend, WIDTH) + "\n")
-            rows = {name: self._second_row(result) for name, result in self.prices.items()}
+            sections.append(textwrap.fill(_LEGEND, WIDTH) + "\n")
+            rows = {name: self._totals_row(result) for name, result in self.prices.items()}
             sections.append(comparison_table(rows, first="method"))
-        owners: dict[str, list[str]] = {}
-        for name in self.results:
-            for note in self._notes_on(name):
-                owners.setdefault(note, []).append(name)
-        notes = [
-            note if len(names) == len(self.results) else f"{', '.join(names)}: {note}"
-            for note, names in owners.items()
-        ]
-        notes += self._general_notes()
+        notes = [*self._grouped_notes(), *self._general_notes()]
         sections += [textwrap.fill(f"- {note}", WIDTH, subsequent_indent="  ") for note in notes]
         return "\n".join(sections)
+
+    def _grouped_notes(self) -> Iterator[str]:
+        """Yield each distinct note once, after the names of its methods unless it concerns all."""
+        names_by_note: dict[str, list[str]] = {}
+        for name in self.results:
+            for note in self._notes_on(name):
+                names_by_note.setdefault(note, []).append(name)
+        for note, names in names_by_note.items():
+            if len(names) == len(self.results):
+                yield note
+            else:
+                yield f"{', '.join(names)}: {note}"
 
     def _title(self) -> str:
         title = self.methods.cluster.name
@@ -188,13 +192,14 @@ class CostReport:
         traffic_money = None if result.traffic_money is None else steps * result.traffic_money
         return achieved.totals(seconds) | {"hours": seconds / 3600, "traffic_money": traffic_money}
 
-    def _second_row(self, result: Price) -> dict[str, str]:
+    def _totals_row(self, result: Price) -> dict[str, str]:
         step, achieved = on_devices(result)
         totals = self._totals(result)
         headings = _TOTALS | {"hours": f"hours for {format_number(totals['tokens'] or 0)} {step.unit}"}
         row = {"layout within a worker": achieved.layout}
         for key, heading in headings.items():
-            if (total := totals[key]) is not None:
+            total = totals[key]
+            if total is not None:
                 row[heading] = format_number(total)
         return row
 
@@ -209,8 +214,9 @@ class CostReport:
         if step.memory.total_bytes > MARGINAL[0] * step.memory.available_bytes:
             yield "The spare memory is smaller than the error of the estimate, so a real job may run out of memory."
         spans_nodes = result.environment.cluster_or_default.nodes > result.workers
-        if spans_nodes and (keys := self.methods.keys_between_workers):
-            yield f"Messages between the nodes of one worker ignore {', '.join(keys)}."
+        ignored_keys = self.methods.keys_between_workers
+        if spans_nodes and ignored_keys:
+            yield f"Messages between the nodes of one worker ignore {', '.join(ignored_keys)}."
         if result.misses_exchanges:
             yield (
                 f"Workers achieve {result.exchanges:.2g} of the {result.requested_exchanges:.2g} exchanges per "
@@ -226,15 +232,25 @@ class CostReport:
             yield f"Faults and failures cost {1 - result.useful_share:.1%} of the throughput."
         if step.uses_opus:
             yield _optical_note(result)
-        if {"gradient", "batches", "average"} & set(result.environment.requirements.patterns[:1]):
-            nodes = self.methods.cluster.cluster(self.methods.workers)
-            yield from filter(None, [all_reduce_caveat(nodes.links, len(nodes.hardware))])
-        spec = self.methods.spec
-        kind = spec.algorithm[spec.algorithm_names().index(name)].kind
-        exposed = _parts_s(result)["between workers"] / result.step_s
-        yield from map(
-            str, trust_of("server" if result.environment.has_server else kind, step.estimate, exposed)
-        )
+        yield from self._accuracy_notes(name, result)
+
+    def _accuracy_notes(self, name: str, result: Price) -> Iterator[str]:
+        """Yield how well published measurements support the estimate of one method."""
+        patterns = result.environment.requirements.patterns
+        if patterns and patterns[0] in ("gradient", "batches", "average"):
+            cluster = self.methods.cluster.cluster(self.methods.workers)
+            caveat = all_reduce_caveat(cluster.links, len(cluster.hardware))
+            if caveat:
+                yield caveat
+        if result.environment.has_server:
+            kind = "server"
+        else:
+            spec = self.methods.spec
+            kind = spec.algorithm[spec.algorithm_names().index(name)].kind
+        step, _ = on_devices(result)
+        exposed_share = _parts_s(result)["between workers"] / result.step_s
+        for trust in trust_of(kind, step.estimate, exposed_share):
+            yield str(trust)
 
     def _general_notes(self) -> Iterator[str]:
         cluster = self.methods.cluster
@@ -251,6 +267,7 @@ class CostReport:
 
 
 def _parts_s(result: Price) -> dict[str, float]:
+    """Return the seconds of a method's step by cause."""
     step, _ = on_devices(result)
     # All stages of a pipeline keep the pace of the largest one.
     share = step.estimate.method.stage_flops_share
@@ -268,7 +285,7 @@ def _optical_note(result: Price) -> str:
     step, _ = on_devices(result)
     cluster = result.environment.cluster_or_default
     method = dataclasses.replace(step.estimate.method, gradient_share=1.0)
-    alone = worker_step(cluster, cluster.workload or Job(), step.estimate.model, step.batch, method)
-    balance = optical_balance(result.environment, alone.step_s)
+    backpropagation = worker_step(cluster, cluster.workload or Job(), step.estimate.model, step.batch, method)
+    balance = optical_balance(result.environment, backpropagation.step_s)
     assert balance is not None
     return f"{balance.description} The OPU is modeled, not measured."

@@ -19,9 +19,6 @@ PF_DAY = 8.64e19
 """The FLOPs in one petaflop/s-day."""
 
 
-# -- scaling laws ------------------------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True)
 class AdditiveLaw:
     """The scaling law L = irreducible + a / N^alpha + b / D^beta, in nats per token, for N parameters and D tokens.

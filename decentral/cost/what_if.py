@@ -77,8 +77,8 @@ def search(report: CostReport) -> Analysis:
     """List the best layout of every method for each number of workers, ignoring the spec's own choices."""
     methods = report.methods
     job = methods.cluster.job
-    precision = tuple(pair for pair in job.parallelism if pair[0] in ("precision", "dispatcher"))
-    cluster = dataclasses.replace(methods.cluster, job=dataclasses.replace(job, parallelism=precision))
+    kept = tuple((key, value) for key, value in job.parallelism if key in ("precision", "dispatcher"))
+    cluster = dataclasses.replace(methods.cluster, job=dataclasses.replace(job, parallelism=kept))
     if cluster.has_nodes and job.model is not None:
         cluster = dataclasses.replace(cluster, devices=cluster.total_devices, workers=None)
     methods = dataclasses.replace(methods, cluster=cluster)
@@ -86,7 +86,8 @@ def search(report: CostReport) -> Analysis:
     values: dict[str, list[dict[str, Any]]] = {name: [] for name in report.results}
     for name in report.results:
         counts = sorted(methods.worker_counts(name))
-        for workers in [count for count in counts if count <= MOST_SEARCHED] or counts[:1]:
+        affordable = [count for count in counts if count <= MOST_SEARCHED]
+        for workers in affordable or counts[:1]:
             with contextlib.suppress(InvalidInput):
                 result = methods.price_with(name, workers)
                 _, achieved = on_devices(result)
@@ -111,27 +112,40 @@ def against(report: CostReport, overrides: Sequence[str]) -> Analysis:
 
 
 def most(report: CostReport, key: str) -> Analysis:
-    """Find for every method the largest value of an integer key that fits into memory, within a factor of two."""
-    job = report.methods.cluster.job
-    start: Any = job
-    for part in key.split(".")[1:]:
-        start = dict(start).get(part, 1) if isinstance(start, tuple) else getattr(start, part, None)
-    is_integer = isinstance(start, int | float) and not isinstance(start, bool) and start % 1 == 0
-    if not key.startswith(("cluster.model.", "cluster.parallelism.")) or not is_integer:
-        allowed = "an integer key of cluster.model or cluster.parallelism, such as cluster.model.layers"
-        raise InvalidInput("--most", key, allowed)
-    report.methods.with_values({key: int(start)})  # This rejects an unknown key.
+    """Find every method's largest value of an integer key that fits, within a factor of two."""
+    start = _current_value(report.methods, key)
     rows = {}
     values = {}
     for name in report.results:
-        value = int(start)
-        while value and _limit(report.methods, name, key, value):
-            value //= 2
-        while not (limit := _limit(report.methods, name, key, max(2 * value, 1))) and value < 2**30:
-            value *= 2
+        value, limit = _largest_value(report.methods, name, key, start)
         rows[name] = {key: f"{value:,}" if value else "none", "limited by": limit}
         values[name] = {"value": value or None, "limited_by": limit}
     return Analysis("The largest value that fits, within a factor of two:", rows, values)
+
+
+def _current_value(methods: Methods, key: str) -> int:
+    """Return the value of a dotted integer key of the model or of the parallelism."""
+    value: Any = methods.cluster.job
+    for part in key.split(".")[1:]:
+        # The parallelism is a tuple of pairs, in which a missing degree is 1.
+        value = dict(value).get(part, 1) if isinstance(value, tuple) else getattr(value, part, None)
+    is_integer = isinstance(value, int | float) and not isinstance(value, bool) and value % 1 == 0
+    if not key.startswith(("cluster.model.", "cluster.parallelism.")) or not is_integer:
+        allowed = "an integer key of cluster.model or cluster.parallelism, such as cluster.model.layers"
+        raise InvalidInput("--most", key, allowed)
+    methods.with_values({key: int(value)})  # This rejects an unknown key.
+    return int(value)
+
+
+def _largest_value(methods: Methods, name: str, key: str, value: int) -> tuple[int, str]:
+    """Halve or double ``value`` until it just fits, and return it with what rules out more."""
+    while value and _limit(methods, name, key, value):
+        value //= 2
+    while True:
+        limit = _limit(methods, name, key, max(2 * value, 1))
+        if limit or value >= 2**30:
+            return value, limit
+        value *= 2
 
 
 def _limit(methods: Methods, name: str, key: str, value: int) -> str:
@@ -140,7 +154,10 @@ def _limit(methods: Methods, name: str, key: str, value: int) -> str:
         result = methods.with_values({key: value}).best_price(name)
     except InvalidInput as error:
         return str(error).splitlines()[-1]
-    return "" if isinstance(result, Price) and on_devices(result)[0].memory.fits else "memory"
+    if not isinstance(result, Price):
+        return "memory"
+    step, _ = on_devices(result)
+    return "" if step.memory.fits else "memory"
 
 
 def sensitivity(report: CostReport) -> Analysis:
@@ -150,13 +167,11 @@ def sensitivity(report: CostReport) -> Analysis:
     smaller = _scaled_clusters(report.methods.cluster, 1 / SENSITIVITY_FACTOR)
     for name, result in report.prices.items():
         for parameter in larger:
-            high, low = (
-                dataclasses.replace(report.methods, cluster=clusters[parameter]).price_with(
-                    name, result.workers
-                )
-                for clusters in (larger, smaller)
-            )
-            values[name][parameter] = math.log(high.step_s / low.step_s, SENSITIVITY_FACTOR**2)
+            high = dataclasses.replace(report.methods, cluster=larger[parameter])
+            low = dataclasses.replace(report.methods, cluster=smaller[parameter])
+            high_s = high.price_with(name, result.workers).step_s
+            low_s = low.price_with(name, result.workers).step_s
+            values[name][parameter] = math.log(high_s / low_s, SENSITIVITY_FACTOR**2)
     rows = {name: {key: f"{slope:+z.2f}" for key, slope in slopes.items()} for name, slopes in values.items()}
     return Analysis("The percent by which the step time changes if a parameter rises by 1%:", rows, values)
 

@@ -143,7 +143,6 @@ def test_power_is_the_measured_one():
 
 def test_power_grows_with_utilization():
     assert energy.power_w(1000, [0, 0.5, 1]) == pytest.approx([300, 650, 1000])
-    assert energy.power_w(1000, 0.5, idle_w=0) == 500
 
 
 # -- scaling -----------------------------------------------------------------------------------------------------------

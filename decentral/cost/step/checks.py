@@ -1,25 +1,26 @@
-"""Validation of numeric arguments that may be arrays."""
+"""Numbers that may be arrays, and their validation."""
 
 from __future__ import annotations
 
 import math
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.errors import InvalidInput
 
+Numeric: TypeAlias = Any
+"""A number, or an array with one value per configuration. All such arrays broadcast together.
+
+A union would force every caller that passes only scalars, or only arrays, to narrow the results.
+"""
+
 
 def check_numbers(
     name: str, value: ArrayLike, low: float, high: float = math.inf, *, above: bool = False
 ) -> np.ndarray:
-    """Return ``value`` as a float64 array, after checking that every element is between ``low`` and ``high``.
-
-    Both bounds are inclusive by default. With ``above=True``, the elements must be strictly greater than ``low``.
-
-    Raises:
-        InvalidInput: An element is NaN or out of range. The message refers to the value by ``name``.
-    """
+    """Return ``value`` as a float64 array if it lies in [low, high]. ``above`` excludes ``low``."""
     try:
         numbers = np.asarray(value, np.float64)
     except (TypeError, ValueError):
@@ -27,7 +28,7 @@ def check_numbers(
     allowed = (numbers >= low) & (numbers <= high) & ~(above & (numbers == low))
     if not allowed.all():
         bound = f"above {low:g}" if above else f"at least {low:g}"
-        raise InvalidInput(
-            name, value, f"numbers that are {bound}" + (f" and at most {high:g}" if high < math.inf else "")
-        )
+        if high < math.inf:
+            bound += f" and at most {high:g}"
+        raise InvalidInput(name, value, f"numbers that are {bound}")
     return numbers

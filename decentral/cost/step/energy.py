@@ -18,14 +18,9 @@ IDLE_OVER_LOAD = 0.3
 JOULES_PER_KWH = 3.6e6
 
 
-def power_w(load_w: ArrayLike, utilization: ArrayLike = 1.0, idle_w: ArrayLike | None = None) -> np.ndarray:
-    """Return the mean power in watts of a device that is under load for part of the time and idle otherwise.
-
-    Args:
-        load_w: The power under load.
-        utilization: The share of the time under load.
-        idle_w: The idle power. The default is 0.3 times ``load_w``.
-    """
-    load_w, share = check_numbers("load_w", load_w, 0), check_numbers("utilization", utilization, 0, 1)
-    idle_w = IDLE_OVER_LOAD * load_w if idle_w is None else check_numbers("idle_w", idle_w, 0)
+def power_w(load_w: ArrayLike, utilization: ArrayLike = 1.0) -> np.ndarray:
+    """Return the mean watts of a device that is under load for the share ``utilization`` of the time."""
+    load_w = check_numbers("load_w", load_w, 0)
+    share = check_numbers("utilization", utilization, 0, 1)
+    idle_w = IDLE_OVER_LOAD * load_w
     return idle_w + share * (load_w - idle_w)

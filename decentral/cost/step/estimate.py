@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
 from decentral.cost.step import network
+from decentral.cost.step.checks import Numeric
 from decentral.cost.step.communication import reduced_behind
 from decentral.cost.step.kernels import Constants, product
 from decentral.cost.step.layout import Layout
@@ -48,10 +48,10 @@ class Estimate:
     method: MethodCosts
     step: Step
     memory: Memory
-    parts: dict[str, Any]
+    parts: dict[str, Numeric]
 
     @property
-    def step_s(self) -> Any:
+    def step_s(self) -> Numeric:
         """The mean duration of a training step in seconds.
 
         In one step, all devices together process ``layout.global_batch`` samples.
@@ -59,19 +59,19 @@ class Estimate:
         return sum(self.parts.values())
 
     @property
-    def samples_per_s(self) -> Any:
+    def samples_per_s(self) -> Numeric:
         """The throughput of all devices together, in sequences (or images, or samples) per second."""
         return np.asarray(self.layout.global_batch, float) / self.step_s
 
     @property
-    def tokens_per_s(self) -> Any:
+    def tokens_per_s(self) -> Numeric:
         """The throughput of all devices together in tokens per second, or in samples per second if the model has no tokens."""
-        return self.samples_per_s * (
-            1 if self.model.tokens_per_sample is None else self.model.tokens_per_sample
-        )
+        if self.model.tokens_per_sample is None:
+            return self.samples_per_s
+        return self.samples_per_s * self.model.tokens_per_sample
 
     @property
-    def mfu(self) -> Any:
+    def mfu(self) -> Numeric:
         """The model FLOPs utilization (MFU): the FLOP/s that the model requires, divided by the devices' 16-bit peak.
 
         The FLOPs of masked attention scores, of the input embedding and of recomputed activations are not counted.
@@ -79,7 +79,7 @@ class Estimate:
         return self.step.model_flops * self._share / (self.step_s * self.machine.peak_flops)
 
     @property
-    def hfu(self) -> Any:
+    def hfu(self) -> Numeric:
         """The hardware FLOPs utilization (HFU): the FLOP/s that the devices execute, divided by their 16-bit peak.
 
         Unlike ``mfu``, it also counts recomputed activations, attention scores that are computed and then masked, and the padding
@@ -87,7 +87,7 @@ class Estimate:
         """
         return self.step.hardware_flops * self._share / (self.step_s * self.machine.peak_flops)
 
-    def mfu_in(self, convention: str) -> Any:
+    def mfu_in(self, convention: str) -> Numeric:
         """Return the model FLOPs utilization (MFU) with FLOPs counted by one of the formulas in the literature.
 
         Args:
@@ -102,7 +102,7 @@ class Estimate:
         )
         return utilization(self.tokens_per_s, flops, self.machine.devices, self.machine.peak_flops)
 
-    def conventions(self) -> dict[str, Any]:
+    def conventions(self) -> dict[str, Numeric]:
         """Return the model FLOPs utilization under each published way of counting FLOPs that applies to the model.
 
         Returns:
@@ -113,7 +113,7 @@ class Estimate:
         return {name: self.mfu_in(name) for name in known}
 
     @property
-    def busy(self) -> Any:
+    def busy(self) -> Numeric:
         """The fraction of the step time that a device spends computing rather than waiting, from 0 to 1."""
         return sum(self.parts.get(name, 0.0) for name in COMPUTE) / self.step_s
 
@@ -141,40 +141,39 @@ def estimate(
         method: The training method.
         constants: The empirical constants of the performance model.
     """
-    alone = step(model, layout, machine, constants)
-    parts = alone.parts | {name: alone.parts[name] * method.gradient_share for name in PASSES}
+    plain_step = step(model, layout, machine, constants)
+    parts = plain_step.parts | {name: plain_step.parts[name] * method.gradient_share for name in PASSES}
     if method.optimizer is not None:
         steps = method.optimizer_steps / method.state_shards
-        parts["optimizer"] = steps * optimizer_step_s(method.optimizer, alone, layout, machine)
+        parts["optimizer"] = steps * optimizer_step_s(method.optimizer, plain_step, layout, machine)
     if method.projection is not None:
         inputs, outputs, vectors = method.projection
         rows = vectors * layout.global_batch / layout.devices
         # The matrix is drawn again for each gradient, so it takes no memory.
         draws_s = inputs * outputs / GENERATED_PER_S
         parts["projection"] = draws_s + product(rows, inputs, outputs, machine, constants).products_s
-    parts["between workers"] = _all_reduce_s(alone, layout, machine, method.message_bits, constants)
+    parts["between workers"] = _all_reduce_s(plain_step, layout, machine, method.message_bits, constants)
     parts = {name: seconds * method.stage_flops_share for name, seconds in parts.items()}
-    return Estimate(
-        model, layout, machine, method, alone, memory(model, layout, machine, method, constants), parts
-    )
+    peak_memory = memory(model, layout, machine, method, constants)
+    return Estimate(model, layout, machine, method, plain_step, peak_memory, parts)
 
 
-def optimizer_step_s(cost: OptimizerCost, alone: Step, layout: Layout, machine: Machine) -> Any:
+def optimizer_step_s(cost: OptimizerCost, plain_step: Step, layout: Layout, machine: Machine) -> Numeric:
     """Return the seconds in which a worker's devices apply an optimizer to the whole model."""
-    held = alone.held.trainable
+    held = plain_step.held.trainable
     parameters = held.whole if layout.sharding == "none" else held.shard
     flops_per_s = machine.peak_flops * machine.efficiency if machine.efficiency else machine.ceiling_flops
     return cost.seconds(parameters, flops_per_s, machine.memory_bytes_per_s * MEMORY_FRACTION)
 
 
-def _all_reduce_s(alone: Step, layout: Layout, machine: Machine, bits: float, constants: Constants) -> Any:
+def _all_reduce_s(
+    plain_step: Step, layout: Layout, machine: Machine, bits: float, constants: Constants
+) -> Numeric:
     """Return the seconds that the all-reduce between the workers of a layout adds to a step."""
     workers = layout.n_workers
     per_node = np.clip(np.floor(machine.node_size / (layout.devices / workers)), 1, workers)
-    size_bytes = alone.held.trainable.shard * bits / 8
+    size_bytes = plain_step.held.trainable.shard * bits / 8
     busy_s = network.all_reduce_s(size_bytes, workers, per_node, machine)
-    return (
-        reduced_behind(alone.window_s, busy_s, size_bytes, constants.interference)
-        if layout.overlap
-        else busy_s
-    )
+    if not layout.overlap:
+        return busy_s
+    return reduced_behind(plain_step.window_s, busy_s, size_bytes, constants.interference)

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import NamedTuple
 
 import numpy as np
 
+from decentral.cost.step.checks import Numeric
 from decentral.cost.step.layout import Layout
 from decentral.cost.step.machine import MEMORY_FRACTION, Machine
 from decentral.cost.step.moe import TILE
 from decentral.cost.workload.models import MatrixProduct, Measured, ResNet, Transformer
 
-KERNELS, SPARSE_KERNELS = 16, 24
-"""The assumed number of fused kernels in a layer's forward pass, and the number that expert routing adds to it.
-
-The backward pass has twice as many.
-"""
+KERNELS = 16
+"""The assumed number of fused kernels in a layer's forward pass. The backward pass has twice as many."""
+SPARSE_KERNELS = 24
+"""The number of kernels that expert routing adds to a forward pass."""
 SPLIT = 1024
 """The assumed length of the pieces into which a product's inner dimension is split if it has few tiles (split-K)."""
 
@@ -100,25 +100,37 @@ class Work:
         weight_s: The part of the total time that computes the gradients of the weights.
     """
 
-    peak_s: Any = 0.0
-    ceiling_s: Any = 0.0
-    products_s: Any = 0.0
-    attention_s: Any = 0.0
-    moved_s: Any = 0.0
-    launch_s: Any = 0.0
-    quantize_s: Any = 0.0
-    weight_s: Any = 0.0
+    peak_s: Numeric = 0.0
+    ceiling_s: Numeric = 0.0
+    products_s: Numeric = 0.0
+    attention_s: Numeric = 0.0
+    moved_s: Numeric = 0.0
+    launch_s: Numeric = 0.0
+    quantize_s: Numeric = 0.0
+    weight_s: Numeric = 0.0
 
     @property
-    def total_s(self) -> Any:
+    def total_s(self) -> Numeric:
         """The total compute time in seconds."""
         return self.products_s + self.attention_s + self.moved_s + self.launch_s + self.quantize_s
 
     def __add__(self, other: Work) -> Work:
         return Work(*(a + b for a, b in zip(_parts(self), _parts(other), strict=True)))
 
-    def __mul__(self, times: Any) -> Work:
+    def __mul__(self, times: Numeric) -> Work:
         return Work(*(part * times for part in _parts(self)))
+
+
+class Passes(NamedTuple):
+    """The compute times of a forward pass and of its backward pass."""
+
+    forward: Work
+    backward: Work
+
+    @property
+    def total_s(self) -> Numeric:
+        """The seconds of both passes."""
+        return self.forward.total_s + self.backward.total_s
 
 
 def _parts(work: Work) -> tuple:
@@ -126,154 +138,122 @@ def _parts(work: Work) -> tuple:
 
 
 def shape_efficiency(
-    rows: Any, inputs: Any, outputs: Any, cluster: Machine, epilogue: float, count: Any = 1
-) -> Any:
-    """Return the speed of a matrix product of a given shape, as a fraction of the device's speed on its most favorable shape.
+    rows: Numeric, inputs: Numeric, outputs: Numeric, machine: Machine, epilogue: float, count: Numeric = 1
+) -> Numeric:
+    """Return the speed of ``count`` matrix products, relative to the most favorable shape.
 
-    One GPU kernel computes ``count`` products of shape (rows, inputs) x (inputs, outputs). It divides the results into square
-    tiles, which the GPU's compute units process in parallel. Four inefficiencies are modeled:
-
-    * The rows are padded by half a tile on average.
-    * The columns are padded by half a tile on average.
-    * Half of the compute units are idle while the last tiles are computed. If there are few tiles, a long inner dimension
-      (``inputs``) is split to occupy more units.
-    * Writing the result takes time, which matters less for a long inner dimension.
-
-    On real hardware, the speed is a sawtooth function of the shape. This function returns a smooth average.
+    On real hardware, the speed is a sawtooth function of the shape. This is its smooth average.
     """
     rows, inputs, outputs = (np.asarray(x, float) for x in (rows, inputs, outputs))
     tiles = np.maximum(count * rows * outputs / TILE**2, 1.0)
-    units = np.asarray(cluster.compute_units, float)
+    units = np.asarray(machine.compute_units, float)
+    # If there are few tiles, a long inner dimension is split to occupy more units.
     tiles = np.maximum(tiles, np.minimum(tiles * np.maximum(inputs / SPLIT, 1.0), 4 * units))
-    half = units / 2
-    written = epilogue * cluster.ceiling_flops / (cluster.memory_bytes_per_s * MEMORY_FRACTION)
-    return (
-        rows
-        / (rows + TILE / 2)
-        * outputs
-        / (outputs + TILE / 2)
-        * inputs
-        / (inputs + written)
-        * tiles
-        / (tiles + half)
-    )
+    # The last row and the last column of tiles are half empty on average.
+    efficiency = rows / (rows + TILE / 2) * outputs / (outputs + TILE / 2)
+    # Writing the result takes as long as this many more inputs would.
+    epilogue_inputs = epilogue * machine.ceiling_flops / (machine.memory_bytes_per_s * MEMORY_FRACTION)
+    efficiency = efficiency * inputs / (inputs + epilogue_inputs)
+    # Half of the compute units are idle while the last tiles are computed.
+    return efficiency * tiles / (tiles + units / 2)
 
 
 def product(
-    rows: Any,
-    inputs: Any,
-    outputs: Any,
-    cluster: Machine,
+    rows: Numeric,
+    inputs: Numeric,
+    outputs: Numeric,
+    machine: Machine,
     constants: Constants,
     *,
     low: bool = False,
-    count: Any = 1,
+    count: Numeric = 1,
 ) -> Work:
-    """Return the time of one GPU kernel that computes ``count`` matrix products of the same shape.
+    """Return the time of a kernel with ``count`` products (rows, inputs) x (inputs, outputs).
 
-    The time is limited either by arithmetic or by memory traffic.
-
-    Args:
-        rows: The rows M of the left matrix.
-        inputs: The inner dimension K.
-        outputs: The columns N of the right matrix.
-        cluster: The machine whose device runs the kernel.
-        constants: The empirical constants of the performance model.
-        low: Whether the product runs in the machine's 8-bit or 4-bit format.
-        count: The number of products of this shape.
+    With ``low``, they run in the machine's 8-bit or 4-bit format.
     """
-    peak, ceiling = cluster.peak_flops, cluster.ceiling_flops
+    peak_flops = machine.peak_flops
+    ceiling_flops = machine.ceiling_flops
     if low:
-        peak, ceiling = cluster.low_peak_flops, cluster.low_ceiling_flops
+        peak_flops = machine.low_peak_flops
+        ceiling_flops = machine.low_ceiling_flops
     flops = 2.0 * count * rows * inputs * outputs
-    at_ceiling = flops / (ceiling * constants.sustained)
-    efficiency = shape_efficiency(rows, inputs, outputs, cluster, constants.epilogue, count)
-    shaped = at_ceiling / np.where(efficiency > 0, efficiency, 1.0)  # An empty product takes no time.
+    ceiling_s = flops / (ceiling_flops * constants.sustained)
+    efficiency = shape_efficiency(rows, inputs, outputs, machine, constants.epilogue, count)
+    arithmetic_s = ceiling_s / np.where(efficiency > 0, efficiency, 1.0)  # An empty product takes no time.
     numbers = count * (rows * inputs + inputs * outputs + rows * outputs)
-    moved = (1 if low else 2) * numbers / (cluster.memory_bytes_per_s * MEMORY_FRACTION)
-    return Work(flops / peak, at_ceiling, np.maximum(shaped, moved))
+    memory_s = (1 if low else 2) * numbers / (machine.memory_bytes_per_s * MEMORY_FRACTION)
+    return Work(flops / peak_flops, ceiling_s, np.maximum(arithmetic_s, memory_s))
 
 
-def quantize_s(numbers: Any, payload_bytes: float, cluster: Machine) -> Any:
-    """Return the seconds that a device needs to convert a 16-bit tensor to a lower precision.
-
-    The tensor has ``numbers`` elements, and a converted element takes ``payload_bytes`` bytes. The time is that of reading the
-    tensor from memory and writing two converted copies. One copy is quantized by rows and the other by columns, because the
-    backward pass needs both.
-    """
-    return numbers * (2 + 2 * payload_bytes) / (cluster.memory_bytes_per_s * MEMORY_FRACTION)
+def quantize_s(numbers: Numeric, payload_bytes: float, machine: Machine) -> Numeric:
+    """Return the seconds to read 16-bit values, and write copies quantized by rows and by columns."""
+    return numbers * (2 + 2 * payload_bytes) / (machine.memory_bytes_per_s * MEMORY_FRACTION)
 
 
 def linear(
-    one: MatrixProduct,
-    rows: Any,
-    tp: Any,
-    cluster: Machine,
+    matrix: MatrixProduct,
+    rows: Numeric,
+    tp: Numeric,
+    machine: Machine,
     constants: Constants,
     payload_bytes: float | None = None,
-    ranks: Any = 1,
-) -> tuple[Work, Work]:
-    """Return the forward and backward compute times of one linear layer on one device.
+    ranks: Numeric = 1,
+) -> Passes:
+    """Return the times of a linear layer for ``rows`` tokens on one device.
 
-    Args:
-        one: The shape of the linear layer.
-        rows: The number of tokens.
-        tp: The number of tensor-parallel devices that share the matrix.
-        cluster: The machine whose device runs the layer.
-        constants: The empirical constants of the performance model.
-        payload_bytes: The bytes per quantized value, including its share of the scales, or None for 16 bits.
-        ranks: The number of expert-parallel devices. Each holds 1 / ranks of the experts, and receives the tokens for these
-            experts from all devices.
+    ``payload_bytes`` is None for 16 bits. Experts are spread over ``ranks`` devices.
     """
-    inputs = one.inputs / (tp if one.split == "inputs" else 1)
-    outputs = one.outputs / (tp if one.split == "outputs" else 1)
-    count = np.maximum(np.asarray(one.experts, float) / ranks, 1.0)
-    each = rows * np.asarray(one.tokens, float) / count
+    inputs = matrix.inputs / (tp if matrix.split == "inputs" else 1)
+    outputs = matrix.outputs / (tp if matrix.split == "outputs" else 1)
+    experts = np.maximum(np.asarray(matrix.experts, float) / ranks, 1.0)
+    expert_rows = rows * np.asarray(matrix.tokens, float) / experts
     low = payload_bytes is not None
-    forward = product(each, inputs, outputs, cluster, constants, low=low, count=count)
-    weight = (
-        Work() if one.is_frozen else product(inputs, each, outputs, cluster, constants, low=low, count=count)
-    )
-    backward = product(each, outputs, inputs, cluster, constants, low=low, count=count) + weight
+    forward = product(expert_rows, inputs, outputs, machine, constants, low=low, count=experts)
+    weight = Work()
+    if not matrix.is_frozen:
+        weight = product(inputs, expert_rows, outputs, machine, constants, low=low, count=experts)
+    backward = product(expert_rows, outputs, inputs, machine, constants, low=low, count=experts) + weight
     if payload_bytes is not None:
-        casts = [each * inputs + inputs * outputs, each * outputs]
-        cast_s = [quantize_s(count * numbers, payload_bytes, cluster) for numbers in casts]
-        forward, backward = forward + Work(quantize_s=cast_s[0]), backward + Work(quantize_s=cast_s[1])
-    return forward, backward + Work(weight_s=weight.products_s)
+        forward_values = experts * (expert_rows * inputs + inputs * outputs)
+        backward_values = experts * (expert_rows * outputs)
+        forward += Work(quantize_s=quantize_s(forward_values, payload_bytes, machine))
+        backward += Work(quantize_s=quantize_s(backward_values, payload_bytes, machine))
+    return Passes(forward, backward + Work(weight_s=weight.products_s))
 
 
 def attention(
-    model: Transformer, micro_batch: Any, tp: Any, cp: Any, cluster: Machine, constants: Constants
-) -> tuple[Work, Work]:
-    """Return the forward and backward compute times of one layer's attention for one micro-batch on one device."""
+    model: Transformer, micro_batch: Numeric, tp: Numeric, cp: Numeric, machine: Machine, constants: Constants
+) -> Passes:
+    """Return the times of one layer's attention for one micro-batch on one device."""
     rows = np.asarray(micro_batch, float) * model.sequence
     flops = model.core_flops(full=False) / model.layers * rows / (tp * cp)
-    peak, ceiling = flops / cluster.peak_flops, flops / (cluster.ceiling_flops * constants.sustained)
+    peak_s = flops / machine.peak_flops
+    ceiling_s = flops / (machine.ceiling_flops * constants.sustained)
     if model.flash:  # the backward pass computes the scores a second time: 2.5 times the forward FLOPs
-        seconds = flops / (cluster.ceiling_flops * constants.flash)
-        forward, backward = seconds, 2.5 * seconds
+        forward_s = flops / (machine.ceiling_flops * constants.flash)
+        backward_s = 2.5 * forward_s
     else:
         # Each score takes 2 bytes. The products compute all scores, and are limited by memory traffic or by FLOPs. Softmax
         # and dropout each read and write the scores, and dropout writes a 1-byte mask. The backward pass reads more.
         scores = micro_batch * model.heads * np.asarray(model.sequence, float) ** 2 / (tp * cp)
-        bandwidth = cluster.memory_bytes_per_s * MEMORY_FRACTION
-        dims = (model.query_dim, model.value_dim)
-        products = sum(
-            np.maximum(
-                2.0 * scores * dim / (cluster.ceiling_flops * constants.sustained), 2 * scores / bandwidth
-            )
-            for dim in dims
+        bandwidth = machine.memory_bytes_per_s * MEMORY_FRACTION
+        sustained_flops = machine.ceiling_flops * constants.sustained
+        products_s = sum(
+            np.maximum(2.0 * scores * dim / sustained_flops, 2 * scores / bandwidth)
+            for dim in (model.query_dim, model.value_dim)
         )
-        forward, backward = products + 9 * scores / bandwidth, 2 * products + 11 * scores / bandwidth
-    return (
-        Work(peak, ceiling, ceiling, forward - ceiling),
-        Work(2 * peak, 2 * ceiling, 2 * ceiling, backward - 2 * ceiling),
+        forward_s = products_s + 9 * scores / bandwidth
+        backward_s = 2 * products_s + 11 * scores / bandwidth
+    return Passes(
+        Work(peak_s, ceiling_s, ceiling_s, forward_s - ceiling_s),
+        Work(2 * peak_s, 2 * ceiling_s, 2 * ceiling_s, backward_s - 2 * ceiling_s),
     )
 
 
 def elementwise(
-    model: Transformer, rows: Any, layout: Layout, cluster: Machine, constants: Constants
-) -> tuple[Work, Work]:
+    model: Transformer, rows: Numeric, layout: Layout, machine: Machine, constants: Constants
+) -> Passes:
     """Return the forward and backward times of one layer's norms, residual additions and activation function.
 
     These operations are limited by memory bandwidth, so the times follow from the bytes that they read and write. Let h be the
@@ -285,75 +265,70 @@ def elementwise(
     * In a mixture of experts, copying each token to k experts and summing their outputs: 4 h (1 + k) in each pass.
     * If a plain all-to-all delivers the tokens, sorting them by expert and restoring their order: 8 h k in each pass.
     """
-    tp, bandwidth = np.asarray(layout.tp, float), cluster.memory_bytes_per_s * MEMORY_FRACTION
-    factor = (1.0 if layout.fused else constants.eager) / bandwidth
-    h, gated = np.asarray(model.hidden, float), np.asarray(model.gated, float)
-    width, sparse, copied = np.asarray(model.ffn, float), 0.0, 0.0
+    tp = np.asarray(layout.tp, float)
+    unfused_factor = 1.0 if layout.fused else constants.eager
+    s_per_byte = unfused_factor / (machine.memory_bytes_per_s * MEMORY_FRACTION)
+    h = np.asarray(model.hidden, float)
+    gated = np.asarray(model.gated, float)
+    width = np.asarray(model.ffn, float)
+    sparse_share = 0.0
+    routing_bytes = 0.0
     if model.moe is not None:
-        moe, top_k = model.moe, np.asarray(model.moe.top_k, float)
-        sparse = 1 - moe.dense_layers / np.asarray(model.layers, float)
-        width = (1 - sparse) * width + sparse * (top_k * moe.ffn + moe.shared_ffn)
-        ep, experts = np.asarray(layout.ep, float), np.asarray(moe.experts, float)
-        unsorted = (ep > 1) & (experts > ep) & (layout.dispatcher == "alltoall")
-        passes = 4 * (1 + top_k) + 8 * top_k * unsorted
-        copied = sparse * passes * h * layout.etp / tp
-    shared = tp if layout.sequence_parallel else 1.0
-    forward = rows * (12 * h / shared + copied + (4 + 2 * gated) * width / tp) * factor
-    backward = rows * (16 * h / shared + copied + (6 + 4 * gated) * width / tp) * factor
-    kernels = (KERNELS + SPARSE_KERNELS * sparse) * (1.0 if layout.fused else constants.eager)
-    between = kernels * constants.launch_s
-    return Work(moved_s=forward, launch_s=between), Work(moved_s=backward, launch_s=2 * between)
+        moe = model.moe
+        top_k = np.asarray(model.moe.top_k, float)
+        sparse_share = 1 - moe.dense_layers / np.asarray(model.layers, float)
+        width = (1 - sparse_share) * width + sparse_share * (top_k * moe.ffn + moe.shared_ffn)
+        ep = np.asarray(layout.ep, float)
+        experts = np.asarray(moe.experts, float)
+        needs_sorting = (ep > 1) & (experts > ep) & (layout.dispatcher == "alltoall")
+        bytes_per_value = 4 * (1 + top_k) + 8 * top_k * needs_sorting
+        routing_bytes = sparse_share * bytes_per_value * h * layout.etp / tp
+    norm_ranks = tp if layout.sequence_parallel else 1.0
+    forward_s = rows * (12 * h / norm_ranks + routing_bytes + (4 + 2 * gated) * width / tp) * s_per_byte
+    backward_s = rows * (16 * h / norm_ranks + routing_bytes + (6 + 4 * gated) * width / tp) * s_per_byte
+    kernels = (KERNELS + SPARSE_KERNELS * sparse_share) * unfused_factor
+    launch_s = kernels * constants.launch_s
+    return Passes(Work(moved_s=forward_s, launch_s=launch_s), Work(moved_s=backward_s, launch_s=2 * launch_s))
 
 
-def host_s(layout: Layout, cluster: Machine, constants: Constants) -> float:
-    """Return the seconds that the host CPU needs to launch the kernels of one dense layer's forward pass.
-
-    The time is 0 with CUDA graphs and on TPUs, where whole programs are launched at once. Fusing kernels reduces the time but
-    does not remove it.
-    """
-    if layout.cuda_graph != "none" or "TPU" in cluster.device.name:
+def host_s(layout: Layout, machine: Machine, constants: Constants) -> float:
+    """Return the seconds in which the host launches the kernels of a dense layer's forward pass."""
+    if layout.cuda_graph != "none" or "TPU" in machine.device.name:
         return 0.0
     return KERNELS * (1.0 if layout.fused else constants.eager) * constants.host_s
 
 
 def loss(
-    model: Transformer, rows: Any, tp: Any, fused: bool, cluster: Machine, constants: Constants
-) -> tuple[Work, Work]:
-    """Return the time that one device spends on a transformer's output layer and cross-entropy loss for ``rows`` tokens.
-
-    The vocabulary is split over ``tp`` tensor-parallel devices. With ``fused``, the loss uses fused kernels, which read and write
-    less memory.
-
-    Returns:
-        The times of the forward pass and of the backward pass.
-    """
-    forward, backward = linear(model.logits, rows, tp, cluster, constants)
+    model: Transformer, rows: Numeric, tp: Numeric, fused: bool, machine: Machine, constants: Constants
+) -> Passes:
+    """Return the times of the output layer and the cross-entropy for ``rows`` tokens on one device."""
+    forward, backward = linear(model.logits, rows, tp, machine, constants)
     # The bytes per logit cover the cast to float32 and the normalization, in both passes together.
     moved = rows * np.asarray(model.vocab, float) / tp * (16 if fused else 40)
-    seconds = moved / (cluster.memory_bytes_per_s * MEMORY_FRACTION)
-    return forward + Work(moved_s=seconds / 2), backward + Work(moved_s=seconds / 2)
+    seconds = moved / (machine.memory_bytes_per_s * MEMORY_FRACTION)
+    return Passes(forward + Work(moved_s=seconds / 2), backward + Work(moved_s=seconds / 2))
 
 
-def passes(model: ResNet | Measured, batch: Any, cluster: Machine, constants: Constants) -> tuple[Work, Work]:
-    """Return the forward and backward times of ``batch`` samples of a model that is given by its matrix products."""
+def passes(model: ResNet | Measured, batch: Numeric, machine: Machine, constants: Constants) -> Passes:
+    """Return the times of ``batch`` samples of a model that is given by its matrix products."""
     other_flops = batch * np.maximum(model.forward_flops - sum(shape.flops for shape in model.products), 0.0)
-    other_s = other_flops / (cluster.ceiling_flops * constants.sustained)
-    attention_s = batch * model.attention_flops / cluster.ceiling_flops
+    other_s = other_flops / (machine.ceiling_flops * constants.sustained)
+    attention_s = batch * model.attention_flops / machine.ceiling_flops
     flash_s = attention_s / constants.flash
     forward = Work(
-        other_flops / cluster.peak_flops, other_s, other_s, flash_s - attention_s / constants.sustained
+        other_flops / machine.peak_flops, other_s, other_s, flash_s - attention_s / constants.sustained
     )
     backward = forward * 2 + Work(attention_s=flash_s / 2)  # Flash attention computes the scores again.
     for shape in model.products:
         matrix = MatrixProduct("", shape.inputs, shape.outputs, "")
-        there, back = linear(matrix, batch * shape.rows, 1, cluster, constants)
-        forward += there * shape.calls
-        backward += back * shape.calls
+        matrix_forward, matrix_backward = linear(matrix, batch * shape.rows, 1, machine, constants)
+        forward += matrix_forward * shape.calls
+        backward += matrix_backward * shape.calls
     # Frozen weights and the model's inputs need no gradient.
     backward *= (model.gradient_flops / model.forward_flops - 1) / 2
     # Each product is followed by one fused elementwise kernel.
-    between = Work(
-        moved_s=batch * model.forward_bytes / (cluster.memory_bytes_per_s * MEMORY_FRACTION),
+    activation = Work(
+        moved_s=batch * model.forward_bytes / (machine.memory_bytes_per_s * MEMORY_FRACTION),
         launch_s=2 * constants.launch_s * sum(shape.calls for shape in model.products),
     )
-    return forward + between, backward + between * 2
+    return Passes(forward + activation, backward + activation * 2)

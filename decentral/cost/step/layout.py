@@ -114,11 +114,8 @@ class Layout:
         """
         if self.workers is not None:
             return np.asarray(self.workers, float)
-        return (
-            np.asarray(self.dp, float)
-            if self.sharding == "none"
-            else np.ones_like(np.asarray(self.dp, float))
-        )
+        dp = np.asarray(self.dp, float)
+        return dp if self.sharding == "none" else np.ones_like(dp)
 
     @property
     def replicas(self) -> Any:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any
 
 import numpy as np
 
 from decentral.cluster import Device
 from decentral.cluster.devices import BLOCK_SCALED, WIRE_FRACTION
 from decentral.cluster.hardware import SCALEUP_FRACTION, Hardware
+from decentral.cost.step.checks import Numeric
 from decentral.cost.step.layout import PAYLOAD_BYTES
 from decentral.errors import Conflict
 
@@ -53,37 +53,37 @@ class Machine:
     """
 
     device: Device
-    devices: Any
-    node_size: Any
-    peak_flops: Any
-    ceiling_flops: Any
-    memory_bytes: Any
-    memory_bytes_per_s: Any
-    scaleup_bytes_per_s: Any
-    node_bytes_per_s: Any
-    low_peak_flops: Any = None
-    low_ceiling_flops: Any = None
-    latency_s: Any = 0.0
-    compute_units: Any = COMPUTE_UNITS
+    devices: Numeric
+    node_size: Numeric
+    peak_flops: Numeric
+    ceiling_flops: Numeric
+    memory_bytes: Numeric
+    memory_bytes_per_s: Numeric
+    scaleup_bytes_per_s: Numeric
+    node_bytes_per_s: Numeric
+    low_peak_flops: Numeric = None
+    low_ceiling_flops: Numeric = None
+    latency_s: Numeric = 0.0
+    compute_units: Numeric = COMPUTE_UNITS
     name: str = ""
     efficiency: float | None = None
     bus_bytes_per_s: float = np.inf
 
     @property
-    def nodes(self) -> Any:
+    def nodes(self) -> Numeric:
         """The number of nodes that the devices occupy."""
         return np.ceil(np.asarray(self.devices, float) / self.node_size)
 
 
 def of_device(
     device: Device,
-    devices: Any,
-    node_size: Any,
-    node_bytes_per_s: Any,
+    devices: Numeric,
+    node_size: Numeric,
+    node_bytes_per_s: Numeric,
     *,
     precision: str = "bf16",
     measured: bool = False,
-    latency_s: Any = 0.0,
+    latency_s: Numeric = 0.0,
     name: str = "",
 ) -> Machine:
     """Return a cluster of identical devices for the cost model.
@@ -108,32 +108,7 @@ def of_device(
     """
     dtype = "fp16" if precision == "fp16" else "bf16"
     peak = device.peak_flops(dtype)
-    low_peak = low_ceiling = None
-    if precision in PAYLOAD_BYTES:
-        if precision != "fp8" and not device.name.startswith(BLOCK_SCALED) and precision not in device.peaks:
-            message = (
-                f"The device {device.name} does not support the block-scaled format {precision}. "
-                f"Use fp8, or one of the devices {', '.join(BLOCK_SCALED)}."
-            )
-            raise Conflict("parallelism.precision", message, got=precision)
-        low = "fp4" if precision == "nvfp4" else "fp8"
-        low_peak = device.peaks.get(precision) or device.peak_flops(low)
-        low_ceiling = device.ceilings.get(
-            low, low_peak * device.ceilings.get("bf16", CEILING_FRACTION * peak) / peak
-        )
-    scaleup = device.ring_bytes_per_s
-    if scaleup is None:
-        scaleup = (
-            None if device.scaleup_bytes_per_s is None else SCALEUP_FRACTION * device.scaleup_bytes_per_s
-        )
-    if scaleup is None:
-        if np.any(np.asarray(node_size) > 1):
-            message = (
-                f"A node has {node_size} devices, but the bandwidth between two {device.name} devices is not known. "
-                "Use 1 device per node, or set cluster.hardware.scaleup_bytes_per_s."
-            )
-            raise Conflict("cluster.node_size", message, got=node_size)
-        scaleup = np.inf
+    low_peak, low_ceiling = _low_precision_flops(device, precision, peak)
     return Machine(
         device=device,
         devices=devices,
@@ -142,7 +117,7 @@ def of_device(
         ceiling_flops=device.ceilings.get(dtype, device.ceilings.get("bf16", CEILING_FRACTION * peak)),
         memory_bytes=device.memory_bytes,
         memory_bytes_per_s=device.memory_bytes_per_s,
-        scaleup_bytes_per_s=scaleup,
+        scaleup_bytes_per_s=_scaleup_bytes_per_s(device, node_size),
         node_bytes_per_s=np.asarray(node_bytes_per_s, float) * (1.0 if measured else WIRE_FRACTION),
         low_peak_flops=low_peak,
         low_ceiling_flops=low_ceiling,
@@ -152,12 +127,39 @@ def of_device(
     )
 
 
-def machine_of(hardware: Hardware, precision: str | None = None) -> Machine:
-    """Return the rates of a worker's devices in a number format, which is their 16-bit format by default.
+def _low_precision_flops(device: Device, precision: str, peak: float) -> tuple[float | None, float | None]:
+    """Return the peak and the ceiling in an 8-bit or 4-bit format, given the 16-bit ``peak``."""
+    if precision not in PAYLOAD_BYTES:
+        return None, None
+    if precision != "fp8" and not device.name.startswith(BLOCK_SCALED) and precision not in device.peaks:
+        message = (
+            f"The device {device.name} does not support the block-scaled format {precision}. "
+            f"Use fp8, or one of the devices {', '.join(BLOCK_SCALED)}."
+        )
+        raise Conflict("parallelism.precision", message, got=precision)
+    dtype = "fp4" if precision == "nvfp4" else "fp8"
+    low_peak = device.peaks.get(precision) or device.peak_flops(dtype)
+    ceiling = device.ceilings.get("bf16", CEILING_FRACTION * peak)
+    return low_peak, device.ceilings.get(dtype, low_peak * ceiling / peak)
 
-    Raises:
-        InvalidInput: The memory of the device, or the bandwidth between several nodes, is not known.
-    """
+
+def _scaleup_bytes_per_s(device: Device, node_size: Numeric) -> float:
+    """Return the achieved bandwidth between the devices of a node."""
+    if device.ring_bytes_per_s is not None:
+        return device.ring_bytes_per_s
+    if device.scaleup_bytes_per_s is not None:
+        return SCALEUP_FRACTION * device.scaleup_bytes_per_s
+    if np.any(np.asarray(node_size) > 1):
+        message = (
+            f"A node has {node_size} devices, but the bandwidth between two {device.name} devices is not known. "
+            "Use 1 device per node, or set cluster.hardware.scaleup_bytes_per_s."
+        )
+        raise Conflict("cluster.node_size", message, got=node_size)
+    return np.inf
+
+
+def machine_of(hardware: Hardware, precision: str | None = None) -> Machine:
+    """Return the rates of a worker's devices, by default in their 16-bit format."""
     if np.isnan(hardware.device.memory_bytes):
         raise Conflict(
             "cluster.hardware.memory_bytes",

@@ -6,10 +6,11 @@ causal attention is. The MFU of an FP8 run halves if the FP8 peak is the denomin
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
+from decentral.cost.step.checks import Numeric
 from decentral.cost.workload.models import Transformer, Workload
 from decentral.errors import Conflict, check_choice
 
@@ -60,7 +61,7 @@ sequence length, h the hidden width and V the vocabulary size.
 
 def flops_per_token(
     model: Workload, convention: str, *, embedding: bool = True, recomputed: bool = True
-) -> Any:
+) -> Numeric:
     """Return the FLOPs of training a transformer on one token, as a given convention counts them.
 
     Args:
@@ -108,29 +109,24 @@ def flops_per_token(
 
 
 def applicable(model: Workload, *, recomputed: bool) -> list[str]:
-    """Return the names of the conventions for counting FLOPs (keys of ``CONVENTIONS``) that apply to a model.
-
-    The list is empty unless the model is a transformer. Two groups of conventions have further conditions:
-
-    * Those from the library Megatron ("M72" and "M96") apply only to the classic GPT architecture.
-    * Those that count a second forward pass apply only if the run recomputes activations (``recomputed``).
-    """
+    """Return the names of the conventions that apply to a model and to its recomputation."""
     if not isinstance(model, Transformer):
         return []
-    plain = model.moe is None and model.latent is None and model.lora_rank is None and not np.any(model.gated)
-    plain = (
-        plain
+    names = [name for name, convention in CONVENTIONS.items() if recomputed or not convention.recompute]
+    is_classic_gpt = (
+        model.moe is None
+        and model.latent is None
+        and model.lora_rank is None
+        and not np.any(model.gated)
         and np.all(np.asarray(model.ffn) == 4 * np.asarray(model.hidden))
         and np.all(np.asarray(model.kv) == model.heads)
     )
-    return [
-        name
-        for name, one in CONVENTIONS.items()
-        if (plain or not name.startswith("M")) and (recomputed or not one.recompute)
-    ]
+    if is_classic_gpt:
+        return names
+    return [name for name in names if name not in ("M72", "M96")]
 
 
-def utilization(samples_per_s: Any, flops: Any, devices: Any, peak_flops: Any) -> Any:
+def utilization(samples_per_s: Numeric, flops: Numeric, devices: Numeric, peak_flops: Numeric) -> Numeric:
     """Return the model FLOPs utilization (MFU), or the hardware FLOPs utilization if ``flops`` includes recomputation.
 
     Args:

@@ -8,26 +8,25 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import Any
 
 import numpy as np
 
 from decentral.cost.step import kernels, network
+from decentral.cost.step.checks import Numeric
 from decentral.cost.step.communication import (
     between_stages,
     context_parallel,
     data_parallel,
     expert_parallel,
     fully_sharded,
-    overlapped,
 )
-from decentral.cost.step.kernels import Constants, Work
+from decentral.cost.step.kernels import Constants, Passes, Work
 from decentral.cost.step.layout import Layout
 from decentral.cost.step.machine import MEMORY_FRACTION, Machine
 from decentral.cost.step.moe import imbalance, routing_shares, uniform_imbalance
 from decentral.cost.step.pipeline import bubble_s
 from decentral.cost.step.shards import Held, held
-from decentral.cost.workload.models import Measured, ResNet, Transformer, Workload
+from decentral.cost.workload.models import MatrixProduct, Measured, ResNet, Transformer, Workload
 
 UPDATE_BYTES = 30
 """The memory traffic of an Adam step, in bytes per parameter.
@@ -60,37 +59,56 @@ class Step:
         hardware_flops: The FLOPs that are executed, including recomputation, masked attention and the padding of experts.
     """
 
-    parts: dict[str, Any]
-    forward_s: Any
-    window_s: Any
-    sent_bytes: dict[str, Any]
-    leaving: dict[str, Any]
+    parts: dict[str, Numeric]
+    forward_s: Numeric
+    window_s: Numeric
+    sent_bytes: dict[str, Numeric]
+    leaving: dict[str, Numeric]
     held: Held
-    model_flops: Any
-    hardware_flops: Any
+    model_flops: Numeric
+    hardware_flops: Numeric
 
     @property
-    def total_s(self) -> Any:
+    def total_s(self) -> Numeric:
         """The duration of the step in seconds."""
         return sum(self.parts.values())
 
 
-def step(model: Workload, layout: Layout, cluster: Machine, constants: Constants = CONSTANTS) -> Step:
-    """Estimate the time of one training step of one worker, excluding communication with other workers.
+@dataclass(frozen=True)
+class _Layer:
+    """The times of an average transformer layer for one micro-batch.
 
-    By default, the speed of computation is predicted kernel by kernel. To fix the speed instead, set ``cluster.efficiency`` to a
-    fraction of the peak FLOP/s. The forward pass, the backward pass and the optimizer then together take
-    ``model FLOPs / (efficiency * peak FLOP/s)`` seconds. In both cases, recomputation, pipeline bubbles and communication within
-    the worker take additional time.
+    Attributes:
+        forward: The kernels of the forward pass.
+        backward: The kernels of the backward pass.
+        attention_s: The part of both passes that is attention.
+        recompute_s: The repeated part of the forward pass.
+        routing_s: The wait of a mixture of experts for the busiest device and for the host.
+        all_reduces: The number of tensor-parallel all-reduces.
+        tensor_s: Their exposed time.
+        forward_s: The forward pass with its all-reduces.
+    """
 
-    Args:
-        model: The model that is trained, such as a :class:`Transformer`.
-        layout: The split of the model and the batch over the devices. Numeric attributes may be arrays.
-        cluster: The devices and their communication network, for example from :func:`of_device`.
-        constants: The empirical constants of the performance model.
+    forward: Work
+    backward: Work
+    attention_s: Numeric
+    recompute_s: Numeric
+    routing_s: Numeric
+    all_reduces: Numeric
+    tensor_s: Numeric
+    forward_s: Numeric
 
-    Returns:
-        The step time in seconds with its breakdown, and the bytes and FLOPs of one device.
+    @property
+    def compute_s(self) -> Numeric:
+        """The seconds of all passes with their tensor-parallel all-reduces."""
+        return self.forward.total_s + self.backward.total_s + self.recompute_s + self.tensor_s
+
+
+def step(model: Workload, layout: Layout, machine: Machine, constants: Constants = CONSTANTS) -> Step:
+    """Estimate one step of one worker, without communication with other workers.
+
+    If the machine has an ``efficiency``, both passes and the optimizer together run at that share of the peak.
+    Otherwise their speed is predicted kernel by kernel.
 
     Example:
         >>> import decentral
@@ -101,165 +119,239 @@ def step(model: Workload, layout: Layout, cluster: Machine, constants: Constants
         >>> print(f"{result.total_s:.1f} s, of which {result.parts['peak']:.1f} s at peak FLOP/s")
         0.9 s, of which 0.4 s at peak FLOP/s
     """
-    predicted = _predicted_step(model, layout, cluster, constants)
-    if cluster.efficiency is None:
+    predicted = _predicted_step(model, layout, machine, constants)
+    if machine.efficiency is None:
         return predicted
-    computing = [name for name in (*_waterfall(Work()), "optimizer") if name in predicted.parts]
-    peak_s = predicted.model_flops / cluster.peak_flops
-    speedup = sum(predicted.parts[name] for name in computing) * cluster.efficiency / peak_s
+    computing = [name for name in (*_compute_parts(Work()), "optimizer") if name in predicted.parts]
+    peak_s = predicted.model_flops / machine.peak_flops
+    speedup = sum(predicted.parts[name] for name in computing) * machine.efficiency / peak_s
     # Communication overlaps with computing, so it is predicted again for a device of the given speed.
     rates = ("peak_flops", "ceiling_flops", "low_peak_flops", "low_ceiling_flops", "memory_bytes_per_s")
-    scaled = {name: rate * speedup for name in rates if (rate := getattr(cluster, name)) is not None}
-    again = _predicted_step(model, layout, replace(cluster, **scaled), constants)
-    given = dict.fromkeys(computing, 0 * peak_s) | {
+    scaled = {name: getattr(machine, name) * speedup for name in rates if getattr(machine, name) is not None}
+    rescaled = _predicted_step(model, layout, replace(machine, **scaled), constants)
+    fixed_parts = dict.fromkeys(computing, 0 * peak_s) | {
         "peak": peak_s,
-        "ceiling": peak_s * (1 / cluster.efficiency - 1),
+        "ceiling": peak_s * (1 / machine.efficiency - 1),
     }
-    return replace(again, parts=again.parts | given)
+    return replace(rescaled, parts=rescaled.parts | fixed_parts)
 
 
-def _predicted_step(model: Workload, layout: Layout, cluster: Machine, constants: Constants) -> Step:
-    """Predict the time of one training step of one worker from the speeds of its GPU kernels and its links.
+def _predicted_step(model: Workload, layout: Layout, machine: Machine, constants: Constants) -> Step:
+    """Predict a step from the speeds of its kernels and links."""
+    if isinstance(model, Transformer):
+        return _transformer_step(model, layout, machine, constants)
+    return _data_parallel_step(model, layout, machine, constants)
 
-    Unlike :func:`step`, this function ignores ``cluster.efficiency``, with which a user can fix the speed of computation. Numeric
-    settings of ``model``, ``layout`` and ``cluster`` may be arrays, which gives arrays of times.
 
-    The prediction makes these assumptions:
+def _transformer_step(model: Transformer, layout: Layout, machine: Machine, constants: Constants) -> Step:
+    """Predict a transformer's step, in which all pipeline stages wait for the slowest.
 
-    * All pipeline stages wait for the slowest stage.
-    * FSDP gathers the parameters of one layer while another layer is computed.
-    * Gradients are reduced during the last backward pass, or during every backward pass if they are sharded.
-    * Devices are assigned to nodes in the order of their indices. In this order, the tensor-parallel rank varies fastest,
-      followed by the context-parallel rank, the data-parallel rank and the pipeline stage.
+    Devices fill the nodes in order. The tensor-parallel rank varies fastest, followed by the context-parallel
+    rank, the data-parallel rank and the stage.
     """
-    if not isinstance(model, Transformer):
-        return _samples(model, layout, cluster, constants)
-    tp, pp, cp = (np.asarray(x, float) for x in (layout.tp, layout.pp, layout.cp))
-    micro, m = np.asarray(layout.micro_batch, float), layout.micro_batches
-    layers, rows = np.asarray(model.layers, float), micro * model.sequence / cp
-    own = held(model, layout)
-    per_node = np.clip(cluster.node_size / tp, 1, own.ranks)
+    tp, pp, cp = (np.asarray(degree, float) for degree in (layout.tp, layout.pp, layout.cp))
+    micro_batch = np.asarray(layout.micro_batch, float)
+    micro_batches = layout.micro_batches
+    tokens = micro_batch * model.sequence / cp
+    activation_bytes = 2.0 * tokens * model.hidden
+    stage_layers = model.layers / pp
+    parameters = held(model, layout)
+    per_node = np.clip(machine.node_size / tp, 1, parameters.ranks)
 
-    forward, backward, routing_s, core_s = _layer(model, layout, cluster, constants, rows)
-    again_share = _recomputed_share(layout)
-    again = forward * again_share
+    # One micro-batch in one layer.
+    layer = _layer(model, layout, machine, constants, tokens)
+    context = context_parallel(model, layout, machine, constants, tokens, layer.attention_s)
+    experts = expert_parallel(model, layout, machine, constants, tokens)
+    sharding = fully_sharded(
+        parameters, layout, machine, constants, stage_layers, layer.forward_s, layer.compute_s, per_node
+    )
+    layer_s = layer.compute_s + context.exposed_s + experts.exposed_s + layer.routing_s + sharding.layer_s
+
+    # One micro-batch in one stage.
+    stage_s = stage_layers * layer_s
+    forward_s = stage_layers * layer.forward_s
+    backward_s = stage_s - forward_s
+    output = sum(kernels.loss(model, tokens, tp, layout.fused, machine, constants), Work())
+
+    # The whole step.
+    sends = between_stages(layout, machine, constants, activation_bytes / tp, micro_batches * stage_s)
+    reduction = data_parallel(parameters.trainable, layout, machine, constants, per_node, backward_s)
+    layer_runs = micro_batches * stage_layers
+    work = (layer.forward + layer.backward) * layer_runs + output * (micro_batches / pp)
+    parts = _compute_parts(work) | {
+        "recompute": layer_runs * layer.recompute_s,
+        "routing": layer_runs * layer.routing_s,
+        "bubble": _pipeline_idle_s(model, layout, layer, stage_s, output.total_s + sharding.ends_s),
+        "tensor parallel": layer_runs * layer.tensor_s,
+        "context parallel": layer_runs * context.exposed_s,
+        "expert parallel": layer_runs * experts.exposed_s,
+        "sends": sends.exposed_s,
+        "sharding": micro_batches * (stage_layers * sharding.layer_s + sharding.ends_s / pp),
+        "data parallel": reduction.exposed_s,
+        "optimizer": _adam_s(parameters, layout, machine),
+    }
+    model_flops = model.gradient_flops * micro_batches * micro_batch / (tp * pp * cp)
+    return Step(
+        parts=parts,
+        forward_s=forward_s,
+        window_s=_window_s(layout, backward_s, reduction.busy_s),
+        sent_bytes={
+            "tensor parallel": layer_runs * layer.all_reduces * 2 * (tp - 1) / tp * activation_bytes,
+            "context parallel": layer_runs * context.sent_bytes,
+            "expert parallel": layer_runs * experts.sent_bytes,
+            "sends": sends.sent_bytes,
+            "sharding": micro_batches * sharding.sent_bytes,
+            "data parallel": reduction.sent_bytes,
+        },
+        leaving={
+            "tensor parallel": _leaving_share(tp, machine.node_size),
+            "context parallel": context.leaving,
+            "expert parallel": experts.leaving,
+            "sends": sends.leaving,
+            "sharding": _leaving_share(parameters.ranks, per_node),
+            "data parallel": _leaving_share(parameters.ranks, per_node),
+        },
+        held=parameters,
+        model_flops=model_flops,
+        hardware_flops=model_flops + _extra_flops(model, layout) * micro_batches * tokens / (tp * pp),
+    )
+
+
+def _layer(
+    model: Transformer, layout: Layout, machine: Machine, constants: Constants, tokens: Numeric
+) -> _Layer:
+    """Return the times of an average layer for a micro-batch of ``tokens`` tokens."""
+    linears, imbalance_s = _linears(model, layout, machine, constants, tokens)
+    attention = kernels.attention(model, layout.micro_batch, layout.tp, layout.cp, machine, constants)
+    elementwise = kernels.elementwise(model, tokens, layout, machine, constants)
+    forward = linears.forward + attention.forward + elementwise.forward
+    backward = linears.backward + attention.backward + elementwise.backward
+    routing_s = imbalance_s + _launches_s(model, layout, constants)
+
+    recomputed_share = _recomputed_share(layout)
     if layout.recompute == "attention" and not model.flash:
-        again = kernels.attention(model, micro, tp, cp, cluster, constants)[0]
+        recompute_s = attention.forward.total_s
+    else:
+        recompute_s = (forward * recomputed_share).total_s
 
-    # Collectives of one layer and one micro-batch.
-    activations = 2.0 * rows * model.hidden
-    sparse = 0.0 if model.moe is None else 1 - model.moe.dense_layers / layers
-    # The forward pass has one all-reduce after attention, and one after the dense feed-forward network or the shared experts.
-    once = 2.0 if model.moe is None else 2 - sparse * (np.asarray(model.moe.shared_ffn) == 0)
-    reduces = once * (2 + again_share)
-    reduce_s = network.all_reduce_s(activations, tp, np.minimum(tp, cluster.node_size), cluster)
-    tensor_s = reduces * reduce_s * (constants.async_tensor if layout.async_tensor else 1.0)
-    context_s, context_bytes, context_out = context_parallel(model, layout, cluster, constants, rows, core_s)
-    expert_s, expert_bytes, expert_out = expert_parallel(model, layout, cluster, constants, rows)
-    # The host dispatches kernels ahead of the device, so the device waits only if a layer takes less time than its dispatch.
-    busy_s = forward.total_s + backward.total_s + again.total_s + tensor_s + routing_s
-    starved_s = np.maximum((3 + again_share) * kernels.host_s(layout, cluster, constants) - busy_s, 0.0)
-    forward, backward = forward + Work(launch_s=starved_s / 3), backward + Work(launch_s=2 * starved_s / 3)
-    compute_s = forward.total_s + backward.total_s + again.total_s + tensor_s
-    forward_s = forward.total_s + tensor_s / reduces * once
-    sharding_s, sharded_bytes, ends_s = fully_sharded(
-        own, layout, cluster, constants, layers / pp, forward_s, compute_s, per_node
+    all_reduces_per_pass = _all_reduces_per_pass(model)
+    all_reduces = all_reduces_per_pass * (2 + recomputed_share)
+    all_reduce_s = network.all_reduce_s(2.0 * tokens * model.hidden, layout.tp, machine.node_size, machine)
+    exposed_share = constants.async_tensor if layout.async_tensor else 1.0
+    tensor_s = all_reduces * all_reduce_s * exposed_share
+
+    # The host launches kernels in advance, so the device waits only if a layer is faster than its launch.
+    device_s = forward.total_s + backward.total_s + recompute_s + tensor_s + routing_s
+    host_s = (3 + recomputed_share) * kernels.host_s(layout, machine, constants)
+    starved_s = np.maximum(host_s - device_s, 0.0)
+    forward += Work(launch_s=starved_s / 3)
+    backward += Work(launch_s=2 * starved_s / 3)
+    forward_s = forward.total_s + tensor_s / all_reduces * all_reduces_per_pass
+    return _Layer(
+        forward, backward, attention.total_s, recompute_s, routing_s, all_reduces, tensor_s, forward_s
     )
 
-    of_stage = layers / pp
-    output = sum(kernels.loss(model, rows, tp, layout.fused, cluster, constants), Work())
-    stage_s = of_stage * (compute_s + context_s + expert_s + routing_s + sharding_s)
-    output_s = output.total_s + ends_s
+
+def _linears(
+    model: Transformer, layout: Layout, machine: Machine, constants: Constants, tokens: Numeric
+) -> tuple[Passes, Numeric]:
+    """Return the times of an average layer's matrices, and its wait for the busiest experts."""
+    forward = Work()
+    backward = Work()
+    imbalance_s = np.zeros(())
+    for layers, matrices in model.kinds():
+        share = np.asarray(layers, float) / model.layers
+        for matrix in matrices:
+            passes = _linear(matrix, layout, machine, constants, tokens)
+            forward += passes.forward * share
+            backward += passes.backward * share
+            if matrix.name.startswith("expert"):
+                excess_load = _load_imbalance(model, layout, tokens / layout.tp) - 1
+                imbalance_s = imbalance_s + share * excess_load * passes.total_s
+    return Passes(forward, backward), imbalance_s
+
+
+def _linear(
+    matrix: MatrixProduct, layout: Layout, machine: Machine, constants: Constants, tokens: Numeric
+) -> Passes:
+    """Return the times of one device's part of a weight matrix."""
+    payload_bytes = None if matrix.name == "router" else layout.payload_bytes
+    if matrix.name.startswith("expert"):
+        # Tokens are divided among the tensor-parallel ranks before they are sent to experts.
+        tokens = tokens * np.asarray(layout.etp, float) / layout.tp
+        passes = kernels.linear(matrix, tokens, layout.etp, machine, constants, payload_bytes, layout.ep)
+    else:
+        passes = kernels.linear(matrix, tokens, layout.tp, machine, constants, payload_bytes)
+    if layout.fused:
+        return passes
+    # Without fusion, the casts are separate kernels too.
+    return Passes(*(work + Work(quantize_s=(constants.eager - 1) * work.quantize_s) for work in passes))
+
+
+def _all_reduces_per_pass(model: Transformer) -> Numeric:
+    """Count a layer's all-reduces: after attention, and after a dense network or shared experts."""
+    if model.moe is None:
+        return 2.0
+    sparse_share = 1 - model.moe.dense_layers / np.asarray(model.layers, float)
+    return 2 - sparse_share * (np.asarray(model.moe.shared_ffn) == 0)
+
+
+def _pipeline_idle_s(
+    model: Transformer, layout: Layout, layer: _Layer, stage_s: Numeric, output_s: Numeric
+) -> Numeric:
+    """Return a step's pipeline bubble, including the wait for the stage with the output."""
+    pp = np.asarray(layout.pp, float)
+    stage_layers = model.layers / pp
     mean_s = stage_s + output_s / pp
-    # If the layers divide evenly, the last stage also computes the output. Otherwise, the embedding and the output each take
-    # the place of a layer. With virtual stages, this imbalance is ignored.
-    on_top = (np.mod(layers, pp) == 0) & (np.asarray(layout.virtual) == 1)
-    slowest_s = np.where(on_top, stage_s + output_s, mean_s)
-    stage_forward_s = of_stage * forward_s
+    forward_s = stage_layers * layer.forward_s
+    weight_s = stage_layers * layer.backward.weight_s
     idle_s = bubble_s(
-        layout.schedule,
-        m,
-        pp,
-        stage_forward_s,
-        mean_s - stage_forward_s,
-        of_stage * backward.weight_s,
-        layout.virtual,
+        layout.schedule, layout.micro_batches, pp, forward_s, mean_s - forward_s, weight_s, layout.virtual
     )
-    sends_s, hop_bytes, crossing = between_stages(layout, cluster, activations / tp)
-    if layout.overlap:
-        sends_s = overlapped(m * stage_s, sends_s, constants.interference)
-
-    data_s, busy_s, data_bytes = data_parallel(
-        own.trainable, layout, cluster, constants, per_node, stage_s - stage_forward_s
-    )
-    shards = own.trainable.whole if layout.sharding == "none" else own.trainable.shard
-    optimizer_s = UPDATE_BYTES * shards / (cluster.memory_bytes_per_s * MEMORY_FRACTION)
-
-    work = (forward + backward) * (m * of_stage) + output * (m / pp)
-    parts = _waterfall(work) | {
-        "recompute": m * of_stage * again.total_s,
-        "routing": m * of_stage * routing_s,
-        "bubble": idle_s + m * (slowest_s - mean_s),
-        "tensor parallel": m * of_stage * tensor_s,
-        "context parallel": m * of_stage * context_s,
-        "expert parallel": m * of_stage * expert_s,
-        "sends": sends_s,
-        "sharding": m * (of_stage * sharding_s + ends_s / pp),
-        "data parallel": data_s,
-        "optimizer": optimizer_s,
-    }
-    needed = model.gradient_flops * m * micro / (tp * pp * cp)
-    sent = {
-        "tensor parallel": m * of_stage * reduces * 2 * (tp - 1) / tp * activations,
-        "context parallel": m * of_stage * context_bytes,
-        "expert parallel": m * of_stage * expert_bytes,
-        "sends": hop_bytes,
-        "sharding": m * sharded_bytes,
-        "data parallel": data_bytes,
-    }
-    out = np.where(own.ranks > per_node, 1 / per_node, 0.0)  # The share of a ring's hops that leave a node.
-    leaving = {
-        "tensor parallel": np.where(tp > cluster.node_size, 1 / cluster.node_size, 0.0),
-        "context parallel": context_out,
-        "expert parallel": expert_out,
-        "sends": crossing,
-        "sharding": out,
-        "data parallel": out,
-    }
-    computed = needed + _extra_flops(model, layout) * m * rows / (tp * pp)
-    window_s = np.maximum(stage_s - stage_forward_s - busy_s, 0.0) if layout.overlap else np.zeros(())
-    return Step(parts, stage_forward_s, window_s, sent, leaving, own, needed, computed)
+    # If the layers divide evenly, the last stage also computes the output. Otherwise, the embedding and the
+    # output each take the place of a layer. With virtual stages, this imbalance is ignored.
+    is_unbalanced = (np.mod(model.layers, pp) == 0) & (np.asarray(layout.virtual) == 1)
+    slowest_s = np.where(is_unbalanced, stage_s + output_s, mean_s)
+    return idle_s + layout.micro_batches * (slowest_s - mean_s)
 
 
-def _recomputed_share(layout: Layout) -> Any:
-    """Return the fraction of the forward pass that is repeated during the backward pass to save activation memory.
-
-    The result is 0 unless ``layout.recompute`` is "full" (whole layers are repeated) or "selective" (half of a layer is
-    repeated).
-    """
-    each = {"selective": SELECTIVE_SHARE, "full": 1.0}.get(layout.recompute, 0.0)
-    return each * np.asarray(layout.recompute_share, float)
+def _adam_s(parameters: Held, layout: Layout, machine: Machine) -> Numeric:
+    """Return the seconds of an Adam step, which is limited by memory traffic."""
+    updated = parameters.trainable.whole if layout.sharding == "none" else parameters.trainable.shard
+    return UPDATE_BYTES * updated / (machine.memory_bytes_per_s * MEMORY_FRACTION)
 
 
-def _extra_flops(model: Transformer, layout: Layout) -> Any:
-    """Return the FLOPs per token that a device executes beyond those that the model requires.
+def _window_s(layout: Layout, backward_s: Numeric, all_reduce_s: Numeric) -> Numeric:
+    """Return the part of a backward pass that the worker's own all-reduce leaves for overlap."""
+    return np.maximum(backward_s - all_reduce_s, 0.0) if layout.overlap else np.zeros(())
 
-    They come from recomputed activations, from attention scores that are computed and then masked, and from padding the inputs of
-    experts.
-    """
+
+def _leaving_share(ranks: Numeric, per_node: Numeric) -> Numeric:
+    """Return the share of a ring's hops that leave a node."""
+    return np.where(ranks > per_node, 1 / per_node, 0.0)
+
+
+def _recomputed_share(layout: Layout) -> Numeric:
+    """Return the share of the forward pass that selective or full recomputation repeats."""
+    share_of_layer = {"selective": SELECTIVE_SHARE, "full": 1.0}.get(layout.recompute, 0.0)
+    return share_of_layer * np.asarray(layout.recompute_share, float)
+
+
+def _extra_flops(model: Transformer, layout: Layout) -> Numeric:
+    """Return the FLOPs per token of recomputation, masked attention scores and padded experts."""
     masked = 0.0 if model.flash else model.core_flops(full=True) - model.core_flops(full=False)
     extra = 3 * masked
     extra = extra + _recomputed_share(layout) * (model.linear_flops + model.core_flops(full=not model.flash))
     if layout.recompute == "attention" and not model.flash:
         extra = extra + model.core_flops(full=True)
     if model.moe is not None:
-        experts = sum(one.flops for one in model.sparse_linears() if one.name.startswith("expert"))
+        experts = sum(linear.flops for linear in model.sparse_linears() if linear.name.startswith("expert"))
         padding = np.maximum(np.asarray(model.moe.capacity_factor, float), 1.0) - 1
         extra = extra + 3 * padding * experts * (np.asarray(model.layers, float) - model.moe.dense_layers)
     return extra
 
 
-def _waterfall(work: Work) -> dict[str, Any]:
+def _compute_parts(work: Work) -> dict[str, Numeric]:
     return {
         "peak": work.peak_s,
         "ceiling": work.ceiling_s - work.peak_s,
@@ -271,130 +363,80 @@ def _waterfall(work: Work) -> dict[str, Any]:
     }
 
 
-def _layer(
-    model: Transformer, layout: Layout, cluster: Machine, constants: Constants, rows: Any
-) -> tuple[Work, Work, Any, Any]:
-    """Return the compute times of one transformer layer for one micro-batch, averaged over the model's layers.
-
-    Returns:
-        A tuple of four values.
-
-        * The time of the forward pass, broken down by cause.
-        * The time of the backward pass, broken down by cause.
-        * The extra seconds that a mixture of experts spends waiting for the busiest device and for the host CPU.
-        * The seconds that attention takes in both passes together. They are already included in the first two values.
-    """
-    forward, backward, waiting_s = Work(), Work(), np.zeros(())
-    layers = np.asarray(model.layers, float)
-    for count, linears in model.kinds():
-        share = np.asarray(count, float) / layers
-        for one in linears:
-            sparse = one.name.startswith("expert")
-            payload = None if one.name == "router" else layout.payload_bytes
-            if sparse:  # Tokens are divided among the tensor-parallel ranks before they are sent to experts.
-                tokens = rows * np.asarray(layout.etp, float) / layout.tp
-                each = kernels.linear(one, tokens, layout.etp, cluster, constants, payload, layout.ep)
-            else:
-                each = kernels.linear(one, rows, layout.tp, cluster, constants, payload)
-            if not layout.fused:  # Without fusion, the casts are separate kernels too.
-                more = constants.eager - 1
-                each = tuple(work + Work(quantize_s=more * work.quantize_s) for work in each)
-            forward, backward = forward + each[0] * share, backward + each[1] * share
-            if sparse:
-                over = _load(model, layout, rows / layout.tp) - 1
-                waiting_s = waiting_s + share * over * (each[0].total_s + each[1].total_s)
-    core = kernels.attention(model, layout.micro_batch, layout.tp, layout.cp, cluster, constants)
-    moved = kernels.elementwise(model, rows, layout, cluster, constants)
-    waiting_s = waiting_s + _launches_s(model, layout, constants)
-    core_s = core[0].total_s + core[1].total_s
-    return forward + core[0] + moved[0], backward + core[1] + moved[1], waiting_s, core_s
-
-
-def _load(model: Transformer, layout: Layout, rows: Any) -> Any:
-    """Return the load imbalance of a mixture-of-experts layer: the busiest device's token count divided by the mean count.
-
-    If the experts have a fixed capacity, their inputs are padded to it, and the padding counts as tokens.
-    """
+def _load_imbalance(model: Transformer, layout: Layout, rows: Numeric) -> Numeric:
+    """Return the tokens of the busiest device's experts, with padding, divided by the mean."""
     moe = model.moe
     assert moe is not None
-    ep, capacity = np.asarray(layout.ep, float), np.asarray(moe.capacity_factor, float)
+    ep = np.asarray(layout.ep, float)
+    capacity = np.asarray(moe.capacity_factor, float)
     noise = uniform_imbalance(np.maximum(rows * moe.top_k * ep, 1.0), ep)
-    skewed = np.vectorize(_skewed, otypes=[float])(moe.experts, moe.top_k, moe.skew, ep)
+    skewed = np.vectorize(_skewed_imbalance, otypes=[float])(moe.experts, moe.top_k, moe.skew, ep)
     dropless = np.where(ep > 1, np.maximum(np.maximum(noise, skewed), moe.imbalance), 1.0)
     return np.where(capacity > 0, np.maximum(capacity, 1.0), dropless)
 
 
 @cache
-def _skewed(experts: float, top_k: float, skew: float, ranks: float) -> float:
-    """Return how many times more tokens the busiest device receives than the average device in a mixture-of-experts layer.
-
-    Each token is routed to ``top_k`` experts. Their popularity follows Zipf's law with the exponent ``skew``, where 0 means that
-    all are equally popular. The experts are divided among ``ranks`` devices. The worst case is assumed, in which the most popular
-    experts share one device.
-    """
+def _skewed_imbalance(experts: float, top_k: float, skew: float, ranks: float) -> float:
+    """Return the load imbalance under Zipf routing, if the most popular experts share a device."""
     if not skew or ranks <= 1:
         return 1.0
     return float(imbalance(routing_shares(int(experts), int(top_k), float(skew)), int(ranks)))
 
 
-def _launches_s(model: Transformer, layout: Layout, constants: Constants) -> Any:
-    """Return the seconds for which a GPU is idle in a mixture-of-experts layer because it waits for the CPU to launch kernels.
+def _launches_s(model: Transformer, layout: Layout, constants: Constants) -> Numeric:
+    """Return an average layer's wait for the host, which must read the experts' token counts.
 
-    Normally, the CPU launches kernels ahead of time. In a mixture of experts it cannot, because it must first read from the GPU
-    how many tokens each expert received. Each kernel that is held up in this way costs a fixed time.
-
-    The result is a mean over all layers of the model, in which dense layers count as 0.
-
-    The number of such kernels was checked on one training run with the library Megatron-Bridge: this function predicts 148, and
-    the profile shows 151.
+    For one run of Megatron-Bridge, this predicts 148 delayed kernels, and the profile shows 151.
     """
     moe = model.moe
     if moe is None or layout.cuda_graph == "full":
         return np.zeros(())
-    own = np.asarray(moe.experts, float) / layout.ep
-    low = layout.payload_bytes is not None
+    local_experts = np.asarray(moe.experts, float) / layout.ep
+    is_quantized = layout.payload_bytes is not None
     # About 50 kernels are delayed for routing, 50 for other work, and 6 for each expert on the device (18 with low-precision
     # matrix products). Kernels that a CUDA graph captures are not delayed.
-    free = 50.0 * (layout.cuda_graph == "none") + 50 + own * (18 if low else 6)
+    dropless_kernels = 50.0 * (layout.cuda_graph == "none") + 50 + local_experts * (18 if is_quantized else 6)
     # If the experts have a fixed capacity, all shapes are known in advance. Only the casts to low precision are then delayed.
-    kernels = np.where(np.asarray(moe.capacity_factor, float) > 0, own * 18 * low, free)
-    return constants.routed_launch_s * kernels * (1 - moe.dense_layers / np.asarray(model.layers, float))
+    delayed_kernels = np.where(
+        np.asarray(moe.capacity_factor, float) > 0, local_experts * 18 * is_quantized, dropless_kernels
+    )
+    return (
+        constants.routed_launch_s * delayed_kernels * (1 - moe.dense_layers / np.asarray(model.layers, float))
+    )
 
 
-def _samples(model: ResNet | Measured, layout: Layout, cluster: Machine, constants: Constants) -> Step:
-    """Estimate one training step of a model that is not a transformer, for which only data parallelism is modeled."""
-    micro, m = np.asarray(layout.micro_batch, float), layout.micro_batches
-    forward, backward = kernels.passes(model, micro, cluster, constants)
-    own = held(model, layout)
-    per_node = np.clip(cluster.node_size, 1, own.ranks)
-    share = np.asarray(layout.recompute_share if layout.recompute == "full" else 0.0, float)
-    again_s = forward.total_s * share
-    data_s, busy_s, data_bytes = data_parallel(
-        own.trainable, layout, cluster, constants, per_node, backward.total_s
+def _data_parallel_step(
+    model: ResNet | Measured, layout: Layout, machine: Machine, constants: Constants
+) -> Step:
+    """Predict the step of a model other than a transformer, which has only data parallelism."""
+    micro_batch = np.asarray(layout.micro_batch, float)
+    micro_batches = layout.micro_batches
+    forward, backward = kernels.passes(model, micro_batch, machine, constants)
+    recomputed_share = np.asarray(layout.recompute_share if layout.recompute == "full" else 0.0, float)
+    recompute_s = forward.total_s * recomputed_share
+    compute_s = forward.total_s + backward.total_s + recompute_s
+
+    parameters = held(model, layout)
+    per_node = np.clip(machine.node_size, 1, parameters.ranks)
+    reduction = data_parallel(parameters.trainable, layout, machine, constants, per_node, backward.total_s)
+    sharding = fully_sharded(
+        parameters, layout, machine, constants, 1.0, forward.total_s, compute_s, per_node
     )
-    compute_s = forward.total_s + backward.total_s + again_s
-    sharding_s, sharded_bytes, _ = fully_sharded(
-        own, layout, cluster, constants, 1.0, forward.total_s, compute_s, per_node
-    )
-    shards = own.trainable.whole if layout.sharding == "none" else own.trainable.shard
-    parts = _waterfall((forward + backward) * m) | {
-        "recompute": m * again_s,
-        "sharding": m * sharding_s,
-        "data parallel": data_s,
-        "optimizer": UPDATE_BYTES * shards / (cluster.memory_bytes_per_s * MEMORY_FRACTION),
+    parts = _compute_parts((forward + backward) * micro_batches) | {
+        "recompute": micro_batches * recompute_s,
+        "sharding": micro_batches * sharding.layer_s,
+        "data parallel": reduction.exposed_s,
+        "optimizer": _adam_s(parameters, layout, machine),
     }
-    needed = m * micro * model.gradient_flops
-    sent = {"sharding": m * sharded_bytes, "data parallel": data_bytes}
-    out = np.where(own.ranks > per_node, 1 / per_node, 0.0)
-    window_s = np.maximum(backward.total_s - busy_s, 0.0) if layout.overlap else np.zeros(())
-    leaving = dict.fromkeys(sent, out)
+    sent_bytes = {"sharding": micro_batches * sharding.sent_bytes, "data parallel": reduction.sent_bytes}
+    model_flops = micro_batches * micro_batch * model.gradient_flops
     return Step(
-        parts,
-        forward.total_s,
-        window_s,
-        sent,
-        leaving,
-        own,
-        needed,
-        needed + share * m * micro * model.forward_flops,
+        parts=parts,
+        forward_s=forward.total_s,
+        window_s=_window_s(layout, backward.total_s, reduction.busy_s),
+        sent_bytes=sent_bytes,
+        leaving=dict.fromkeys(sent_bytes, _leaving_share(parameters.ranks, per_node)),
+        held=parameters,
+        model_flops=model_flops,
+        hardware_flops=model_flops + recomputed_share * micro_batches * micro_batch * model.forward_flops,
     )

@@ -42,14 +42,15 @@ def routing_shares(experts: int, top_k: int, skew: float = 0.0) -> np.ndarray:
     check_number("skew", skew, 0, np.inf)
     shares = np.arange(1.0, experts + 1) ** -skew
     shares = np.maximum(shares / shares.sum(), np.finfo(float).tiny)
-    full = np.zeros(experts, bool)
-    while (
-        over := ~full & (shares > (1 + 1e-12) / top_k)
-    ).any():  # Redistribute the excess of capped experts.
-        full |= over
-        shares[~full] *= (1 - full.sum() / top_k) / shares[~full].sum()
-        shares[full] = 1 / top_k
-    return shares
+    is_capped = np.zeros(experts, bool)
+    while True:
+        exceeds_cap = ~is_capped & (shares > (1 + 1e-12) / top_k)
+        if not exceeds_cap.any():
+            return shares
+        # Redistribute the excess of capped experts.
+        is_capped |= exceeds_cap
+        shares[~is_capped] *= (1 - is_capped.sum() / top_k) / shares[~is_capped].sum()
+        shares[is_capped] = 1 / top_k
 
 
 def imbalance(loads: ArrayLike, ranks: int) -> np.ndarray:
@@ -91,10 +92,8 @@ def uniform_imbalance(assignments: ArrayLike, ranks: ArrayLike) -> np.ndarray:
         assignments: The number of (token, expert) pairs, which is the tokens on all devices times the experts per token.
         ranks: The number of devices over which the experts are spread.
     """
-    assignments, ranks = (
-        check_numbers("assignments", assignments, 0, above=True),
-        check_numbers("ranks", ranks, 1),
-    )
+    assignments = check_numbers("assignments", assignments, 0, above=True)
+    ranks = check_numbers("ranks", ranks, 1)
     return 1 + np.sqrt(2 * np.log(ranks) * ranks / assignments)
 
 
@@ -102,14 +101,7 @@ def uniform_imbalance(assignments: ArrayLike, ranks: ArrayLike) -> np.ndarray:
 
 
 class Routed(NamedTuple):
-    """The bytes that one device sends in one all-to-all of a mixture-of-experts layer, split by destination.
-
-    The all-to-all sends tokens to their experts or returns the outputs. The backward pass sends the same amount again.
-
-    Attributes:
-        inside: The bytes to other ranks of the same node, including forwarded tokens.
-        outside: The bytes to other nodes.
-    """
+    """The bytes that a device sends in one all-to-all, inside its node and to other nodes."""
 
     inside: np.ndarray
     outside: np.ndarray
@@ -150,17 +142,19 @@ def all_to_all_bytes(
     ranks = check_numbers("ranks", ranks, 1)
     node_size = np.minimum(check_numbers("node_size", node_size, 1), ranks)
     top_k = check_numbers("top_k", top_k, 1)
-    sent = check_numbers("tokens", tokens, 0) * check_numbers("row", row, 0)
+    token_bytes = check_numbers("tokens", tokens, 0) * check_numbers("row", row, 0)
     if not once:
-        return Routed(sent * top_k * (node_size - 1) / ranks, sent * top_k * (1 - node_size / ranks))
-    there = ranks / node_size
+        return Routed(
+            token_bytes * top_k * (node_size - 1) / ranks, token_bytes * top_k * (1 - node_size / ranks)
+        )
+    all_nodes = ranks / node_size
 
     def reached(places: np.ndarray) -> np.ndarray:
         return places * (1 - (1 - 1 / places) ** top_k)
 
-    nodes = (
-        reached(there)
-        if node_limit is None
-        else np.minimum(reached(there), check_numbers("node_limit", node_limit, 1))
+    reached_nodes = reached(all_nodes)
+    if node_limit is not None:
+        reached_nodes = np.minimum(reached_nodes, check_numbers("node_limit", node_limit, 1))
+    return Routed(
+        token_bytes * reached(ranks) * (1 - 1 / node_size), token_bytes * reached_nodes * (1 - 1 / all_nodes)
     )
-    return Routed(sent * reached(ranks) * (1 - 1 / node_size), sent * nodes * (1 - 1 / there))

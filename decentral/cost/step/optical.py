@@ -12,13 +12,13 @@ The cost functions broadcast over arrays of sizes and batches. An infeasible pro
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.cluster import OpticalDevice
-from decentral.cost.step.checks import check_numbers
+from decentral.cost.step.checks import Numeric, check_numbers
 from decentral.cost.step.energy import power_w
 from decentral.cost.step.kernels import Constants, product
 from decentral.cost.step.machine import MEMORY_FRACTION, Machine
@@ -82,20 +82,20 @@ class RandomProjection:
         InvalidInput: A dimension, the batch or the number of bits is below 1.
     """
 
-    inputs: Any
-    outputs: Any
-    batch: Any = 1
+    inputs: Numeric
+    outputs: Numeric
+    batch: Numeric = 1
     mode: str = "intensity"
     complex_rows: bool = False
-    bits: Any = 1
-    signed: Any = False
+    bits: Numeric = 1
+    signed: Numeric = False
 
     def __post_init__(self) -> None:
         for name in ("inputs", "outputs", "batch", "bits"):
             check_numbers(name, getattr(self, name), 1)
 
     @property
-    def planes(self) -> Any:
+    def planes(self) -> Numeric:
         """The number of binary vectors (bit planes) that encode one input vector.
 
         The optical processing unit accepts only binary inputs. It needs one plane per bit, and twice as many for signed inputs.
@@ -103,7 +103,7 @@ class RandomProjection:
         return np.ceil(np.asarray(self.bits, float)) * np.where(self.signed, 2.0, 1.0)
 
     @property
-    def real_rows(self) -> Any:
+    def real_rows(self) -> Numeric:
         """The number of rows of the real-valued matrix with which a GPU computes this projection.
 
         There is one row per real output, or two per complex output.
@@ -120,12 +120,12 @@ class RandomProjection:
         """
         mode = unit.mode(self.mode)
         frames = int(mode.frames(self.complex_rows) * self.planes)
-        made = "linear" if mode.linear else "not linear: |H x|^2"
+        linearity = "linear" if mode.linear else "not linear: |H x|^2"
         signs = "signed" if self.signed else "unsigned"
         return (
             f"{self.inputs:,} -> {self.outputs:,}, batch {self.batch:,}, "
             f"{'complex' if self.complex_rows else 'real'} rows, {self.bits} bit{'s' * (self.bits > 1)} {signs}, "
-            f"{self.mode} mode ({made}; {frames} frame{'s' * (frames > 1)} per vector)"
+            f"{self.mode} mode ({linearity}; {frames} frame{'s' * (frames > 1)} per vector)"
         )
 
 
@@ -144,10 +144,10 @@ class OpticalHost:
         power_w: The power of the host in watts.
     """
 
-    call_s: Any = 0.0
-    vector_s: Any = 0.0
-    component_s: Any = 0.0
-    power_w: Any = 0.0
+    call_s: Numeric = 0.0
+    vector_s: Numeric = 0.0
+    component_s: Numeric = 0.0
+    power_w: Numeric = 0.0
 
 
 NO_HOST = OpticalHost()
@@ -180,10 +180,6 @@ class ProjectionHardware:
             which favors the OPU in the comparison, because a real GPU draws less during memory-bound products.
         link_bytes_per_s: The one-way bandwidth between the GPU and its host. The default is infinite, which means that inputs and
             outputs stay on the GPU.
-        generated_per_s: The number of random values that the GPU generates per second, for ``matrix="generated"``.
-        rounds: The number of rounds in the GPU's fast substitute for a dense projection (see :func:`hadamard_cost`). Each round
-            applies random signs and then a Walsh-Hadamard transform. With one round, this is the subsampled randomized Hadamard
-            transform (SRHT).
 
     Raises:
         InvalidInput: ``matrix`` is unknown, or a count, time or rate is out of range.
@@ -192,26 +188,24 @@ class ProjectionHardware:
     unit: OpticalDevice
     cluster: Machine
     constants: Constants = Constants()  # noqa: RUF009 - frozen
-    units: Any = 1
-    devices: Any = 1
+    units: Numeric = 1
+    devices: Numeric = 1
     overlap: bool = True
-    exposure_s: Any = 0.0
+    exposure_s: Numeric = 0.0
     host: OpticalHost = NO_HOST
     matrix: str = "stored"
-    watts: Any = None
-    link_bytes_per_s: Any = np.inf
-    generated_per_s: Any = GENERATED_PER_S
-    rounds: Any = 1
+    watts: Numeric = None
+    link_bytes_per_s: Numeric = np.inf
 
     def __post_init__(self) -> None:
         check_choice("matrix", self.matrix, MATRICES)
-        for name in ("units", "devices", "rounds"):
+        for name in ("units", "devices"):
             check_numbers(name, getattr(self, name), 1)
-        for name in ("exposure_s", "link_bytes_per_s", "generated_per_s"):
-            check_numbers(name, getattr(self, name), 0, above=name != "exposure_s")
+        check_numbers("exposure_s", self.exposure_s, 0)
+        check_numbers("link_bytes_per_s", self.link_bytes_per_s, 0, above=True)
 
     @property
-    def gpu_w(self) -> Any:
+    def gpu_w(self) -> Numeric:
         """The power of a fully busy GPU in watts.
 
         Raises:
@@ -249,87 +243,61 @@ class ProjectorCost:
     task: RandomProjection
     hardware: ProjectionHardware
     projector: str
-    seconds: Any
-    joules: Any
-    work_s: Any
-    link_s: Any
-    bytes_in: Any
-    bytes_out: Any
-    matrix_bytes: Any
-    devices: Any
-    possible: Any
+    seconds: Numeric
+    joules: Numeric
+    work_s: Numeric
+    link_s: Numeric
+    bytes_in: Numeric
+    bytes_out: Numeric
+    matrix_bytes: Numeric
+    devices: Numeric
+    possible: Numeric
 
     def __repr__(self) -> str:
         if np.ndim(self.seconds):
-            rows, unit = "complex" if self.task.complex_rows else "real", self.hardware.unit.name
+            rows = "complex" if self.task.complex_rows else "real"
+            unit = self.hardware.unit.name
             return (
                 f"{self.projector}: seconds and joules of {np.shape(self.seconds)} projections, {rows} rows, {self.task.mode} "
                 f"mode of {unit}; GPU baselines on {self.hardware.cluster.device.name}. Use verdict() on a single projection"
             )
-        own = f"{self.projector}: {_amount(float(self.seconds), 'seconds')}, {_amount(float(self.joules), 'joules')}."
-        return f"{own}\n{verdict(self.task, self.hardware)}"
+        headline = f"{self.projector}: {_amount(float(self.seconds), 'seconds')}, {_amount(float(self.joules), 'joules')}."
+        return f"{headline}\n{verdict(self.task, self.hardware)}"
 
 
 def frames_per_s(inputs: ArrayLike, pixels: ArrayLike, unit: OpticalDevice) -> np.ndarray:
-    """Return the camera frames per second of an optical processing unit (OPU), for a projection of a given size.
-
-    Args:
-        inputs: The dimension of an input vector.
-        pixels: The number of camera pixels that record the outputs.
-        unit: The OPU.
-
-    Returns:
-        The frame rate, which is 0 if the projection is too large for the OPU.
-    """
-    inputs, pixels = check_numbers("inputs", inputs, 1), check_numbers("pixels", pixels, 1)
+    """Return an OPU's frame rate for a projection, or 0 if the projection is too large."""
+    inputs = check_numbers("inputs", inputs, 1)
+    pixels = check_numbers("pixels", pixels, 1)
     fits = [(inputs <= rate.max_inputs) & (pixels <= rate.max_outputs) for rate in unit.rates]
     return np.select(fits, [rate.frames_per_s for rate in unit.rates], 0.0)
 
 
 class FrameRequirements(NamedTuple):
-    """The camera frames, time and data transfers that a random projection requires on one optical processing unit (OPU).
+    """The frames per binary vector on an OPU, and the seconds and bytes of one frame.
 
-    Attributes:
-        frames_per_vector: The number of frames for each binary vector.
-        frame_s: The seconds per frame. The value is meaningless where ``possible`` is false.
-        bytes_in: The bytes per frame from the host.
-        bytes_out: The bytes per frame to the host.
-        possible: Whether the OPU has enough mirrors for the inputs and enough camera pixels for the outputs.
+    ``frame_s`` is meaningless where the projection is too large to be ``possible``.
     """
 
     frames_per_vector: int
-    frame_s: Any
-    bytes_in: Any
-    bytes_out: Any
-    possible: Any
+    frame_s: Numeric
+    bytes_in: Numeric
+    bytes_out: Numeric
+    possible: Numeric
 
 
 def frame_requirements(
     task: RandomProjection, unit: OpticalDevice, exposure_s: ArrayLike = 0.0
 ) -> FrameRequirements:
-    """Return the camera frames that an optical processing unit (OPU) needs to multiply one binary vector by a random matrix.
-
-    An OPU computes the product with light, and reads the result from one or more camera frames.
-
-    Args:
-        task: The sizes of the product, and the measurement mode (the method that computes the result from the frames).
-        unit: The OPU.
-        exposure_s: The camera's exposure time in seconds. A long exposure lowers the frame rate below the OPU's published one.
-
-    Returns:
-        The number of frames, the duration and the bytes of one frame, and whether a product of this size fits on the OPU.
-
-    Raises:
-        InvalidInput: The OPU does not have the measurement mode, or that mode cannot produce the requested complex outputs.
-    """
+    """Return the camera frames that an OPU needs to project one binary vector."""
     mode = unit.mode(task.mode)
     pixels = np.asarray(task.outputs, float) * mode.pixels_per_output
     rate = frames_per_s(task.inputs, pixels, unit)
     possible = rate > 0
     frame_s = np.maximum(1 / np.where(possible, rate, 1.0), np.asarray(exposure_s) + unit.frame_overhead_s)
-    sent = np.ceil(np.asarray(task.inputs, float) * unit.input_bits / 8)
-    read = np.ceil(pixels * unit.output_bits / 8)
-    return FrameRequirements(mode.frames(task.complex_rows), frame_s, sent, read, possible)
+    bytes_in = np.ceil(np.asarray(task.inputs, float) * unit.input_bits / 8)
+    bytes_out = np.ceil(pixels * unit.output_bits / 8)
+    return FrameRequirements(mode.frames(task.complex_rows), frame_s, bytes_in, bytes_out, possible)
 
 
 def optical_cost(task: RandomProjection, hardware: ProjectionHardware) -> ProjectorCost:
@@ -355,27 +323,30 @@ def optical_cost(task: RandomProjection, hardware: ProjectionHardware) -> Projec
         InvalidInput: The OPU does not have the measurement mode ``task.mode``, or that mode cannot produce the requested complex
             outputs.
     """
-    unit, needed = hardware.unit, frame_requirements(task, hardware.unit, hardware.exposure_s)
+    unit = hardware.unit
+    needed = frame_requirements(task, hardware.unit, hardware.exposure_s)
     vectors = np.ceil(np.asarray(task.batch, float) / hardware.units) * task.planes
     frames = vectors * needed.frames_per_vector
-    possible, frame_s, sent, read = needed.possible, needed.frame_s, needed.bytes_in, needed.bytes_out
-    in_s, out_s = sent / unit.link_bytes_per_s, read / unit.link_bytes_per_s
+    in_s = needed.bytes_in / unit.link_bytes_per_s
+    out_s = needed.bytes_out / unit.link_bytes_per_s
     host = hardware.host
     calls = np.ceil(vectors / unit.vectors_per_acquisition)
     host_s = calls * host.call_s + vectors * (host.vector_s + host.component_s * np.asarray(task.inputs))
-    seconds = _stages(frames, (in_s, frame_s, out_s), hardware.overlap) + host_s
-    return _cost(
-        (task, hardware),
+    seconds = _with_transfers_s(frames, in_s, needed.frame_s, out_s, hardware.overlap) + host_s
+    seconds = np.where(needed.possible, seconds, np.inf)
+    return ProjectorCost(
+        task,
+        hardware,
         "optical",
-        seconds,
-        unit.power_w + host.power_w,
-        hardware.units,
-        possible,
-        work_s=frames * frame_s,
+        seconds=seconds,
+        joules=(unit.power_w + host.power_w) * hardware.units * seconds,
+        work_s=frames * needed.frame_s,
         link_s=frames * np.maximum(in_s, out_s),
-        bytes_in=hardware.units * frames * sent,
-        bytes_out=hardware.units * frames * read,
+        bytes_in=hardware.units * frames * needed.bytes_in,
+        bytes_out=hardware.units * frames * needed.bytes_out,
         matrix_bytes=0.0,
+        devices=hardware.units,
+        possible=needed.possible,
     )
 
 
@@ -409,27 +380,35 @@ def dense_cost(task: RandomProjection, hardware: ProjectionHardware) -> Projecto
     Raises:
         InvalidInput: The GPU's fp32 peak or its power is not known.
     """
-    cluster, constants = hardware.cluster, hardware.constants
-    per = np.ceil(np.asarray(task.batch, float) / hardware.devices)
-    inputs, rows = np.asarray(task.inputs, float), task.real_rows
-    matrix_bytes, vector_bytes = NUMBER_BYTES * inputs * rows, NUMBER_BYTES * (inputs + rows)
+    cluster = hardware.cluster
+    constants = hardware.constants
+    vectors = np.ceil(np.asarray(task.batch, float) / hardware.devices)
+    inputs = np.asarray(task.inputs, float)
+    rows = task.real_rows
+    matrix_bytes = NUMBER_BYTES * inputs * rows
+    vector_bytes = NUMBER_BYTES * (inputs + rows)
     free_bytes = cluster.memory_bytes - vector_bytes
-    sharing, draws_s, possible = 1.0, 0.0, matrix_bytes <= free_bytes
+    shards = 1.0
+    draws_s = 0.0
+    possible = matrix_bytes <= free_bytes
     if hardware.matrix == "sharded":
         possible = free_bytes > 0
-        sharing = np.maximum(np.ceil(matrix_bytes / np.where(possible, free_bytes, np.inf)), 1.0)
+        shards = np.maximum(np.ceil(matrix_bytes / np.where(possible, free_bytes, np.inf)), 1.0)
     elif hardware.matrix == "generated":
         possible = free_bytes > 0
-        pieces = np.ceil(per * vector_bytes / cluster.memory_bytes)
-        draws_s, matrix_bytes = pieces * inputs * rows / hardware.generated_per_s, 0.0 * matrix_bytes
-    mine = rows / sharing
-    tiled_s = product(per, inputs, mine, cluster, constants).products_s
-    moved = NUMBER_BYTES * (inputs * mine + per * (inputs + mine))
-    flops = 2.0 * per * inputs * mine
-    streamed_s = np.maximum(moved / _bandwidth(cluster), flops / cluster.device.peak_flops("fp32"))
+        pieces = np.ceil(vectors * vector_bytes / cluster.memory_bytes)
+        draws_s = pieces * inputs * rows / GENERATED_PER_S
+        matrix_bytes = 0.0 * matrix_bytes
+    shard_rows = rows / shards
+    tiled_s = product(vectors, inputs, shard_rows, cluster, constants).products_s
+    moved_bytes = NUMBER_BYTES * (inputs * shard_rows + vectors * (inputs + shard_rows))
+    flops = 2.0 * vectors * inputs * shard_rows
+    streamed_s = np.maximum(moved_bytes / _bandwidth(cluster), flops / cluster.device.peak_flops("fp32"))
     kernels_s = np.minimum(tiled_s, streamed_s) + draws_s
     work_s = kernels_s + constants.launch_s
-    return _on_gpus("dense", task, hardware, per, work_s, matrix_bytes, sharing, possible, kernels_s / work_s)
+    return _on_gpus(
+        "dense", task, hardware, vectors, work_s, matrix_bytes, shards, possible, kernels_s / work_s
+    )
 
 
 def hadamard_cost(task: RandomProjection, hardware: ProjectionHardware) -> ProjectorCost:
@@ -459,103 +438,95 @@ def hadamard_cost(task: RandomProjection, hardware: ProjectionHardware) -> Proje
     Raises:
         InvalidInput: The GPU's fp32 peak or its power is not known.
     """
-    cluster, per = hardware.cluster, np.ceil(np.asarray(task.batch, float) / hardware.devices)
-    inputs, rows, rounds = np.asarray(task.inputs, float), task.real_rows, np.asarray(hardware.rounds, float)
+    cluster = hardware.cluster
+    vectors = np.ceil(np.asarray(task.batch, float) / hardware.devices)
+    inputs = np.asarray(task.inputs, float)
+    rows = task.real_rows
     stages = np.ceil(np.log2(inputs))
     padded = 2.0**stages
     blocks = np.ceil(rows / padded)
-    additions = per * blocks * rounds * padded * stages
+    additions = vectors * blocks * padded * stages
 
-    def timed(passes: Any) -> tuple[Any, Any]:
-        each = stages / passes  # stages of a pass
-        slower = np.select([each <= most for most, _ in OVER_COPY], [factor for _, factor in OVER_COPY])
-        moved = NUMBER_BYTES * per * (blocks * (inputs + 2 * padded * (rounds * passes - 1)) + rows)
+    def timed(passes: Numeric) -> tuple[Numeric, Numeric]:
+        stages_per_pass = stages / passes
+        slowdown = np.select(
+            [stages_per_pass <= most for most, _ in OVER_COPY], [factor for _, factor in OVER_COPY]
+        )
+        moved_bytes = NUMBER_BYTES * vectors * (blocks * (inputs + 2 * padded * (passes - 1)) + rows)
         # The peak counts multiply-adds as two FLOPs, but the transform has only additions.
         sums_s = additions / (cluster.device.peak_flops("fp32") / 2)
-        kernels_s = np.maximum(slower * moved / _bandwidth(cluster), sums_s)
-        busy = np.minimum(per * blocks * padded / 2.0**each / cluster.compute_units, 1.0)
-        return kernels_s, kernels_s / busy + rounds * passes * hardware.constants.launch_s
+        kernels_s = np.maximum(slowdown * moved_bytes / _bandwidth(cluster), sums_s)
+        occupancy = np.minimum(vectors * blocks * padded / 2.0**stages_per_pass / cluster.compute_units, 1.0)
+        return kernels_s, kernels_s / occupancy + passes * hardware.constants.launch_s
 
-    fewest = np.maximum(np.ceil(stages / OVER_COPY[-1][0]), 1.0)
-    (kernels_s, work_s), (more_kernels_s, more_work_s) = timed(fewest), timed(fewest + 1)
+    fewest_passes = np.maximum(np.ceil(stages / OVER_COPY[-1][0]), 1.0)
+    kernels_s, work_s = timed(fewest_passes)
+    more_kernels_s, more_work_s = timed(fewest_passes + 1)
     kernels_s = np.where(work_s <= more_work_s, kernels_s, more_kernels_s)
     work_s = np.minimum(work_s, more_work_s)
-    kept = blocks * rounds * padded / 8 + 4 * rows  # One bit per sign and 4 bytes per output index.
-    possible = kept + NUMBER_BYTES * (inputs + blocks * padded + rows) <= cluster.memory_bytes
-    return _on_gpus("hadamard", task, hardware, per, work_s, kept, 1.0, possible, kernels_s / work_s)
+    stored_bytes = blocks * padded / 8 + 4 * rows  # One bit per sign and 4 bytes per output index.
+    possible = stored_bytes + NUMBER_BYTES * (inputs + blocks * padded + rows) <= cluster.memory_bytes
+    return _on_gpus(
+        "hadamard", task, hardware, vectors, work_s, stored_bytes, 1.0, possible, kernels_s / work_s
+    )
 
 
 def project_on_each(task: RandomProjection, hardware: ProjectionHardware) -> dict[str, ProjectorCost]:
-    """Return the cost of a random projection by each of three methods, as a dictionary.
-
-    The keys are "optical" (an optical processing unit), "dense" (a matrix product on a GPU) and "hadamard" (a Walsh-Hadamard
-    transform on a GPU).
-    """
+    """Return the cost of a projection on each of ``PROJECTORS``."""
     return {name: _PROJECT[name](task, hardware) for name in PROJECTORS}
 
 
 _PROJECT = {"optical": optical_cost, "dense": dense_cost, "hadamard": hadamard_cost}
 
 
-def _bandwidth(cluster: Machine) -> Any:
+def _bandwidth(cluster: Machine) -> Numeric:
     return cluster.memory_bytes_per_s * MEMORY_FRACTION
 
 
-def _stages(count: Any, stages: tuple, overlap: bool) -> Any:
-    together = sum(stages)
+def _with_transfers_s(
+    count: Numeric, in_s: Numeric, work_s: Numeric, out_s: Numeric, overlap: bool
+) -> Numeric:
+    """Return the seconds of ``count`` items that are each received, processed and sent back."""
+    item_s = in_s + work_s + out_s
     if not overlap:
-        return count * together
-    slowest = np.maximum(np.maximum(stages[0], stages[1]), stages[2])
-    return (count - 1) * slowest + together
+        return count * item_s
+    slowest_s = np.maximum(np.maximum(in_s, work_s), out_s)
+    return (count - 1) * slowest_s + item_s
 
 
 def _on_gpus(
     name: str,
     task: RandomProjection,
     hardware: ProjectionHardware,
-    per: Any,
-    work_s: Any,
-    matrix_bytes: Any,
-    sharing: Any,
-    possible: Any,
-    busy: Any,
+    vectors: Numeric,
+    work_s: Numeric,
+    matrix_bytes: Numeric,
+    shards: Numeric,
+    possible: Numeric,
+    utilization: Numeric,
 ) -> ProjectorCost:
-    """Return the time, energy and traffic of multiplying a batch of vectors by a random matrix on GPUs.
-
-    The caller has already estimated the computation: each GPU processes ``per`` vectors in ``work_s`` seconds. This function adds
-    the time to copy the vectors from the host and the results back, and computes the energy.
-    """
-    sent, read = NUMBER_BYTES * np.asarray(task.inputs, float), NUMBER_BYTES * task.real_rows / sharing
-    in_s, out_s = sent / hardware.link_bytes_per_s, read / hardware.link_bytes_per_s
-    far = np.isfinite(hardware.link_bytes_per_s)
-    devices = hardware.devices * sharing
-    return _cost(
-        (task, hardware),
-        name,
-        _stages(per, (in_s, work_s / per, out_s), hardware.overlap),
-        power_w(hardware.gpu_w, busy),
-        devices,
-        possible,
-        work_s=work_s,
-        link_s=per * np.maximum(in_s, out_s),
-        bytes_in=np.where(far, devices * per * sent, 0.0),
-        bytes_out=np.where(far, devices * per * read, 0.0),
-        matrix_bytes=matrix_bytes * hardware.devices,
-    )
-
-
-def _cost(
-    of: tuple[RandomProjection, ProjectionHardware],
-    name: str,
-    seconds: Any,
-    watts: Any,
-    devices: Any,
-    possible: Any,
-    **rest: Any,
-) -> ProjectorCost:
+    """Add transfers and energy to a projection in which each GPU computes for ``work_s``."""
+    input_bytes = NUMBER_BYTES * np.asarray(task.inputs, float)
+    output_bytes = NUMBER_BYTES * task.real_rows / shards
+    in_s = input_bytes / hardware.link_bytes_per_s
+    out_s = output_bytes / hardware.link_bytes_per_s
+    has_link = np.isfinite(hardware.link_bytes_per_s)
+    devices = hardware.devices * shards
+    seconds = _with_transfers_s(vectors, in_s, work_s / vectors, out_s, hardware.overlap)
     seconds = np.where(possible, seconds, np.inf)
     return ProjectorCost(
-        *of, name, seconds, watts * devices * seconds, devices=devices, possible=possible, **rest
+        task,
+        hardware,
+        name,
+        seconds=seconds,
+        joules=power_w(hardware.gpu_w, utilization) * devices * seconds,
+        devices=devices,
+        possible=possible,
+        work_s=work_s,
+        link_s=vectors * np.maximum(in_s, out_s),
+        bytes_in=np.where(has_link, devices * vectors * input_bytes, 0.0),
+        bytes_out=np.where(has_link, devices * vectors * output_bytes, 0.0),
+        matrix_bytes=matrix_bytes * hardware.devices,
     )
 
 
@@ -585,13 +556,12 @@ class Crossover(NamedTuple):
         if self.first is None:
             return f"the optical unit loses at every size up to its largest, {self.largest:,}"
         spans = ", ".join(f"{low:,} to {high:,}" for low, high in self.wins)
-        lost = "" if self.wins == ((1, self.largest),) else "; it loses at all others"
-        gone = (
-            f"; from {self.baseline_limit:,} on, it wins because the matrix does not fit into the GPU's memory"
-            if self.baseline_limit
-            else ""
-        )
-        return f"the optical unit wins at {spans}{lost}{gone}"
+        text = f"the optical unit wins at {spans}"
+        if self.wins != ((1, self.largest),):
+            text += "; it loses at all others"
+        if self.baseline_limit:
+            text += f"; from {self.baseline_limit:,} on, it wins because the matrix does not fit into the GPU's memory"
+        return text
 
 
 def crossover(
@@ -624,31 +594,51 @@ def crossover(
     """
     check_choice("against", against, PROJECTORS[1:])
     check_choice("measure", measure, ("seconds", "joules"))
-    unit, each = hardware.unit, hardware.unit.mode(task.mode).pixels_per_output
-    largest = min(unit.max_inputs, unit.max_outputs // each)
+    unit = hardware.unit
+    pixels_per_output = hardware.unit.mode(task.mode).pixels_per_output
+    largest = min(unit.max_inputs, unit.max_outputs // pixels_per_output)
 
     def evaluate(sizes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         square = replace(task, inputs=sizes, outputs=sizes)
-        optical, baseline = optical_cost(square, hardware), _PROJECT[against](square, hardware)
-        return getattr(optical, measure) < getattr(baseline, measure), np.broadcast_to(
-            baseline.possible, sizes.shape
-        )
+        optical = optical_cost(square, hardware)
+        baseline = _PROJECT[against](square, hardware)
+        opu_wins = getattr(optical, measure) < getattr(baseline, measure)
+        return opu_wins, np.broadcast_to(baseline.possible, sizes.shape)
 
-    steps = [size for rate in unit.rates for size in (rate.max_inputs, rate.max_outputs // each)]
-    steps = np.array([*steps, *(2 ** np.arange(1, 32))])
-    above = np.geomspace(1000, max(largest, 1000), 1 + int(500 * np.log(max(largest / 1000, 1)))).astype(int)
-    sizes = np.unique(np.concatenate([np.arange(1, 1001), above, steps, steps + 1, [largest]]))
-    sizes = sizes[(sizes >= 1) & (sizes <= largest)]
-    better, possible = evaluate(sizes)
-    changes = np.flatnonzero((np.diff(better) != 0) | (np.diff(possible) != 0))
-    between = [np.arange(sizes[place], sizes[place + 1]) for place in changes]
-    sizes = np.unique(np.concatenate([sizes, *between]))
-    better, possible = evaluate(sizes)
-    edges = np.diff(better.astype(np.int8), prepend=0, append=0)
-    starts, ends = sizes[edges[:-1] == 1], sizes[np.flatnonzero(edges == -1) - 1]
-    wins = tuple((int(low), int(high)) for low, high in zip(starts, ends, strict=True))
-    gone = sizes[~possible]
-    return Crossover(wins[0][0] if wins else None, wins, largest, int(gone[0]) if len(gone) else None)
+    sizes = _size_grid(unit, pixels_per_output, largest)
+    opu_wins, gpu_fits = evaluate(sizes)
+    changes = np.flatnonzero(np.diff(opu_wins) | np.diff(gpu_fits))
+    refinements = [np.arange(sizes[index], sizes[index + 1]) for index in changes]
+    sizes = np.unique(np.concatenate([sizes, *refinements]))
+    opu_wins, gpu_fits = evaluate(sizes)
+    wins = _ranges(sizes, opu_wins)
+    too_large = sizes[~gpu_fits]
+    return Crossover(
+        first=wins[0][0] if wins else None,
+        wins=wins,
+        largest=largest,
+        baseline_limit=int(too_large[0]) if len(too_large) else None,
+    )
+
+
+def _size_grid(unit: OpticalDevice, pixels_per_output: int, largest: int) -> np.ndarray:
+    """Return all sizes up to 1,000, larger ones in steps of 0.2%, and those around jumps in cost."""
+    rate_limits = []
+    for rate in unit.rates:
+        rate_limits += [rate.max_inputs, rate.max_outputs // pixels_per_output]
+    jumps = np.array([*rate_limits, *(2 ** np.arange(1, 32))])
+    points = 1 + int(500 * np.log(max(largest / 1000, 1)))
+    geometric = np.geomspace(1000, max(largest, 1000), points).astype(int)
+    sizes = np.unique(np.concatenate([np.arange(1, 1001), geometric, jumps, jumps + 1, [largest]]))
+    return sizes[(sizes >= 1) & (sizes <= largest)]
+
+
+def _ranges(sizes: np.ndarray, mask: np.ndarray) -> tuple[tuple[int, int], ...]:
+    """Return the first and the last size of each run of true values in ``mask``."""
+    edges = np.diff(mask.astype(np.int8), prepend=0, append=0)
+    starts = sizes[edges[:-1] == 1]
+    ends = sizes[edges[1:] == -1]
+    return tuple((int(start), int(end)) for start, end in zip(starts, ends, strict=True))
 
 
 def verdict(task: RandomProjection, hardware: ProjectionHardware) -> str:
@@ -663,17 +653,18 @@ def verdict(task: RandomProjection, hardware: ProjectionHardware) -> str:
     Raises:
         InvalidInput: The OPU does not support the measurement mode ``task.mode``, or the GPU's fp32 peak or power is not known.
     """
-    found = project_on_each(task, hardware)
-    gpu, unit = hardware.cluster.device.name, hardware.unit
+    costs = project_on_each(task, hardware)
+    gpu = hardware.cluster.device.name
+    unit = hardware.unit
     host = "with its host" if np.any(np.asarray(hardware.host.power_w) > 0) else "without its host"
     names = {
         "optical": f"{unit.name} ({unit.power_w:g} W, {host})",
-        "dense": f"{gpu} dense in 16 bits ({float(hardware.gpu_w):g} W; {_held(found['dense'], task, hardware)})",
+        "dense": f"{gpu} dense in 16 bits ({float(hardware.gpu_w):g} W; {_describe_matrix(costs['dense'], task, hardware)})",
         "hadamard": f"{gpu} Walsh-Hadamard (padded to {2 ** int(np.ceil(np.log2(task.inputs))):,})",
     }
     lines = [f"Projection {task.describe(unit)}."]
     for label, measure in (("Time", "seconds"), ("Energy", "joules")):
-        values = {name: float(getattr(cost, measure)) for name, cost in found.items()}
+        values = {name: float(getattr(cost, measure)) for name, cost in costs.items()}
         order = sorted(values, key=values.__getitem__)
         ranking = " < ".join(f"{names[name]} {_amount(values[name], measure)}" for name in order)
         lines.append(f"{label}: {ranking}. {_standing(values)}")
@@ -696,7 +687,7 @@ def _standing(values: dict[str, float]) -> str:
     return f"The optical unit {' and '.join(results)}."
 
 
-def _held(cost: ProjectorCost, task: RandomProjection, hardware: ProjectionHardware) -> str:
+def _describe_matrix(cost: ProjectorCost, task: RandomProjection, hardware: ProjectionHardware) -> str:
     size = NUMBER_BYTES * float(task.inputs) * float(task.real_rows)
     if hardware.matrix == "generated":
         return f"matrix of {_amount(size, 'bytes')} regenerated for each batch"
@@ -728,37 +719,10 @@ def feedback(
     signed: ArrayLike = True,
     shared: bool = False,
 ) -> dict[str, ProjectorCost]:
-    """Return the time and energy of the random projections in one training step of direct feedback alignment (DFA).
+    """Return the cost of one step's projections of direct feedback alignment, by projector.
 
-    DFA multiplies every token's output error by a random matrix to obtain the feedback for each layer.
-
-    An optical processing unit (OPU) projects the tokens one after another, so its time is proportional to the tokens and does not
-    benefit from batching.
-
-    For an error e and a random matrix H, the OPU's camera records the intensity ``|H e|^2``. This does not depend on the sign of
-    e, so it carries no learning signal. DFA therefore needs a linear *measurement mode*, which is a method for computing outputs
-    that are linear in e from the camera frames.
-
-    By default, errors are rounded to -1, 0 or 1 and sent as two binary vectors. The effect of that rounding on learning has to be
-    measured separately.
-
-    Args:
-        tokens: The number of tokens in the step. They are divided among ``hardware.units`` OPUs or ``hardware.devices`` GPUs.
-        error_size: The dimension of one token's error, such as the vocabulary size or the model's width.
-        layers: The number of layers that receive feedback.
-        hidden: The width of each layer.
-        hardware: The OPU and the GPU.
-        mode: The OPU's measurement mode.
-        bits: The bits per error value on the OPU.
-        signed: Whether error values can be negative.
-        shared: Whether all layers receive the same feedback, as in TinyDFA.
-
-    Returns:
-        The cost of one step on the OPU ("optical"), and on the GPU as a matrix product ("dense") or a Walsh-Hadamard transform
-        ("hadamard").
-
-    Raises:
-        InvalidInput: The mode is unknown or not linear.
+    Each token's error is projected to ``layers`` layers of width ``hidden``, or once for all if ``shared``, as in
+    TinyDFA. By default, errors are rounded to -1, 0 or 1 and sent as two binary vectors.
     """
     if not hardware.unit.mode(mode).linear:
         linear = [name for name, known in hardware.unit.modes.items() if known.linear]
@@ -768,7 +732,8 @@ def feedback(
             f"a linear mode: {', '.join(linear)}",
             "Feedback alignment needs a linear projection of the error, but this mode measures only its squared magnitude.",
         )
-    layers, hidden = check_numbers("layers", layers, 1), check_numbers("hidden", hidden, 1)
+    layers = check_numbers("layers", layers, 1)
+    hidden = check_numbers("hidden", hidden, 1)
     outputs = hidden if shared else layers * hidden
     task = RandomProjection(error_size, outputs, tokens, mode, False, bits, signed)
     return project_on_each(task, hardware)

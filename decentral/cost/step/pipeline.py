@@ -5,10 +5,11 @@ All stages are assumed to be equally fast. Times refer to one stage and may be i
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
+from decentral.cost.step.checks import Numeric
 from decentral.errors import check_choice, check_integer
 
 __all__ = ["FeedbackTimes", "bubble_s", "dfa_times"]
@@ -19,13 +20,13 @@ SCHEDULES = ("1f1b", "gpipe", "interleaved", "zero_bubble", "dualpipe")
 
 def bubble_s(
     schedule: str,
-    micro_batches: Any,
-    stages: Any,
-    forward_s: Any,
-    backward_s: Any,
-    weight_s: Any = 0.0,
-    virtual: Any = 1,
-) -> Any:
+    micro_batches: Numeric,
+    stages: Numeric,
+    forward_s: Numeric,
+    backward_s: Numeric,
+    weight_s: Numeric = 0.0,
+    virtual: Numeric = 1,
+) -> Numeric:
     """Return the pipeline bubble, which is the idle time of one stage in one step, in seconds.
 
     Let p be the number of stages. For one micro-batch on one stage, let t_f be the time of the forward pass and t_b that of the
@@ -56,17 +57,19 @@ def bubble_s(
         InvalidInput: The schedule is unknown.
     """
     check_choice("parallelism.schedule", schedule, (*SCHEDULES, "petra", "dfa"))
-    each = np.asarray(forward_s + backward_s, float)
+    delay_per_stage_s = np.asarray(forward_s + backward_s, float)
     if schedule == "petra":
-        return np.zeros_like(each)
+        return np.zeros_like(delay_per_stage_s)
     if schedule == "dfa":
-        each = np.asarray(forward_s, float)
+        delay_per_stage_s = np.asarray(forward_s, float)
     if schedule == "zero_bubble":
-        each = np.maximum(each - 2 * weight_s, 0.0)
+        delay_per_stage_s = np.maximum(delay_per_stage_s - 2 * weight_s, 0.0)
     elif schedule == "dualpipe":
-        each = np.maximum(each + backward_s - 3 * weight_s, 0.0)
-        return np.maximum(np.asarray(stages, float) / 2 - 1, 0.0) * each
-    return np.where(np.asarray(micro_batches) > 0, (np.asarray(stages, float) - 1) / virtual * each, 0.0)
+        delay_per_stage_s = np.maximum(delay_per_stage_s + backward_s - 3 * weight_s, 0.0)
+        return np.maximum(np.asarray(stages, float) / 2 - 1, 0.0) * delay_per_stage_s
+    return np.where(
+        np.asarray(micro_batches) > 0, (np.asarray(stages, float) - 1) / virtual * delay_per_stage_s, 0.0
+    )
 
 
 class FeedbackTimes(NamedTuple):
@@ -124,10 +127,14 @@ def dfa_times(
     """
     check_integer("micro_batches", micro_batches, 1)
     check_integer("stages", stages, 2)
-    more = micro_batches - 1
-    own = (
-        micro_batches * (forward + update) if streams == 1 else forward + update + more * max(forward, update)
+    later_batches = micro_batches - 1
+    if streams == 1:
+        work_bound = micro_batches * (forward + update)
+    else:
+        slower_pass = max(forward, update)
+        work_bound = forward + update + later_batches * slower_pass
+    first_error = stages * forward + feedback
+    error_bound = first_error + max(micro_batches * update, later_batches * max(forward, feedback) + update)
+    return FeedbackTimes(
+        makespan=max((stages - 1) * forward + work_bound, error_bound), period=max(work_bound, error_bound)
     )
-    errors = stages * forward + feedback
-    errors += max(micro_batches * update, more * max(forward, feedback) + update)
-    return FeedbackTimes(max((stages - 1) * forward + own, errors), max(own, errors))

@@ -83,17 +83,25 @@ def search(
     return best
 
 
-def _candidates(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> Iterator[Layout]:
-    """Yield the valid layouts in groups, within which only the numeric fields differ."""
-    given = Layout(workers=1, global_batch=batch, **{"schedule": "interleaved", **fixed})
-    grid = replace(given, **_grid(model, machine, batch, fixed))
+def _valid_grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> Layout:
+    """Return the valid combinations of degrees as one layout of arrays, or say why there are none."""
+    base = Layout(workers=1, global_batch=batch, **{"schedule": "interleaved", **fixed})
+    grid = replace(base, **_grid(model, machine, batch, fixed))
     grid = _take(grid, legal(model, grid, machine.devices))
     if not grid.dp.size:
-        grid = replace(given, dp=fixed.get("dp", max(machine.devices // max(given.devices, 1), 1)))
-    if errors := problems(model, grid, machine.devices):
-        raise InvalidInputs(
-            "cluster", [f"cluster.{error.replace('global_batch', 'batch')}" for error in errors]
-        )
+        # Report the errors of the simplest layout that has the fixed values.
+        replicas = max(machine.devices // max(base.devices, 1), 1)
+        grid = replace(base, dp=fixed.get("dp", replicas))
+    errors = problems(model, grid, machine.devices)
+    if errors:
+        messages = [f"cluster.{error.replace('global_batch', 'batch')}" for error in errors]
+        raise InvalidInputs("cluster", messages)
+    return grid
+
+
+def _candidates(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> Iterator[Layout]:
+    """Yield the valid layouts in groups, within which only the numeric fields differ."""
+    grid = _valid_grid(model, machine, batch, fixed)
     recomputes = ["none", "full"]
     if isinstance(model, Transformer):
         recomputes.insert(1, "selective" if model.flash else "attention")
@@ -113,7 +121,7 @@ def _candidates(model: Workload, machine: Machine, batch: int, fixed: Mapping[st
 
 def _grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> dict[str, Any]:
     """Return an array for each numeric field of a layout, with one element per way of using all devices."""
-    tried: dict[str, list[int]] = {name: [1] for name in _DEGREES[:5]}
+    tried: dict[str, list[int]] = {name: [1] for name in ("tp", "pp", "cp", "ep", "virtual")}
     if isinstance(model, Transformer):
         layers = int(model.layers)
         tried["tp"] = _powers(machine.node_size)
@@ -121,13 +129,15 @@ def _grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any
         tried["cp"] = _powers(64 if model.sequence >= LONG else 1)
         tried["ep"] = _powers(model.moe.experts if model.moe else 1)
         tried["virtual"] = _powers(8)
+    choices = [_choices(fixed, name, values) for name, values in tried.items()]
     rows = []
-    for tp, pp, cp, ep, virtual in itertools.product(*(_choices(fixed, *item) for item in tried.items())):
+    for tp, pp, cp, ep, virtual in itertools.product(*choices):
         dp = fixed.get("dp", machine.devices // max(tp * pp * cp, 1))
         if dp * tp * pp * cp == machine.devices and batch % dp == 0:
             sizes = _choices(fixed, "micro_batch", sorted({*_powers(batch // dp), batch // dp}))
             rows += [(tp, pp, cp, ep, virtual, dp, size) for size in sizes]
-    return dict(zip(_DEGREES, np.array(rows, float).reshape(-1, len(_DEGREES)).T, strict=True))
+    columns = np.array(rows, float).reshape(-1, len(_DEGREES)).T
+    return dict(zip(_DEGREES, columns, strict=True))
 
 
 def _choices(fixed: Mapping[str, Any], name: str, values: list) -> list:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
+from decentral.cost.step.checks import Numeric
 from decentral.cost.step.layout import Layout
 from decentral.cost.workload.models import Transformer, Workload
 
@@ -25,12 +26,12 @@ class Held(NamedTuple):
         trainable_share: The fraction of the parameters that is not frozen.
     """
 
-    dense: Any
-    experts: Any
-    ends: Any
-    ranks: Any
-    expert_ranks: Any
-    trainable_share: Any = 1.0
+    dense: Numeric
+    experts: Numeric
+    ends: Numeric
+    ranks: Numeric
+    expert_ranks: Numeric
+    trainable_share: Numeric = 1.0
 
     @property
     def trainable(self) -> Held:
@@ -41,39 +42,33 @@ class Held(NamedTuple):
         )
 
     @property
-    def whole(self) -> Any:
+    def whole(self) -> Numeric:
         """The number of parameters that one device holds without ZeRO sharding."""
         return self.dense + self.experts + self.ends
 
     @property
-    def shard(self) -> Any:
-        """The number of parameters that one device holds under full ZeRO sharding (FSDP).
-
-        Sharding divides the parameters among the data-parallel copies of the model within one worker.
-        """
+    def shard(self) -> Numeric:
+        """The number of parameters that one device holds under full ZeRO sharding (FSDP)."""
         return (self.dense + self.ends) / self.ranks + self.experts / self.expert_ranks
 
 
 def held(model: Workload, layout: Layout) -> Held:
-    """Count the dense, expert and embedding parameters that one device holds under a parallel layout, before ZeRO sharding.
-
-    In a pipeline, the count is for a device of the first or last stage, which also holds the embedding or the output matrix.
-    """
+    """Count the parameters of one device of the first or last stage, before ZeRO sharding."""
     ranks = layout.replicas * layout.cp
     trainable_share = model.trainable_parameters / model.parameters
     if not isinstance(model, Transformer):
         none = np.zeros(())
         return Held(np.asarray(model.parameters, float), none, none, ranks, ranks, trainable_share)
-    tp, pp, spread = (np.asarray(x, float) for x in (layout.tp, layout.pp, layout.ep))
-    spread = spread * layout.etp
-    output = np.where(
-        (pp == 1) & ~np.asarray(model.tied, bool), np.asarray(model.vocab, float) * model.hidden, 0.0
-    )
+    tp = np.asarray(layout.tp, float)
+    pp = np.asarray(layout.pp, float)
+    expert_devices = np.asarray(layout.ep, float) * layout.etp
+    has_both_ends = (pp == 1) & ~np.asarray(model.tied, bool)
+    output = np.where(has_both_ends, np.asarray(model.vocab, float) * model.hidden, 0.0)
     return Held(
-        (model.layer_parameters - model.expert_parameters) / (tp * pp),
-        model.expert_parameters / (pp * spread),
-        (model.embedding_parameters + output) / tp,
-        ranks,
-        ranks * tp / spread,
-        trainable_share,
+        dense=(model.layer_parameters - model.expert_parameters) / (tp * pp),
+        experts=model.expert_parameters / (pp * expert_devices),
+        ends=(model.embedding_parameters + output) / tp,
+        ranks=ranks,
+        expert_ranks=ranks * tp / expert_devices,
+        trainable_share=trainable_share,
     )

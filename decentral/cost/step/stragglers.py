@@ -13,67 +13,48 @@ from decentral.cluster.compute import ComputeModel, Constant, IndependentTimes, 
 from decentral.cost.step.checks import check_numbers
 from decentral.errors import InvalidInput
 
-_STEP, _REACH = 0.05, 45.0
-"""The step and the half-width of the quadrature, in standard deviations of the integration variable.
-
-The integrands are analytic and decay exponentially, so the trapezoidal rule is accurate to about 1e-12.
-"""
+# The step and the half-width of the quadrature, in standard deviations of the integration variable. The
+# integrands are analytic and decay exponentially, so the trapezoidal rule is accurate to about 1e-12.
+_STEP = 0.05
+_REACH = 45.0
 
 
 def k_of_n(compute: IndependentTimes | Constant, k: ArrayLike, n: ArrayLike) -> np.ndarray:
-    """Return the expected seconds until the fastest ``k`` of ``n`` workers have finished computing.
+    """Return the expected seconds until the fastest ``k`` of ``n`` independent workers finish.
 
-    This is the duration of a round that does not wait for the n - k slowest workers.
-
-    The quantile function is integrated against the density of the k-th order statistic of n uniform variables.
-
-    Args:
-        compute: The distribution of each worker's time. Workers are independent.
-        k: The number of workers to wait for, from 1 to n. It may be an array and need not be an integer.
-        n: The number of workers, which broadcasts with ``k``.
-
-    Returns:
-        A float64 array of the broadcast shape.
-
-    Raises:
-        InvalidInput: ``k`` is below 1 or above ``n``.
+    The quantile function is integrated against the density of the k-th order statistic u of n uniform variables.
     """
     k, n = np.broadcast_arrays(check_numbers("k", k, 1), check_numbers("n", n, 1))
     if (k > n).any():
         raise InvalidInput("k", k[k > n].max(), "at most n, the number of workers")
-    rest = n - k
+    slower = n - k
     if isinstance(compute, Constant):
         return np.full(n.shape, compute.mean_s)
     if isinstance(compute, Pareto):  # Its tail matters beyond the probabilities that float64 can tell from 1.
         power = 1 / compute.alpha
-        ratio = scipy.special.poch(n + 1 - power, power) / scipy.special.poch(rest + 1 - power, power)
+        ratio = scipy.special.poch(n + 1 - power, power) / scipy.special.poch(slower + 1 - power, power)
         return compute.mean_s * (1 - power) * ratio
-    # x = log(u / (1 - u)) about its mode, in units of about its standard deviation
-    y = np.arange(-_REACH, _REACH + _STEP / 2, _STEP)
-    k, rest = k[..., None], rest[..., None]
-    width = np.sqrt(1 / k + 1 / (rest + 1))
-    x = np.log(k / (rest + 1)) + width * y
-    log_u, log_above = -np.logaddexp(0, -x), -np.logaddexp(0, x)
-    weight = np.exp(k * log_u + (rest + 1) * log_above - scipy.special.betaln(k, rest + 1)) * width * _STEP
+    # The grid covers logit(u) around its mode, in units of about its standard deviation.
+    grid = np.arange(-_REACH, _REACH + _STEP / 2, _STEP)
+    k = k[..., None]
+    slower = slower[..., None]
+    width = np.sqrt(1 / k + 1 / (slower + 1))
+    logit = np.log(k / (slower + 1)) + width * grid
+    log_u = -np.logaddexp(0, -logit)
+    log_complement = -np.logaddexp(0, logit)
+    log_density = k * log_u + (slower + 1) * log_complement - scipy.special.betaln(k, slower + 1)
+    weight = np.exp(log_density) * width * _STEP
     return (compute.quantile(np.minimum(np.exp(log_u), np.nextafter(1, 0))) * weight).sum(-1)
 
 
 def expected_max(compute: IndependentTimes | Constant, n: ArrayLike) -> np.ndarray:
-    """Return the expected compute time of the slowest of ``n`` workers in seconds, which is the duration of a synchronous step.
-
-    The workers' compute times are drawn independently from the distribution ``compute``.
-    """
+    """Return the expected seconds of the slowest of ``n`` independent workers."""
     return k_of_n(compute, n, n)
 
 
 @dataclass(frozen=True)
 class SlowestReplica(IndependentTimes):
-    """The compute time of a worker that waits for the slowest of its data-parallel replicas.
-
-    Attributes:
-        replica: The distribution of each replica's time.
-        replicas: The number of replicas.
-    """
+    """The compute time of a worker that waits for the slowest of its data-parallel replicas."""
 
     replica: IndependentTimes
     replicas: int

@@ -76,11 +76,7 @@ class WorkerStep:
 
 
 def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, method: MethodCosts) -> WorkerStep:
-    """Choose a layout for each kind of worker in a cluster, and return the resulting step.
-
-    Raises:
-        TooLarge: The model and the method's state do not fit into the memory of some worker.
-    """
+    """Choose a layout for each kind of worker in a cluster, and return the resulting step."""
     estimates = {
         hardware: _best_estimate(hardware, job, model, batch, method)
         for hardware in dict.fromkeys(cluster.hardware)
@@ -98,9 +94,11 @@ def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, metho
     fullest = max(
         (best.memory for best in estimates.values()), key=lambda used: used.total_bytes / used.available_bytes
     )
-    given = tuple(f"parallelism.{name} " for name, _ in job.parallelism)
+    fixed_keys = tuple(f"parallelism.{name} " for name, _ in job.parallelism)
     messages = [
-        f"cluster.{line}" for line in ineffective_settings(model, fastest.layout) if line.startswith(given)
+        f"cluster.{line}"
+        for line in ineffective_settings(model, fastest.layout)
+        if line.startswith(fixed_keys)
     ]
     if not fullest.fits:
         messages.append(f"cluster.parallelism: the layout may run out of memory ({fullest.verdict}).")
@@ -191,25 +189,19 @@ class Performance:
 
 
 def performance(step: WorkerStep, cluster: Cluster, gradients_per_s: float) -> Performance:
-    """Convert a rate of gradients to throughput, model FLOPs utilization, power and price.
+    """Convert the gradient rate of all workers together to throughput, MFU, power and price.
 
-    Args:
-        step: The ``worker_step`` of a run's environment.
-        cluster: The cluster of that environment.
-        gradients_per_s: The rate of all workers together. A batch that passes through a pipeline counts once.
+    A batch that passes through a pipeline counts once.
     """
     prices = cluster.prices
     workers = len(cluster.hardware)
     total_speed = workers * cluster.gradient_rate(workers) * cluster.compute.mean_s
     working = min(gradients_per_s * step.step_s / (step.estimate.method.stage_flops_share * total_speed), 1.0)
     opus = cluster.optical_units if step.uses_opus else ()
-    loads_w = [
-        _product(prices.load_power_w or _product(worker.device.power_w, LOAD_OVER_TDP), worker.devices)
-        for worker in cluster.hardware
-    ]
+    load_w = _load_w(cluster)
     watts = None
-    if None not in loads_w:
-        devices_w = float(power_w(np.array(loads_w).sum(), min(working * step.estimate.busy, 1.0)))
+    if load_w is not None:
+        devices_w = float(power_w(load_w, min(working * step.estimate.busy, 1.0)))
         watts = prices.pue * (devices_w + sum(unit.hardware.power_w for unit in opus))
     money = prices.of_devices(3600.0)
     if opus and money is not None:
@@ -229,6 +221,17 @@ def performance(step: WorkerStep, cluster: Cluster, gradients_per_s: float) -> P
         sequence=step.sequence,
         layout=step.layout_text,
     )
+
+
+def _load_w(cluster: Cluster) -> float | None:
+    """Return the power of all devices and their nodes under load, if it is known."""
+    loads_w = []
+    for worker in cluster.hardware:
+        device_w = cluster.prices.load_power_w or _product(worker.device.power_w, LOAD_OVER_TDP)
+        if device_w is None:
+            return None
+        loads_w.append(device_w * worker.devices)
+    return float(np.sum(loads_w))
 
 
 def _product(*factors: float | None) -> float | None:

@@ -14,7 +14,7 @@ from typing import Any
 
 from decentral.config import schema
 from decentral.config.schema import AtLeastOne, Count, NotNegative, Share
-from decentral.cost.workload.huggingface import read_config, translate_config
+from decentral.cost.workload.huggingface import Translation, read_config, translate_config
 from decentral.cost.workload.models import LatentAttention, Measured, MoE, ResNet, Transformer, Workload
 from decentral.errors import InvalidInput, InvalidInputs, RunWarning, check_choice, check_number
 
@@ -36,16 +36,18 @@ TYPES: dict[str, Any] = {
 """The types of the model's keys that are not plain non-negative numbers. Python callers may pass arrays for most of them."""
 
 
-def read_model(key: str, given: Any, problems: list[str], notes: list[str] | None = None) -> Workload | None:
+def read_model(
+    key: str, description: object, problems: list[str], notes: list[str] | None = None
+) -> Workload | None:
     """Convert the setting ``key`` to a model, and append its errors to ``problems`` and remarks to ``notes``."""
-    if isinstance(given, Workload):
-        return given
-    table = expand_model(given, notes)
+    if isinstance(description, Workload):
+        return description
+    table = expand_model(description, notes)
     kind = check_choice(f"{key}.kind", table.pop("kind", "transformer"), WORKLOADS)
-    inside = {"moe": MoE, "latent": LatentAttention} if kind == "transformer" else {}
+    nested_types = {"moe": MoE, "latent": LatentAttention} if kind == "transformer" else {}
     parts = {
         part: schema.build(f"{key}.{part}", table.pop(part), build, problems, types=TYPES, number=NotNegative)
-        for part, build in inside.items()
+        for part, build in nested_types.items()
         if part in table
     }
     if None in parts.values():
@@ -53,45 +55,49 @@ def read_model(key: str, given: Any, problems: list[str], notes: list[str] | Non
     return schema.build(key, table, WORKLOADS[kind], problems, types=TYPES, number=NotNegative, **parts)
 
 
-def expand_model(given: Any, notes: list[str] | None = None) -> dict[str, Any]:
-    """Expand a model's name, size or Hugging Face configuration into a ``[model]`` table with explicit dimensions.
+def expand_model(description: object, notes: list[str] | None = None) -> dict[str, Any]:
+    """Expand any description that :func:`model_from` accepts into a table of dimensions.
 
-    Args:
-        given: A name such as ``"llama3_8b"``, a size such as ``"1b"``, the path or the contents of a ``config.json``, or a
-            ``[model]`` table. If the table has a ``name``, its other keys override those of the named model.
-        notes: A list that receives the source of the dimensions. Parts of the model that are omitted cause a warning.
-
-    Raises:
-        InvalidInput: The name is unknown, or the configuration is unreadable or has layers that the cost model does not support.
+    Keys beside a ``name`` override the named model. ``notes`` receives the source of the dimensions.
     """
-    if isinstance(given, str | os.PathLike):
-        given = {"name": given}
-    if not isinstance(given, Mapping):
-        raise InvalidInput("model", given, "a table of dimensions or the name of a model")
-    table, omitted = dict(given), []
+    if isinstance(description, str | os.PathLike):
+        description = {"name": description}
+    if not isinstance(description, Mapping):
+        raise InvalidInput("model", description, "a table of dimensions or the name of a model")
+    table = dict(description)
     if table.keys() & {"model_type", "architectures", "num_hidden_layers"}:
-        name, (known, source, omitted) = "config.json", translate_config(table)
+        name = "config.json"
+        dimensions, source, omitted = translate_config(table)
         table = {field.name: table[field.name] for field in fields(Transformer) if field.name in table}
         table.pop("head_dim", None)  # This key belongs to the configuration, where it may be null.
-    elif "name" not in table:
-        return table
-    elif is_config_path(name := table.pop("name")):
-        known, source, omitted = translate_config(read_config(name))
+    elif "name" in table:
+        name = table.pop("name")
+        dimensions, source, omitted = _named_model(name)
     else:
-        sized = isinstance(name, str) and name[:1].isdecimal()
-        known = _of_size(name) if sized else dict(MODELS[check_choice("model.name", name, MODELS)])
-        source = known.pop("source")
+        return table
     if notes is not None:
         notes.append(f"model {name}: {source}")
     if omitted:
         warnings.warn(f"model {name}: {' '.join(omitted)}", RunWarning, stacklevel=2)
-    for part in {"moe", "latent"} & known.keys():
+    for part in {"moe", "latent"} & dimensions.keys():
         if isinstance(table.get(part), Mapping):
-            table[part] = known[part] | table[part]
-    return known | table
+            table[part] = dimensions[part] | table[part]
+    return dimensions | table
 
 
-def is_config_path(name: Any) -> bool:
+def _named_model(name: str) -> Translation:
+    """Look up the path of a configuration, a size such as ``"1b"``, or a packaged model."""
+    if is_config_path(name):
+        return translate_config(read_config(name))
+    if isinstance(name, str) and name[:1].isdecimal():
+        table = _of_size(name)
+    else:
+        table = dict(MODELS[check_choice("model.name", name, MODELS)])
+    source = table.pop("source")
+    return Translation(table, source, omitted=[])
+
+
+def is_config_path(name: object) -> bool:
     """Return whether a model's name is really the path of a Hugging Face ``config.json`` or of its folder."""
     if not isinstance(name, str):
         return isinstance(name, os.PathLike)
@@ -101,13 +107,16 @@ def is_config_path(name: Any) -> bool:
 
 
 def _of_size(name: str) -> dict[str, Any]:
-    """Choose the dimensions of a transformer with a given number of parameters, such as ``"1b"`` for one billion.
-
-    The hidden width is about 100 times the number of layers.
-    """
-    parameters, vocab = check_number("model.name", amount("model.name", name, COUNTS), 2e7, 1e13), 32768
+    """Choose a transformer of a size such as ``"1b"``, about 100 times as wide as it is deep."""
+    parameters = check_number("model.name", amount("model.name", name, COUNTS), 2e7, 1e13)
+    vocab = 32768
     # The width is rounded so that the heads can be divided among tensor-parallel devices.
-    unit = 128 if parameters < 3e8 else 512 if parameters < 5e9 else 1024
+    if parameters < 3e8:
+        unit = 128
+    elif parameters < 5e9:
+        unit = 512
+    else:
+        unit = 1024
     hidden = unit * max(round((parameters * 100 / 14) ** (1 / 3) / unit), 1)
     layers = max(round((parameters - vocab * hidden) / (12 * hidden**2)), 1)
     shape = {
@@ -121,23 +130,16 @@ def _of_size(name: str) -> dict[str, Any]:
     return shape | {"tied": True, "source": f"assumed: {layers} layers of width {hidden}"}
 
 
-def amount(name: str, given: str | float, units: Mapping[str, float]) -> float:
-    """Parse a positive quantity that is either a number or a string with a unit suffix, such as ``"1.5b"`` for 1.5e9.
-
-    Args:
-        name: The name of the setting, for error messages.
-        given: The number or the string.
-        units: The multiplier of each allowed suffix.
-
-    Raises:
-        InvalidInput: The value is not a positive number, with or without an allowed suffix.
-    """
-    digits = str(given).lower().rstrip(string.ascii_lowercase)
+def amount(name: str, quantity: str | float, units: Mapping[str, float]) -> float:
+    """Parse a positive number with an optional suffix from ``units``, such as ``"1.5b"``."""
+    text = str(quantity).lower()
+    digits = text.rstrip(string.ascii_lowercase)
+    suffix = text.removeprefix(digits)
     try:
-        value = float(digits) * {"": 1, **units}[str(given).lower()[len(digits) :]]
+        value = float(digits) * (units[suffix] if suffix else 1)
     except (ValueError, KeyError):
         raise InvalidInput(
-            name, given, f"a number, optionally followed by one of the suffixes {', '.join(units)}"
+            name, quantity, f"a number, optionally followed by one of the suffixes {', '.join(units)}"
         ) from None
     return check_number(name, value, 0, 1e30, above=True)
 

@@ -14,19 +14,24 @@ from typing import Any, NamedTuple
 
 from decentral.errors import InvalidInput, check_flag, check_integer, suggest
 
-LONGEST_PRETRAINING_SEQUENCE, DEFAULT_SEQUENCE = 8192, 4096
-"""The longest context that is taken as the training sequence length, and the length that replaces a longer one.
-
-A longer context usually results from a short final phase of training.
-"""
+LONGEST_PRETRAINING_SEQUENCE = 8192
+"""The longest context that is taken as the training length. Longer ones usually come from a short final phase."""
+DEFAULT_SEQUENCE = 4096
+"""The training length that is assumed for a longer context."""
 LARGEST_FILE_BYTES = 2**24
 """The largest ``config.json`` that is read, in bytes. It guards against a weights file that is given by mistake."""
 MAX_LAYERS = 10_000
 
 SHAPE_KEYS = (
-    "num_hidden_layers", "hidden_size", "num_attention_heads", "num_key_value_heads", "head_dim", "intermediate_size",
-    "vocab_size", "max_position_embeddings",
-)  # fmt: skip
+    "num_hidden_layers",
+    "hidden_size",
+    "num_attention_heads",
+    "num_key_value_heads",
+    "head_dim",
+    "intermediate_size",
+    "vocab_size",
+    "max_position_embeddings",
+)
 
 
 def _defaults(*shape: int | None, **others: Any) -> dict[str, Any]:
@@ -118,13 +123,7 @@ UNSUPPORTED_LAYERS = {
 
 
 class Translation(NamedTuple):
-    """The dimensions of a model, as :func:`translate_config` reads them from a Hugging Face configuration.
-
-    Attributes:
-        table: The model's dimensions, as the entries of a ``[model]`` table.
-        source: A description of the architecture and of the sequence length that was chosen.
-        omitted: One sentence for each part of the checkpoint that the table does not include.
-    """
+    """A model's dimensions, their source, and a sentence for each part that they omit."""
 
     table: dict[str, Any]
     source: str
@@ -132,11 +131,7 @@ class Translation(NamedTuple):
 
 
 def read_config(path: str | Path) -> dict[str, Any]:
-    """Return the contents of a ``config.json``, given the file or its folder.
-
-    Raises:
-        InvalidInput: The file cannot be read, or does not hold a JSON object.
-    """
+    """Return the contents of a ``config.json``, given the file or its folder."""
     allowed = "a Hugging Face config.json, or a folder that contains one"
     try:
         file = Path(path).expanduser()
@@ -155,15 +150,15 @@ def read_config(path: str | Path) -> dict[str, Any]:
 
 
 class _Config:
-    """A reader of a Hugging Face ``config.json`` that fills in the architecture's defaults and validates each value."""
+    """A reader of a ``config.json`` that fills in defaults and validates each value."""
 
-    def __init__(self, given: Mapping[str, Any]) -> None:
-        self.kind: str = given["model_type"]
-        self._spelling = {SYNONYMS[key]: key for key in given if key in SYNONYMS}
+    def __init__(self, contents: Mapping[str, Any]) -> None:
+        self.kind: str = contents["model_type"]
+        self._spelling = {SYNONYMS[key]: key for key in contents if key in SYNONYMS}
         # In other families, SiLU almost always belongs to a gated network.
-        guessed = {"gated": given.get("hidden_act") in ("silu", "swiglu"), "sliding_window": None}
+        guessed = {"gated": contents.get("hidden_act") in ("silu", "swiglu"), "sliding_window": None}
         self.defaults = {"gated": True, "norms": 2} | ARCHITECTURES.get(self.kind, guessed)
-        self.values = self.defaults | {SYNONYMS.get(key, key): value for key, value in given.items()}
+        self.values = self.defaults | {SYNONYMS.get(key, key): value for key, value in contents.items()}
 
     def count(self, key: str, default: int | None = None, maximum: int = 2**31 - 1) -> int:
         """Return the positive integer under ``key`` in the configuration, or ``default`` if the key is absent or null.
@@ -190,27 +185,21 @@ class _Config:
         return list(value)
 
 
-def translate_config(given: Mapping[str, Any]) -> Translation:
-    """Translate a Hugging Face configuration into the model dimensions that a cost estimate needs (a ``[model]`` table).
-
-    Args:
-        given: The contents of a ``config.json`` whose ``model_type`` is a key of ``ARCHITECTURES`` or ``"gemma3"``,
-            or of another dense decoder with the same keys as Llama.
-
-    Raises:
-        InvalidInput: The architecture is unknown, has layers that the cost model does not support, or has an invalid value.
-    """
+def translate_config(contents: Mapping[str, Any]) -> Translation:
+    """Translate the contents of a ``config.json`` into a model's dimensions."""
     omitted = []
-    if given.get("model_type") == "gemma3" and isinstance(given.get("text_config"), Mapping):
+    if contents.get("model_type") == "gemma3" and isinstance(contents.get("text_config"), Mapping):
         # Gemma 3 is published only together with its vision tower from 4B on, but training on text does not run it.
-        if given.get("vision_config") is not None:
+        if contents.get("vision_config") is not None:
             omitted.append("Only text_config is priced; the vision tower (vision_config) is not included.")
-        given = {**given["text_config"], "model_type": "gemma3_text"}
-    _check_supported(given)
-    config = _Config(given)
+        contents = {**contents["text_config"], "model_type": "gemma3_text"}
+    _check_supported(contents)
+    config = _Config(contents)
     layers = config.count("num_hidden_layers", maximum=MAX_LAYERS)
-    hidden, heads = config.count("hidden_size"), config.count("num_attention_heads")
-    sequence, context = _training_sequence(config), config.count("max_position_embeddings")
+    hidden = config.count("hidden_size")
+    heads = config.count("num_attention_heads")
+    sequence = _training_sequence(config)
+    context = config.count("max_position_embeddings")
     table: dict[str, Any] = {
         "layers": layers,
         "hidden": hidden,
@@ -227,6 +216,60 @@ def translate_config(given: Mapping[str, Any]) -> Translation:
             f"The architecture {config.kind} is read as a plain decoder with model.gated = {json.dumps(table['gated'])} and "
             f"model.tied = {json.dumps(table['tied'])}. Check the number of parameters."
         )
+    table |= _attention(config, layers, heads, context)
+    if "num_experts" in config.defaults and config.count("num_experts", 0):
+        table["moe"] = _experts(config, layers)
+    table["vector_parameters"] = _vector_parameters(config, table)
+    extra = config.count("num_nextn_predict_layers", 0)
+    if extra:
+        omitted.append(
+            "Multi-token prediction (num_nextn_predict_layers) is not included, as in the published parameter count. "
+            f"To approximate it, set model.layers = {layers + extra}."
+        )
+    source = (
+        f"{config.kind} with a context of {context} tokens; model.sequence is {sequence} unless it is set"
+    )
+    return Translation(table, source, omitted)
+
+
+def _check_layers(contents: Mapping[str, Any], kind: object) -> None:
+    """Reject layers that have no cost model."""
+    allowed = "a decoder with full or sliding-window attention and dense or mixture-of-experts layers"
+    layer_types = contents.get("layer_types")
+    if isinstance(layer_types, list | tuple):
+        for layer_type in layer_types:
+            if layer_type not in ("full_attention", "sliding_attention"):
+                advice = (
+                    f"The architecture {kind} has layers of this type, which the cost model does not support."
+                )
+                raise InvalidInput("model.layer_types", layer_type, allowed, advice)
+    for pattern, layer in UNSUPPORTED_LAYERS.items():
+        for key, value in contents.items():
+            if value not in (None, False) and re.match(pattern, str(key)):
+                advice = f"The architecture {kind} has {layer}, which the cost model does not support."
+                raise InvalidInput(f"model.{key}", value, allowed, advice)
+
+
+def _check_supported(contents: Mapping[str, Any]) -> None:
+    """Reject an architecture that is neither known nor a plain decoder."""
+    kind = contents.get("model_type")
+    _check_layers(contents, kind)
+    if isinstance(contents.get("text_config"), Mapping):
+        _check_layers(contents["text_config"], kind)
+    has_common_keys = contents.keys() >= {"hidden_act", "intermediate_size", "num_attention_heads"}
+    has_other_layers = any(re.search("expert|moe|lora_rank|block_types", str(key)) for key in contents)
+    is_plain_decoder = (
+        "ForCausalLM" in str(contents.get("architectures")) and has_common_keys and not has_other_layers
+    )
+    if not isinstance(kind, str) or not (kind in ARCHITECTURES or is_plain_decoder):
+        suggestion = suggest(str(kind), ARCHITECTURES)
+        advice = f"Describe other transformers with the keys of a [model] table. {suggestion}"
+        raise InvalidInput("model.model_type", kind, ", ".join(ARCHITECTURES), advice.strip())
+
+
+def _attention(config: _Config, layers: int, heads: int, context: int) -> dict[str, Any]:
+    """Return the dimensions of a model's attention and position encoding."""
+    table: dict[str, Any] = {}
     if config.flag("learned_positions"):
         table |= {"learned_positions": True, "positions": context}
     elif config.kind.startswith("deepseek"):
@@ -239,65 +282,24 @@ def translate_config(given: Mapping[str, Any]) -> Translation:
         }
     else:
         table["kv_heads"] = config.count("num_key_value_heads", heads)
-        if head_dim := config.count("head_dim", 0):
+        head_dim = config.count("head_dim", 0)
+        if head_dim:
             table["head_dim"] = head_dim
-    if windowed := _windowed_layers(config, layers):
+    windowed = _windowed_layers(config, layers)
+    if windowed:
         table |= {"window": config.count("sliding_window"), "windowed": windowed / layers}
-    if "num_experts" in config.defaults and config.count("num_experts", 0):
-        table["moe"] = _experts(config, layers)
-    table["vector_parameters"] = _vector_parameters(config, table)
-    if extra := config.count("num_nextn_predict_layers", 0):
-        omitted.append(
-            "Multi-token prediction (num_nextn_predict_layers) is not included, as in the published parameter count. "
-            f"To approximate it, set model.layers = {layers + extra}."
-        )
-    source = (
-        f"{config.kind} with a context of {context} tokens; model.sequence is {sequence} unless it is set"
-    )
-    return Translation(table, source, omitted)
-
-
-def _check_supported(given: Mapping[str, Any]) -> None:
-    """Raise ``InvalidInput`` if the cost model does not support the architecture or a layer of a Hugging Face configuration."""
-    allowed = "a decoder with full or sliding-window attention and dense or mixture-of-experts layers"
-    kind, text = given.get("model_type"), given.get("text_config")
-    for part in (given, text) if isinstance(text, Mapping) else (given,):
-        types = part.get("layer_types")
-        for one in types if isinstance(types, list | tuple) else ():
-            if one not in ("full_attention", "sliding_attention"):
-                raise InvalidInput(
-                    "model.layer_types",
-                    one,
-                    allowed,
-                    f"The architecture {kind} has layers of this type, which the cost model does not support.",
-                )
-        for pattern, layer in UNSUPPORTED_LAYERS.items():
-            for key, value in part.items():
-                if value not in (None, False) and re.match(pattern, str(key)):
-                    advice = f"The architecture {kind} has {layer}, which the cost model does not support."
-                    raise InvalidInput(f"model.{key}", value, allowed, advice)
-    has_common_keys = given.keys() >= {"hidden_act", "intermediate_size", "num_attention_heads"}
-    has_other_layers = any(re.search("expert|moe|lora_rank|block_types", str(key)) for key in given)
-    is_plain_decoder = (
-        "ForCausalLM" in str(given.get("architectures")) and has_common_keys and not has_other_layers
-    )
-    if not isinstance(kind, str) or not (kind in ARCHITECTURES or is_plain_decoder):
-        advice = "Describe other transformers with the keys of a [model] table. " + suggest(
-            str(kind), ARCHITECTURES
-        )
-        raise InvalidInput("model.model_type", kind, ", ".join(ARCHITECTURES), advice.strip())
+    return table
 
 
 def _training_sequence(config: _Config) -> int:
-    """Return the sequence length, in tokens, with which a Hugging Face model is assumed to be trained.
-
-    It is the model's context length before any extension by RoPE scaling. A length above 8,192 is replaced by 4,096, because such
-    long contexts usually come from a short final phase of training.
-    """
+    """Return the assumed training length, from the context before any RoPE scaling."""
     context = config.count("max_position_embeddings")
     for key in ("rope_scaling", "rope_parameters"):
         scaling = config.values.get(key)
-        if isinstance(scaling, Mapping) and (original := scaling.get("original_max_position_embeddings")):
+        if not isinstance(scaling, Mapping):
+            continue
+        original = scaling.get("original_max_position_embeddings")
+        if original:
             context = check_integer(f"model.{key}.original_max_position_embeddings", original)
     return context if context <= LONGEST_PRETRAINING_SEQUENCE else DEFAULT_SEQUENCE
 
@@ -307,13 +309,15 @@ def _windowed_layers(config: _Config, layers: int) -> int:
     defaults = config.defaults
     if not config.count("sliding_window", 0) or not config.values.get("use_sliding_window", True):
         return 0
-    if types := config.items("layer_types"):
+    types = config.items("layer_types")
+    if types:
         if len(types) != layers:
             raise InvalidInput(
                 "model.layer_types", types, f"a list with one entry for each of the {layers} layers"
             )
         return types.count("sliding_attention")
-    if types := config.items("attention_layers"):
+    types = config.items("attention_layers")
+    if types:
         return types.count("local")
     if "sliding_window_pattern" in defaults:
         return layers - layers // config.count("sliding_window_pattern")
@@ -324,18 +328,23 @@ def _windowed_layers(config: _Config, layers: int) -> int:
 
 
 def _experts(config: _Config, layers: int) -> dict[str, int]:
-    """Return the mixture-of-experts dimensions of a Hugging Face configuration, as the entries of a ``[model.moe]`` table."""
+    """Return the dimensions of a mixture of experts."""
     width = config.count("moe_intermediate_size", config.count("intermediate_size"))
-    first, dense = config.count("first_k_dense_replace", 0), config.items("mlp_only_layers")
-    step, frequency = config.count("decoder_sparse_step", 1), config.count("moe_layer_freq", 1)
-    sparse = sum(i not in dense and (i + 1) % step == 0 and i % frequency == 0 for i in range(first, layers))
+    first_sparse = config.count("first_k_dense_replace", 0)
+    dense_layers = config.items("mlp_only_layers")
+    step = config.count("decoder_sparse_step", 1)
+    frequency = config.count("moe_layer_freq", 1)
+    sparse_layers = sum(
+        layer not in dense_layers and (layer + 1) % step == 0 and layer % frequency == 0
+        for layer in range(first_sparse, layers)
+    )
     table = {
         "experts": config.count("num_experts"),
         "top_k": config.count("num_experts_per_tok"),
         "ffn": width,
         "shared_ffn": config.count("shared_expert_intermediate_size", 0)
         + width * config.count("n_shared_experts", 0),
-        "dense_layers": layers - sparse,
+        "dense_layers": layers - sparse_layers,
     }
     if 0 < config.count("topk_group", 0) < config.count("n_group", 0):
         table["node_limit"] = config.count("topk_group")
@@ -343,28 +352,30 @@ def _experts(config: _Config, layers: int) -> dict[str, int]:
 
 
 def _vector_parameters(config: _Config, table: Mapping[str, Any]) -> float:
-    """Count the parameters of a Hugging Face transformer that lie outside its weight matrices, as a mean per layer.
-
-    These are mainly the scales of normalization layers and the biases. A few architectures have further small vectors, such as
-    the gate of a shared expert.
-    """
-    kind, hidden, heads, ffn = config.kind, table["hidden"], table["heads"], table["ffn"]
+    """Count the parameters outside weight matrices, such as norms and biases, per layer."""
+    kind = config.kind
+    hidden = table["hidden"]
+    heads = table["heads"]
+    ffn = table["ffn"]
     norms = config.count("norms", 0)
     norm_size = hidden * (1 + config.flag("norm_bias")) if norms else 0
     # A Transformer already counts the scale of a final norm.
     output = norm_size - hidden + table["vocab"] * config.flag("logit_bias")
     total = max(norms * norm_size + output / table["layers"], 0)
-    if latent := table.get("latent"):
+    latent = table.get("latent")
+    if latent:
         return total + latent["query_rank"] + latent["kv_rank"]
     head_dim = table.get("head_dim", hidden // heads)
     kv_heads = table.get("kv_heads", heads)
-    if query_norm := config.defaults.get("query_norm"):
+    query_norm = config.defaults.get("query_norm")
+    if query_norm:
         total += head_dim * (2 if query_norm == "head" else heads + kv_heads)
     if config.flag("qkv_bias" if "qkv_bias" in config.values else "attention_bias"):
         total += (heads + 2 * kv_heads) * head_dim
     total += hidden * config.flag("attention_bias")
     total += ((1 + table["gated"]) * ffn + hidden) * config.flag("mlp_bias")
-    if (moe := table.get("moe")) and kind == "qwen2_moe":  # The shared expert has a gate.
+    moe = table.get("moe")
+    if moe and kind == "qwen2_moe":  # The shared expert has a gate.
         total += hidden * (1 - moe["dense_layers"] / table["layers"])
     if moe and kind == "gpt_oss":  # Attention sinks, and biases of the experts and the router.
         total += heads + moe["experts"] * (2 * ffn + hidden + 1)

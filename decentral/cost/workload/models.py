@@ -77,11 +77,17 @@ def _split(layers: Sequence[StageWorkload], count: int) -> tuple[StageWorkload, 
             "name a deeper model."
         )
         raise Conflict("model", message)
-    table = np.array(layers, float)
-    table[:, 0] /= table[:, 0].sum()
-    table[-1, 2] = 0
-    groups = (group.T.tolist() for group in np.array_split(table, count))
-    return tuple(StageWorkload(sum(shares), sum(sizes), outputs[-1]) for shares, sizes, outputs in groups)
+    flops, parameters, output_bytes = np.array(layers, float).T
+    shares = flops / flops.sum()
+    output_bytes[-1] = 0
+    return tuple(
+        StageWorkload(
+            share=sum(shares[group].tolist()),
+            parameters=sum(parameters[group].tolist()),
+            output_bytes=float(output_bytes[group[-1]]),
+        )
+        for group in np.array_split(np.arange(len(layers)), count)
+    )
 
 
 class MatrixProduct(NamedTuple):
@@ -250,24 +256,27 @@ class Transformer:
 
     def attention_linears(self) -> list[MatrixProduct]:
         """Return the linear layers of one attention block: the query, key, value and output projections."""
-        h, a = self.hidden, self.heads
-        output = MatrixProduct("attention output", a * self.value_dim, h, "inputs")
+        hidden = self.hidden
+        heads = self.heads
+        output = MatrixProduct("attention output", heads * self.value_dim, hidden, "inputs")
         if self.latent is None:
             return [
                 MatrixProduct(
-                    "query, key, value", h, (a + 2 * self.kv) * self.query_dim, "outputs", merged=3
+                    "query, key, value", hidden, (heads + 2 * self.kv) * self.query_dim, "outputs", merged=3
                 ),
                 output,
             ]
-        low = self.latent
-        queries = a * (low.nope_dim + low.rope_dim)
+        latent = self.latent
+        queries = heads * (latent.nope_dim + latent.rope_dim)
         # With rank 0, the queries are projected directly from the residual stream.
-        rank = np.where(np.asarray(low.query_rank) > 0, low.query_rank, h)
+        rank = np.where(np.asarray(latent.query_rank) > 0, latent.query_rank, hidden)
         return [
-            MatrixProduct("query down", h, low.query_rank, ""),
+            MatrixProduct("query down", hidden, latent.query_rank, ""),
             MatrixProduct("query up", rank, queries, "outputs"),
-            MatrixProduct("key, value down", h, low.kv_rank + low.rope_dim, ""),
-            MatrixProduct("key, value up", low.kv_rank, a * (low.nope_dim + low.value_dim), "outputs"),
+            MatrixProduct("key, value down", hidden, latent.kv_rank + latent.rope_dim, ""),
+            MatrixProduct(
+                "key, value up", latent.kv_rank, heads * (latent.nope_dim + latent.value_dim), "outputs"
+            ),
             output,
         ]
 
@@ -349,7 +358,7 @@ class Transformer:
     def layer_parameters(self) -> Any:
         """The number of parameters in all layers and the final norm, without embeddings."""
         total = sum(
-            np.asarray(count, float) * sum(one.parameters for one in linears)
+            np.asarray(count, float) * sum(linear.parameters for linear in linears)
             for count, linears in self.kinds()
         )
         vectors = 2.0 * self.hidden if self.vector_parameters is None else self.vector_parameters
@@ -390,7 +399,8 @@ class Transformer:
     def linear_flops(self) -> Any:
         """The FLOPs per token that the linear layers of all transformer blocks need in the forward pass."""
         return sum(
-            np.asarray(count, float) * sum(one.flops for one in linears) for count, linears in self.kinds()
+            np.asarray(count, float) * sum(linear.flops for linear in linears)
+            for count, linears in self.kinds()
         )
 
     def core_flops(self, *, full: bool) -> Any:
@@ -402,13 +412,13 @@ class Transformer:
             full: Whether to also count the positions that the causal mask or the sliding window excludes.
         """
         tokens = np.asarray(self.sequence, float)
-        seen = tokens if full or not self.causal else tokens / 2
+        attended = tokens if full or not self.causal else tokens / 2
         if self.window is not None and not full:
-            back = np.minimum(np.asarray(self.window, float), tokens)
+            window = np.minimum(np.asarray(self.window, float), tokens)
             # The first tokens of a sequence have fewer predecessors than the window holds.
-            fewer = back / (2 * tokens) if self.causal else 0.0
-            seen = (1 - self.windowed) * seen + self.windowed * back * (1 - fewer)
-        return 2.0 * self.layers * seen * self.heads * (self.query_dim + self.value_dim)
+            missing_share = window / (2 * tokens) if self.causal else 0.0
+            attended = (1 - self.windowed) * attended + self.windowed * window * (1 - missing_share)
+        return 2.0 * self.layers * attended * self.heads * (self.query_dim + self.value_dim)
 
     @property
     def forward_flops(self) -> Any:
@@ -480,11 +490,9 @@ class _Network:
     @property
     def gradient_flops(self) -> Any:
         """The FLOPs that the forward and the backward pass require for one sample."""
-        return (
-            3 * self.forward_flops
-            if self.backward_flops is None
-            else self.forward_flops + self.backward_flops
-        )
+        if self.backward_flops is None:
+            return 3 * self.forward_flops
+        return self.forward_flops + self.backward_flops
 
     @property
     def activation_bytes(self) -> Any:
@@ -526,27 +534,35 @@ class ResNet(_Network):
         """Return ``(input channels, output channels, kernel size, output height)`` for every convolution."""
         kind, groups = RESNETS[self.depth]
         side = self.side // 4
-        found, channels = [(3, 64, 7, self.side // 2)], 64
+        shapes = [(3, 64, 7, self.side // 2)]
+        channels = 64
         for group, blocks in enumerate(groups):
             width = 64 << group
-            out = 4 * width if kind == "bottleneck" else width
+            outputs = 4 * width if kind == "bottleneck" else width
             for block in range(blocks):
-                before = side
-                side = side // 2 if group and block == 0 else side
+                input_side = side
+                if group and block == 0:
+                    side //= 2
                 if kind == "bottleneck":
-                    found += [(channels, width, 1, before), (width, width, 3, side), (width, out, 1, side)]
+                    shapes += [
+                        (channels, width, 1, input_side),
+                        (width, width, 3, side),
+                        (width, outputs, 1, side),
+                    ]
                 else:
-                    found += [(channels, width, 3, side), (width, width, 3, side)]
-                if channels != out:
-                    found.append((channels, out, 1, side))
-                channels = out
-        return found
+                    shapes += [(channels, width, 3, side), (width, width, 3, side)]
+                if channels != outputs:
+                    shapes.append((channels, outputs, 1, side))
+                channels = outputs
+        return shapes
 
     @property
     def parameters(self) -> float:
         """The number of parameters, including batch norms and the last layer's bias. ResNet-50 has 25.6 million."""
         convolutions = self.convolutions()
-        weights = sum(i * o * k * k + 2 * o for i, o, k, _ in convolutions)
+        weights = sum(
+            inputs * outputs * kernel * kernel + 2 * outputs for inputs, outputs, kernel, _ in convolutions
+        )
         return float(weights + (convolutions[-1][1] + 1) * self.classes)
 
     @property
@@ -585,7 +601,7 @@ class ResNet(_Network):
 
         It counts writing, normalizing and reading the 16-bit output of each convolution.
         """
-        return sum(2.0 * 3 * o * side * side for _, o, _, side in self.convolutions())
+        return sum(2.0 * 3 * outputs * side * side for _, outputs, _, side in self.convolutions())
 
 
 @dataclass(frozen=True)
