@@ -11,6 +11,12 @@ from decentral.analysis.statistics import (
 from decentral.analysis.tables import comparison_table, format_interval
 
 __all__ = [
-    "Paired", "comparison_table", "final_metrics", "format_interval", "mean_interval", "paired", "time_to_target",
+    "Paired",
+    "comparison_table",
+    "final_metrics",
+    "format_interval",
+    "mean_interval",
+    "paired",
+    "time_to_target",
     "time_to_target_summary",
-]  # fmt: skip
+]

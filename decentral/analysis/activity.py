@@ -13,8 +13,18 @@ from enum import IntEnum
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import ArrayLike
 
-from decentral.analysis.events import Slots, members, require_one_replica, slots_of, spans_s, where
+from decentral.analysis.events import (
+    Slots,
+    events_of,
+    members,
+    require_one_replica,
+    slots_of,
+    sort_keys,
+    spans_s,
+    where,
+)
 from decentral.analysis.pipeline import delays
 from decentral.compiling import njit
 from decentral.errors import Conflict, check_integer
@@ -136,242 +146,260 @@ def activity(trace: Trace) -> Activity:
         InvalidInput: The trace has several replicas, or an event uses a gradient or message that no earlier event started.
     """
     slots = slots_of(trace)
-    pairs = _joined([*_instant_messages(trace, slots), _messages_in_slots(trace, slots)])
-    between_passes = where(trace, lambda op: op.kind and op.computes)[pairs.event]
-    mixed, together = _group_messages(trace)
+    direct_messages = _joined([*_instant_messages(trace, slots), _messages_in_slots(trace, slots)])
+    between_passes = where(trace, lambda op: op.kind and op.computes)[direct_messages.event]
+    mixing_messages, group_operations = _group_messages(trace)
     return Activity(
-        compute=_joined([*_computations(trace, slots), _gradients_of_groups(trace, slots)]),
-        communication=_joined([pairs.where(~between_passes), together]),
-        messages=_joined([pairs, mixed]),
+        compute=_joined(
+            [
+                _timed_computations(trace),
+                _started_computations(trace, slots),
+                _gradients_of_groups(trace, slots),
+            ]
+        ),
+        communication=_joined([direct_messages.where(~between_passes), group_operations]),
+        messages=_joined([direct_messages, mixing_messages]),
     )
 
 
-def _joined(parts: Sequence[Sequence]) -> Intervals:
-    """Concatenate several tables of time intervals into one :class:`Intervals`.
+def _intervals(
+    worker: ArrayLike,
+    start_s: ArrayLike,
+    end_s: ArrayLike,
+    event: ArrayLike,
+    outcome: ArrayLike = Outcome.DONE,
+    sender: ArrayLike = UNKNOWN,
+    receiver: ArrayLike = UNKNOWN,
+) -> Intervals:
+    """Make a table of intervals from columns that broadcast together."""
+    return Intervals(*np.broadcast_arrays(worker, start_s, end_s, event, outcome, sender, receiver))
 
-    Args:
-        parts: The tables. Each is a tuple ``(worker, start_s, end_s, event, outcome, sender, receiver)`` of arrays with one entry
-            per interval. A scalar may replace an array of equal values. ``sender`` and ``receiver`` may be left out, and are then
-            filled with :data:`UNKNOWN`.
-    """
-    kinds = (np.int64, np.float64, np.float64, np.int64, np.int8, np.int64, np.int64)
-    whole = [np.broadcast_arrays(*part, *[UNKNOWN] * (len(kinds) - len(part))) for part in parts]
-    columns = zip(kinds, zip(*whole, strict=True), strict=True)
-    return Intervals(*(np.concatenate(column).astype(kind) for kind, column in columns))
+
+def _joined(parts: Sequence[Intervals]) -> Intervals:
+    """Concatenate tables of intervals, and convert the columns to their documented dtypes."""
+    dtypes = (np.int64, np.float64, np.float64, np.int64, np.int8, np.int64, np.int64)
+    columns = (np.concatenate(pieces) for pieces in zip(*parts, strict=True))
+    return Intervals(*(column.astype(dtype) for column, dtype in zip(columns, dtypes, strict=True)))
 
 
-def _group_messages(trace: Trace) -> tuple[tuple, tuple]:
-    """Find when the workers communicated in the all-reduces and mixing steps (synchronous gossip rounds) of a run.
-
-    Returns:
-        Two tables of time intervals. Each is a tuple of columns, in the order of the fields of :class:`Intervals`.
-
-        - The first table lists the messages of the mixing steps, with their senders and receivers.
-        - The second table lists when each worker was busy. It has one interval for every all-reduce or mixing step in which the
-          worker took part.
-    """
+def _group_messages(trace: Trace) -> tuple[Intervals, Intervals]:
+    """Return the messages of mixing steps, and one interval per group operation and participant."""
     start_s, end_s = spans_s(trace)
-    mixes = where(trace, lambda op: op.pattern == MIX.pattern)
-    rows = np.flatnonzero(where(trace, lambda op: op.is_group))
-    if trace.messages_of_events[mixes].sum() > MOST_INSTANTANEOUS:
-        rows = rows[~mixes[rows] | (start_s[rows] < end_s[rows])]
-    event, entry = members(trace, rows)
-    sender, receiver = (ends[entry].astype(np.int64) for ends in (trace.groups.sender, trace.groups.receiver))
-    away = mixes[event] & (receiver >= 0) & (receiver != sender)
-    busy = np.append(sender[away | ~mixes[event]], receiver[away])
-    keys = np.append(event[away | ~mixes[event]], event[away]) * trace.n_workers + busy
-    taking_part, worker = np.divmod(np.unique(keys), trace.n_workers)
-    event, sender, receiver = event[away], sender[away], receiver[away]
 
     def span_s(events: np.ndarray, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         lead_s = _lead_s(trace, events, workers)
         return np.maximum(start_s[events] - lead_s, 0), np.maximum(end_s[events] - lead_s, 0)
 
-    return (
-        (sender, *span_s(event, receiver), event, Outcome.DONE, sender, receiver),
-        (worker, *span_s(taking_part, worker), taking_part, Outcome.DONE),
-    )
+    is_mix = where(trace, lambda op: op.pattern == MIX.pattern)
+    is_listed = where(trace, lambda op: op.is_group)
+    if trace.messages_of_events[is_mix].sum() > MOST_INSTANTANEOUS:
+        is_listed &= ~is_mix | (start_s < end_s)
+    event, entry = members(trace, np.flatnonzero(is_listed))
+    sender = trace.groups.sender[entry].astype(np.int64)
+    receiver = trace.groups.receiver[entry].astype(np.int64)
+    is_message = is_mix[event] & (receiver >= 0) & (receiver != sender)
+
+    # The participants are both ends of a mixing step's messages, and all senders of an all-reduce.
+    sender_keys = (event * trace.n_workers + sender)[is_message | ~is_mix[event]]
+    receiver_keys = (event * trace.n_workers + receiver)[is_message]
+    operation, participant = np.divmod(np.union1d(sender_keys, receiver_keys), trace.n_workers)
+    operations = _intervals(participant, *span_s(operation, participant), operation)
+
+    event = event[is_message]
+    sender = sender[is_message]
+    receiver = receiver[is_message]
+    messages = _intervals(sender, *span_s(event, receiver), event, sender=sender, receiver=receiver)
+    return messages, operations
 
 
 def _lead_s(trace: Trace, events: np.ndarray, workers: np.ndarray) -> np.ndarray:
-    """Return how long before the last worker each of ``workers`` finished the mixing steps of the round of its event."""
+    """Return how long before the last worker each worker finished its event's round of mixing."""
     mixes = np.flatnonzero(where(trace, lambda op: op.pattern == MIX.pattern))
     computations = np.flatnonzero(where(trace, lambda op: op.computes and not op.closes_slots))
     if not (mixes.size and computations.size):
         return np.zeros(len(events))
     # A worker has finished mixing when it begins its next computation.
-    keys = np.sort(trace.operands[computations, 0].astype(np.int64) * len(trace) + computations)
-    position = np.searchsorted(keys, workers * len(trace) + events).clip(max=len(keys) - 1)
+    keys = np.sort(sort_keys(trace, trace.operands[computations, 0], computations))
+    position = np.searchsorted(keys, sort_keys(trace, workers, events)).clip(max=len(keys) - 1)
     owner, following = np.divmod(keys[position], len(trace))
     last_mix = mixes[np.searchsorted(mixes, following) - 1]
     lead_s = trace.time_s[last_mix] - spans_s(trace)[0][following]
     return np.where((owner == workers) & (following > events) & (lead_s > 1e-9), lead_s, 0.0)
 
 
-def _computations(trace: Trace, slots: Slots) -> Iterator[tuple]:
-    """Find the time intervals in which the workers of a run were computing.
-
-    Gradients that are summed in an all-reduce are not included, because :func:`_gradients_of_groups` handles them.
-
-    Yields:
-        Tables of intervals, which the caller concatenates. Each is a tuple of arrays ``(worker, start_s, end_s, event,
-        outcome)``, with the same meanings as the fields of :class:`Intervals`.
-    """
-    worker, horizon_s = trace.operands[:, 0], trace.horizon_s
+def _timed_computations(trace: Trace) -> Intervals:
+    """Return the computations whose events record their duration."""
+    events = np.flatnonzero(where(trace, lambda op: op.computes in ("before", "after")))
     start_s, end_s = spans_s(trace)
-    rows = np.flatnonzero(where(trace, lambda op: op.computes in ("before", "after")))
-    outcomes = np.where(end_s > horizon_s, Outcome.IN_PROGRESS, Outcome.DONE)
-    yield worker[rows], start_s[rows], np.minimum(end_s, horizon_s)[rows], rows, outcomes[rows]
-
-    # Among the gradients with a start event, add those that were never applied, and the computation before an OPU request.
-    asked_s = _asked_s(trace)
-    begun = where(trace, lambda op: op.computes == "until used")[slots.put]
-    _, put, _, used, reads = slots.where(begun & (~slots.reads | np.isfinite(asked_s[slots.put])))
-    until_s = np.minimum(np.where(used < 0, horizon_s, trace.actual_time_s[used]), asked_s[put])
-    outcome = np.select([reads, used < 0], [Outcome.DONE, Outcome.IN_PROGRESS], Outcome.LOST)
-    yield worker[put], trace.actual_time_s[put], until_s, np.where(used < 0, put, used), outcome
+    outcome = np.where(end_s[events] > trace.horizon_s, Outcome.IN_PROGRESS, Outcome.DONE)
+    until_s = np.minimum(end_s[events], trace.horizon_s)
+    return _intervals(trace.operands[events, 0], start_s[events], until_s, events, outcome)
 
 
-def _asked_s(trace: Trace) -> np.ndarray:
-    """Return the time at which each gradient computation sent its request to an optical processing unit.
-
-    The result is float64 of shape ``(events,)``. If event k starts a gradient that sends a request, entry k is the time of that
-    request in seconds. All other entries are infinite.
-    """
-    asked_s = np.full(len(trace), np.inf)
-    requests, starts = (
-        np.flatnonzero(where(trace, lambda op, n=one.name: op.name == n)) for one in (REQUEST, GRADIENT_START)
+def _started_computations(trace: Trace, slots: Slots) -> Intervals:
+    """Return the gradients that were started but not applied, and the work before OPU requests."""
+    request_s = _request_times_s(trace)
+    is_gradient = where(trace, lambda op: op.computes == "until used")[slots.put]
+    has_request = np.isfinite(request_s[slots.put])
+    slots = slots.where(is_gradient & (~slots.reads | has_request))
+    is_running = slots.used < 0
+    end_s = np.where(is_running, trace.horizon_s, trace.actual_time_s[slots.used])
+    return _intervals(
+        worker=trace.operands[slots.put, 0],
+        start_s=trace.actual_time_s[slots.put],
+        end_s=np.minimum(end_s, request_s[slots.put]),
+        event=np.where(is_running, slots.put, slots.used),
+        outcome=np.select([slots.reads, is_running], [Outcome.DONE, Outcome.IN_PROGRESS], Outcome.LOST),
     )
-    if requests.size and starts.size:
-        worker = trace.operands[:, 0].astype(np.int64)
-        starts = starts[np.argsort(worker[starts], kind="stable")]
-        keys = worker * len(trace) + np.arange(len(trace))
-        last = starts[np.searchsorted(keys[starts], keys[requests]) - 1]
-        sent_s = spans_s(trace)[0][requests]
-        # A request sent before the latest start belongs to a gradient that a crash ended. The 0.5 ns allow for rounding.
-        mine = (worker[last] == worker[requests]) & (sent_s + 5e-10 >= trace.actual_time_s[last])
-        np.minimum.at(asked_s, last[mine], np.maximum(sent_s, trace.actual_time_s[last])[mine])
-    return asked_s
 
 
-def _gradients_of_groups(trace: Trace, slots: Slots) -> tuple:
-    """Reconstruct when each worker computed the gradients that it contributed to an all-reduce.
+def _request_times_s(trace: Trace) -> np.ndarray:
+    """Return when the gradient that each event starts sent its first OPU request, or infinity."""
+    request_s = np.full(len(trace), np.inf)
+    requests = events_of(trace, REQUEST)
+    starts = events_of(trace, GRADIENT_START)
+    if not (requests.size and starts.size):
+        return request_s
+    worker = trace.operands[:, 0]
+    starts = starts[np.argsort(worker[starts], kind="stable")]
+    keys = sort_keys(trace, worker, np.arange(len(trace)))
+    latest_start = starts[np.searchsorted(keys[starts], keys[requests]) - 1]
+    started_s = trace.actual_time_s[latest_start]
+    sent_s = spans_s(trace)[0][requests]
+    # A request sent before the latest start belongs to a gradient that a crash ended. 0.5 ns allow for rounding.
+    matches = (worker[latest_start] == worker[requests]) & (sent_s + 5e-10 >= started_s)
+    np.minimum.at(request_s, latest_start[matches], np.maximum(sent_s, started_s)[matches])
+    return request_s
 
-    The trace stores only how long these computations took. Their start times are inferred from the times of the earlier events.
 
-    Returns:
-        The columns ``(worker, start_s, end_s, event, outcome)`` of an :class:`Intervals` table, with one interval per all-reduce
-        and worker. ``event`` is the index of the all-reduce in ``trace``.
-    """
-    rows = np.flatnonzero(where(trace, lambda op: op.is_reduction))
-    event, entry = members(trace, rows)
-    key, which = np.unique(event * trace.n_workers + trace.groups.sender[entry], return_inverse=True)
-    seconds = np.bincount(which, trace.groups.duration_s[entry], key.size)
-    event, worker = np.divmod(key, trace.n_workers)
-    end_s = trace.actual_time_s[event]
-    before_s = np.concatenate([[0.0], trace.actual_time_s[rows]])
-    start_s = np.maximum(np.minimum(before_s[np.searchsorted(rows, event)], end_s - seconds), 0)
-    start_s = np.where(seconds > 0, start_s, end_s)
-    load = _read_at(trace, slots)[event]
-    if (delayed := load < event).any():  # The check avoids an unnecessary numba compilation.
-        load = load[delayed]
-        bounds_s = before_s[np.searchsorted(rows, load)], trace.actual_time_s[load]
-        start_s[delayed] = _one_after_another(worker[delayed], seconds[delayed], *bounds_s, trace.n_workers)
-    return worker, start_s, start_s + seconds, event, Outcome.DONE
+def _gradients_of_groups(trace: Trace, slots: Slots) -> Intervals:
+    """Infer when each worker computed its gradients for each all-reduce, sorted by all-reduce."""
+    reductions = np.flatnonzero(where(trace, lambda op: op.is_reduction))
+    boundaries_s = np.concatenate([[0.0], trace.actual_time_s[reductions]])
+
+    def previous_reduction_s(events: np.ndarray) -> np.ndarray:
+        return boundaries_s[np.searchsorted(reductions, events)]
+
+    # All gradients of one worker in one all-reduce form one interval.
+    event, entry = members(trace, reductions)
+    keys, interval = np.unique(event * trace.n_workers + trace.groups.sender[entry], return_inverse=True)
+    duration_s = np.bincount(interval, trace.groups.duration_s[entry], keys.size)
+    event, worker = np.divmod(keys, trace.n_workers)
+
+    reduced_s = trace.actual_time_s[event]
+    start_s = np.maximum(np.minimum(previous_reduction_s(event), reduced_s - duration_s), 0)
+    start_s = np.where(duration_s > 0, start_s, reduced_s)
+
+    read_event = _read_at(trace, slots)[event]
+    overlaps = read_event < event
+    if overlaps.any():  # The check avoids an unnecessary numba compilation.
+        earliest_s = previous_reduction_s(read_event[overlaps])
+        latest_s = trace.actual_time_s[read_event[overlaps]]
+        start_s[overlaps] = _one_after_another(
+            worker[overlaps], duration_s[overlaps], earliest_s, latest_s, trace.n_workers
+        )
+    return _intervals(worker, start_s, start_s + duration_s, event)
 
 
 @njit
 def _one_after_another(worker, seconds, earliest_s, latest_s, n):
-    """Return the start time of each task, assuming that every worker runs its tasks back to back.
-
-    Task k takes ``seconds[k]`` on the worker ``worker[k]``. Its start is clipped to ``[earliest_s[k], latest_s[k]]``.
-    """
-    free_s, start_s = np.zeros(n), np.empty(worker.size)
-    for k in range(worker.size):
-        start_s[k] = min(max(free_s[worker[k]], earliest_s[k]), latest_s[k])
-        free_s[worker[k]] = start_s[k] + seconds[k]
+    """Return the starts of tasks that each worker runs back to back, clipped to their bounds."""
+    free_s = np.zeros(n)
+    start_s = np.empty(worker.size)
+    for task in range(worker.size):
+        start_s[task] = min(max(free_s[worker[task]], earliest_s[task]), latest_s[task])
+        free_s[worker[task]] = start_s[task] + seconds[task]
     return start_s
 
 
 def _messages_in_slots(trace: Trace, slots: Slots) -> Intervals:
-    """Return the time interval during which each message of a run was in flight.
+    """Return the messages that are sent at one event and received at a later one."""
+    slots, sender_place, receiver_place = _message_slots(trace, slots)
+    is_taken = slots.used >= 0
+    sender = np.where(sender_place >= 0, trace.operands[slots.put, sender_place], sender_place)
+    receiver = np.where(receiver_place >= 0, trace.operands[slots.put, receiver_place], receiver_place)
+    receiver = np.where((receiver == UNKNOWN) & is_taken, trace.operands[slots.used, 0], receiver)
+    is_delivered = slots.reads & (sender != receiver)  # Push-sum returns a lost message to its sender.
+    departure_s, arrival_s = _transit_s(trace, slots)
+    messages = Intervals(
+        # If the sending op names the receiver, the receiver is the one that waits for the message.
+        worker=np.where(receiver_place >= 0, receiver, sender),
+        start_s=np.minimum(departure_s, arrival_s),
+        end_s=arrival_s,
+        event=np.where(is_taken, slots.used, slots.put),
+        outcome=np.select([~is_taken, is_delivered], [Outcome.IN_PROGRESS, Outcome.DONE], Outcome.LOST),
+        sender=sender,
+        receiver=receiver,
+    )
+    # The last stage of a pipeline neither sends the error to itself, nor loses it when it frees the slot.
+    stays_in_stage = where(trace, lambda op: op.kind)[slots.put] & is_taken & ~is_delivered
+    return messages.where((departure_s <= trace.horizon_s) & ~stays_in_stage)
 
-    This function covers the messages that are sent at one event and received at a later one. Messages that are sent and received
-    within a single event are covered by :func:`_instant_messages`.
+
+def _message_slots(trace: Trace, slots: Slots) -> tuple[Slots, np.ndarray, np.ndarray]:
+    """Select the slots of messages, with the operand places of their senders and receivers.
+
+    A negative place is ``SERVER`` or ``UNKNOWN``.
     """
-    ends = np.full((len(trace.ops), trace.operands.shape[1], 2), UNKNOWN - 1)
+    places = np.full((len(trace.ops), trace.operands.shape[1], 2), UNKNOWN)
     for code, op in enumerate(trace.ops):
         for message in op.sends:
             if message.slot >= 0:
-                ends[code, message.slot] = message[:2]
-    slots = slots.where(ends[trace.op[slots.put], slots.place, 0] >= SERVER)
-    taken = slots.used >= 0
-    places = ends[trace.op[slots.put], slots.place].T
-    sender, receiver = (np.where(place >= 0, trace.operands[slots.put, place], place) for place in places)
-    receiver = np.where((receiver == UNKNOWN) & taken, trace.operands[slots.used, 0], receiver)
-    comes_back = sender == receiver  # Push-sum returns a lost message to its sender.
+                places[code, message.slot] = (message.sender, message.receiver)
+    sender_place, receiver_place = places[trace.op[slots.put], slots.place].T
+    is_message = sender_place != UNKNOWN
+    return slots.where(is_message), sender_place[is_message], receiver_place[is_message]
+
+
+def _transit_s(trace: Trace, slots: Slots) -> tuple[np.ndarray, np.ndarray]:
+    """Return when the message in each slot left and when it arrived."""
     start_s, end_s = spans_s(trace)
-    computes = where(trace, lambda op: op.computes)
-    # The arrival of a message between pipeline stages is not recorded. Its interval therefore runs from the end of the sender's
-    # forward or backward pass to the start of the receiver's pass that uses the message.
-    arrives_s = np.where(taken, np.where(computes, start_s, trace.actual_time_s)[slots.used], trace.horizon_s)
+    is_taken = slots.used >= 0
+    # Arrivals at pipeline stages are not recorded, so the start of the pass that uses the message stands in.
+    taken_s = np.where(where(trace, lambda op: op.computes), start_s, trace.actual_time_s)
+    arrival_s = np.where(is_taken, taken_s[slots.used], trace.horizon_s)
     # The duration of the receiving event is the transit time. The time at which a message was lost is unknown.
-    has_duration = taken & ~(computes | where(trace, lambda op: op.discards))[slots.used]
-    left_s = np.where(has_duration, start_s[slots.used], end_s[slots.put])
-    outcome = np.select(
-        [~taken, slots.reads & ~comes_back], [Outcome.IN_PROGRESS, Outcome.DONE], Outcome.LOST
-    )
-    # If the sending op names the receiver, the receiver is the one that waits for the message.
-    busy = np.where(places[1] >= 0, receiver, sender)
-    event = np.where(taken, slots.used, slots.put)
-    sent = Intervals(busy, np.minimum(left_s, arrives_s), arrives_s, event, outcome, sender, receiver)
-    # The last stage of a pipeline neither sends the error to itself, nor loses it when it frees the slot. A message that is
-    # still being computed at the end of the run has not been sent.
-    in_pipeline = where(trace, lambda op: op.kind)[slots.put]
-    return sent.where((left_s <= trace.horizon_s) & ~(in_pipeline & taken & (comes_back | ~slots.reads)))
+    has_duration = is_taken & ~where(trace, lambda op: op.computes or op.discards)[slots.used]
+    departure_s = np.where(has_duration, start_s[slots.used], end_s[slots.put])
+    return departure_s, arrival_s
 
 
-def _instant_messages(trace: Trace, slots: Slots) -> Iterator[tuple]:
-    """Yield the time intervals of the messages that are sent and received within a single event, such as an exchange.
-
-    Each item is a tuple with the columns of :class:`Intervals`.
-    """
+def _instant_messages(trace: Trace, slots: Slots) -> Iterator[Intervals]:
+    """Yield the messages that are sent and received within one event, such as an exchange."""
     start_s, end_s = spans_s(trace)
     # A worker that pulls parameters waits until its computation starts.
-    until_s = trace.actual_time_s.copy()
-    computed = slots.where(where(trace, lambda op: op.computes)[slots.used] & (slots.used >= 0))
-    until_s[computed.put] = np.maximum(start_s[computed.used], trace.actual_time_s[computed.put])
+    pulled_s = trace.actual_time_s.copy()
+    pulls = slots.where(where(trace, lambda op: op.computes)[slots.used] & (slots.used >= 0))
+    pulled_s[pulls.put] = np.maximum(start_s[pulls.used], trace.actual_time_s[pulls.put])
     for code, op in enumerate(trace.ops):
-        rows = np.flatnonzero(trace.op == code)
+        events = np.flatnonzero(trace.op == code)
         for message in op.sends:
             if message.slot >= 0:
                 continue
-            sender, receiver = (
-                trace.workers_at(rows, place) if place >= 0 else np.full(rows.size, place)
-                for place in message[:2]
-            )
-            span = start_s[rows], end_s[rows]
-            if (
-                op.computes
-            ):  # Its input arrives when the computation starts, and its output leaves when it ends.
-                span = (span[message.receiver < 0],) * 2
+            sender = _nodes_at(trace, events, message.sender)
+            receiver = _nodes_at(trace, events, message.receiver)
+            is_upload = message.receiver < 0
+            if op.computes:
+                # The input arrives when the computation starts, and the output leaves when it ends.
+                instant_s = end_s[events] if is_upload else start_s[events]
+                span_s = (instant_s, instant_s)
             elif op.opens_slots:
-                span = trace.actual_time_s[rows], until_s[rows]
-            yield sender if message.receiver < 0 else receiver, *span, rows, Outcome.DONE, sender, receiver
+                span_s = (trace.actual_time_s[events], pulled_s[events])
+            else:
+                span_s = (start_s[events], end_s[events])
+            worker = sender if is_upload else receiver
+            yield _intervals(worker, *span_s, events, sender=sender, receiver=receiver)
+
+
+def _nodes_at(trace: Trace, events: np.ndarray, place: int) -> np.ndarray:
+    """Return the workers at an operand place, or the place itself if it is ``SERVER`` or ``UNKNOWN``."""
+    return trace.workers_at(events, place) if place >= 0 else np.full(events.size, place)
 
 
 class Served(NamedTuple):
-    """The requests at the optical processing units (OPUs) in a trace, sorted by OPU and then by arrival.
+    """The requests at optical processing units (OPUs), sorted by OPU and by their arrival ``asked_s``.
 
-    All attributes are arrays of shape ``(requests,)``.
-
-    Attributes:
-        event: The index of the ``request`` event, int64.
-        unit: The index of the OPU, int64.
-        worker: The worker that sent the request, int64.
-        asked_s: The arrival time of the request in seconds, float64.
-        start_s: The time at which the OPU starts to process the request, or infinity if that time is unknown, float64.
-        end_s: The time at which the OPU finished the request, or infinity if that is after the end of the run, float64.
+    ``start_s`` and ``end_s`` bound the service, and are infinite if they are unknown at the end of the run.
     """
 
     event: np.ndarray
@@ -383,34 +411,43 @@ class Served(NamedTuple):
 
 
 def served(trace: Trace) -> Served:
-    """Return the times at which each request to an optical processing unit (OPU) arrived, started and finished.
-
-    Each OPU serves its requests in the order of their arrival.
-
-    Raises:
-        InvalidInput: The trace has several replicas, or an OPU serves more requests than it has received.
-    """
+    """Return when each request to an OPU arrived, started and finished."""
     require_one_replica(trace)
-    requests, serves = (
-        np.flatnonzero(where(trace, lambda op, n=one.name: op.name == n)) for one in (REQUEST, SERVE)
+    requests = events_of(trace, REQUEST)
+    serves = events_of(trace, SERVE)
+    empty = Served(*np.zeros((3, 0), np.int64), *np.zeros((3, 0)))
+    # The slice allows for a trace whose events have only one operand.
+    units = np.unique(trace.operands[np.append(requests, serves), 1:2])
+    parts = [_served_by(trace, unit, requests, serves) for unit in units]
+    return Served(*(np.concatenate(column) for column in zip(empty, *parts, strict=True)))
+
+
+def _served_by(trace: Trace, unit: int, requests: np.ndarray, serves: np.ndarray) -> Served:
+    """Match one OPU's ``request`` and ``serve`` events in their order."""
+    requests = requests[trace.operands[requests, 1] == unit]
+    serves = serves[trace.operands[serves, 1] == unit]
+    finished = serves.size
+    if finished > requests.size:
+        raise Conflict(
+            "trace",
+            f"In this trace, optical processing unit {unit} completes {finished} requests, but receives only "
+            f"{requests.size}. Each 'serve' event needs an earlier 'request' event at the same unit.",
+        )
+    event_start_s, event_end_s = spans_s(trace)
+    unknown_s = np.full(requests.size - finished, np.inf)
+    start_s = np.append(event_start_s[serves], unknown_s)
+    end_s = np.append(event_end_s[serves], unknown_s)
+    if finished < requests.size:  # The next request is being served.
+        start_s[finished] = end_s[finished - 1] if finished else 0.0
+    asked_s = trace.actual_time_s[requests]
+    return Served(
+        event=requests,
+        unit=np.full(requests.size, unit),
+        worker=trace.operands[requests, 0],
+        asked_s=asked_s,
+        start_s=np.maximum(start_s, asked_s),
+        end_s=end_s,
     )
-    parts = [(*np.zeros((3, 0), np.int64), *np.zeros((3, 0)))]
-    for unit in np.unique(trace.operands[np.append(requests, serves), 1:2]):
-        came, done = (events[trace.operands[events, 1] == unit] for events in (requests, serves))
-        if done.size > came.size:
-            raise Conflict(
-                "trace",
-                f"In this trace, optical processing unit {unit} completes {done.size} requests, but receives only {came.size}. "
-                "Each 'serve' event needs an earlier 'request' event at the same unit.",
-            )
-        asked_s = trace.actual_time_s[came]
-        start_s, end_s = np.full((2, came.size), np.inf)
-        start_s[: done.size], end_s[: done.size] = (column[done] for column in spans_s(trace))
-        if done.size < came.size:  # The next request is being served.
-            start_s[done.size] = end_s[done.size - 1] if done.size else 0.0
-        indices = came, np.full(came.size, unit), trace.operands[came, 0]
-        parts.append((*indices, asked_s, np.maximum(start_s, asked_s), end_s))
-    return Served(*map(np.concatenate, zip(*parts, strict=True)))
 
 
 # -- utilization, staleness and traffic --------------------------------------------------------------------------------
@@ -452,14 +489,14 @@ def utilization(trace: Trace, done: Activity | None = None) -> Utilization:
     done = done or activity(trace)
 
     def covered_s(*parts: Intervals) -> np.ndarray:
-        whole = _joined(parts)
-        worker, start_s, end_s, *_ = whole.where(np.argsort(whole.start_s, kind="stable"))
-        end_s = np.minimum(end_s, trace.horizon_s)
-        begin_s = without_overlap(worker, start_s, end_s, trace.n_workers)
-        return np.bincount(worker, end_s - begin_s, trace.n_workers)
+        intervals = _joined(parts)
+        intervals = intervals.where(np.argsort(intervals.start_s, kind="stable"))
+        end_s = np.minimum(intervals.end_s, trace.horizon_s)
+        start_s = without_overlap(intervals.worker, intervals.start_s, end_s, trace.n_workers)
+        return np.bincount(intervals.worker, end_s - start_s, trace.n_workers)
 
-    busy = covered_s(done.compute, done.communication) / (trace.horizon_s or 1.0)
-    idle_share = np.round(np.maximum(1 - busy, 0), 12)
+    busy_share = covered_s(done.compute, done.communication) / (trace.horizon_s or 1.0)
+    idle_share = np.round(np.maximum(1 - busy_share, 0), 12)
     return Utilization(covered_s(done.compute), covered_s(done.communication), idle_share, trace.horizon_s)
 
 
@@ -496,7 +533,9 @@ def throughput(trace: Trace, cycle: int = 1) -> Throughput:
     require_one_replica(trace)
     events = np.flatnonzero(trace.gradients_of_events)
     events = events[len(events) // 3 :]
-    events = events[: (len(events) - 1) // check_integer("cycle", cycle) * cycle + 1]
+    cycle = check_integer("cycle", cycle)
+    periods = (len(events) - 1) // cycle
+    events = events[: periods * cycle + 1]
     span_s = float(np.ptp(trace.actual_time_s[events])) if events.size else 0.0
     if not span_s:
         raise Conflict(
@@ -509,23 +548,12 @@ def throughput(trace: Trace, cycle: int = 1) -> Throughput:
 
 @njit
 def without_overlap(lane, start_s, end_s, lanes):
-    """Trim overlapping time intervals, so that their lengths can be summed without counting any time twice.
-
-    An interval that overlaps an earlier one of the same worker gets a later start. The end times do not change.
-
-    Args:
-        lane: The index of the worker to which each interval belongs.
-        start_s: The start of each interval in seconds, in increasing order.
-        end_s: The end of each interval in seconds.
-        lanes: The number of workers.
-
-    Returns:
-        The new start of each interval in seconds.
-    """
-    begin_s, reach_s = np.empty(lane.size), np.zeros(lanes)
-    for k in range(lane.size):
-        begin_s[k] = min(max(start_s[k], reach_s[lane[k]]), end_s[k])
-        reach_s[lane[k]] = max(reach_s[lane[k]], end_s[k])
+    """Return later starts with which the intervals of a lane do not overlap. ``start_s`` is sorted."""
+    begin_s = np.empty(lane.size)
+    reach_s = np.zeros(lanes)
+    for index in range(lane.size):
+        begin_s[index] = min(max(start_s[index], reach_s[lane[index]]), end_s[index])
+        reach_s[lane[index]] = max(reach_s[lane[index]], end_s[index])
     return begin_s
 
 
@@ -596,32 +624,33 @@ def staleness(trace: Trace) -> Staleness:
     event, worker = trace.applied
     read = _read_at(trace, slots)
     began_s = np.where(read < np.arange(len(trace)), trace.actual_time_s[read], spans_s(trace)[0])[event]
-    if (of_group := where(trace, lambda op: op.is_reduction)[event]).any():
-        member, start_s, _, ends, _ = _gradients_of_groups(trace, slots)
-        keys = (event * trace.n_workers + worker)[of_group]
-        began_s[of_group] = start_s[np.searchsorted(ends * trace.n_workers + member, keys)]
-
-    at_server = where(trace, lambda op: op.changes("server"))
-    before = np.cumsum(at_server) - at_server
-    updates = np.where(at_server[event], before[event] - before[read[event]], 0)
-    # Every mixing step changes all workers, so the long list of changes is built only if some gradient was delayed.
-    waited = np.flatnonzero(~at_server[event] & (read[event] < event))
-    if waited.size:
-        changes, own = _changes_of_workers(trace), (worker * len(trace))[waited]
-        until, since = (np.searchsorted(changes, own + each[waited]) for each in (event, read[event]))
-        updates[waited] = until - since
+    is_reduced = where(trace, lambda op: op.is_reduction)[event]
+    if is_reduced.any():
+        gradients = _gradients_of_groups(trace, slots)
+        gradient_keys = gradients.event * trace.n_workers + gradients.worker
+        applied_keys = (event * trace.n_workers + worker)[is_reduced]
+        began_s[is_reduced] = gradients.start_s[np.searchsorted(gradient_keys, applied_keys)]
+    updates = _changes_between(trace, worker, read[event], event)
     return Staleness(worker, updates, trace.actual_time_s[event] - began_s, ages_s, _server_steps(trace))
 
 
+def _changes_between(trace: Trace, worker: np.ndarray, read: np.ndarray, applied: np.ndarray) -> np.ndarray:
+    """Count the parameter changes between the events ``read`` and ``applied`` of each gradient."""
+    at_server = where(trace, lambda op: op.changes("server"))
+    server_version = np.cumsum(at_server) - at_server
+    updates = np.where(at_server[applied], server_version[applied] - server_version[read], 0)
+    # Every mixing step changes all workers, so the long list of changes is built only if it is needed.
+    delayed = np.flatnonzero(~at_server[applied] & (read < applied))
+    if delayed.size:
+        changes = _changes_of_workers(trace)
+        read_version = np.searchsorted(changes, sort_keys(trace, worker[delayed], read[delayed]))
+        applied_version = np.searchsorted(changes, sort_keys(trace, worker[delayed], applied[delayed]))
+        updates[delayed] = applied_version - read_version
+    return updates
+
+
 def _read_at(trace: Trace, slots: Slots) -> np.ndarray:
-    """Find which version of the parameters each gradient of a run was computed from.
-
-    An asynchronous worker reads the parameters at one event, and the resulting gradient is applied at a later event.
-
-    Returns:
-        An int64 array ``read`` with one entry per event of ``trace``. If event k applies a gradient that was started earlier,
-        ``read[k]`` is the index of the event that read the parameters. Otherwise, ``read[k]`` is k.
-    """
+    """Return the event that read the parameters for each event's gradient, or the event itself."""
     read = np.arange(len(trace))
     applied = slots.where(where(trace, lambda op: op.gradients or op.is_reduction)[slots.used] & slots.reads)
     read[applied.used] = applied.opened
@@ -629,48 +658,47 @@ def _read_at(trace: Trace, slots: Slots) -> np.ndarray:
 
 
 def _changes_of_workers(trace: Trace) -> np.ndarray:
-    """List every change to a worker's parameters in a trace, sorted by worker and then by event.
-
-    Each change is encoded as the integer ``worker * len(trace) + event``, where ``event`` is the index of the event.
-    """
-    event, entry = members(
-        trace, np.flatnonzero(where(trace, lambda op: op.is_group and not op.is_reduction))
-    )
-    receiver = trace.groups.receiver[entry].astype(np.int64)
-    keys = [(receiver * len(trace) + event)[receiver >= 0]]
+    """Return the sorted :func:`sort_keys` of all changes to the workers' parameters."""
+    group_events = np.flatnonzero(where(trace, lambda op: op.is_group and not op.is_reduction))
+    event, entry = members(trace, group_events)
+    receiver = trace.groups.receiver[entry]
+    keys = [sort_keys(trace, receiver, event)[receiver >= 0]]
     for code, op in enumerate(trace.ops):
-        rows = np.flatnonzero(trace.op == code) if op.changes("worker") else np.zeros(0, int)
-        keys += [
-            trace.operands[rows, place].astype(np.int64) * len(trace) + rows
-            for place, operand in enumerate(op.operands) if operand.bank == "worker" and operand.writes
-        ]  # fmt: skip
+        if not op.changes("worker"):
+            continue
+        events = np.flatnonzero(trace.op == code)
+        for place, operand in enumerate(op.operands):
+            if operand.bank == "worker" and operand.writes:
+                keys.append(sort_keys(trace, trace.operands[events, place], events))
     return np.unique(np.concatenate(keys))
 
 
 def _server_steps(trace: Trace) -> np.ndarray:
-    """Return the staleness of each message that a worker sends to a parameter server.
-
-    A worker bases its message on the model that it last received from the server. The staleness is the number of other messages
-    that the server has processed since it sent that model.
-
-    The result has one integer per message, in the order of the trace.
-    """
-    rows = np.flatnonzero(where(trace, lambda op: op.pattern == SYNC.pattern))
-    steps = np.zeros(rows.size, np.int64)
-    for server in np.unique(trace.operands[rows, 1:2]):
-        mine = np.flatnonzero(trace.operands[rows, 1] == server)
-        worker = trace.operands[rows[mine], 0]
-        order = np.argsort(worker, kind="stable")
-        again = np.diff(worker[order], prepend=-1) == 0
-        steps[mine[order]] = order - np.where(again, np.roll(order, 1), -1) - 1
-    # A sampled worker has the model of its latest download, which is newer than its previous message.
-    downloads = np.flatnonzero(where(trace, lambda op: op.name == DOWNLOAD.name))
+    """Count, for each message to a server, the other messages since its sender got the model."""
+    syncs = np.flatnonzero(where(trace, lambda op: op.pattern == SYNC.pattern))
+    workers = trace.operands[syncs, 0]
+    downloads = events_of(trace, DOWNLOAD)
     if downloads.size:
-        first_of_worker = trace.operands[:, 0].astype(np.int64) * len(trace)
-        keys = np.sort(np.append(first_of_worker[downloads] + downloads, -1))
-        latest = keys[np.searchsorted(keys, first_of_worker[rows] + rows) - 1] - first_of_worker[rows]
-        steps = np.arange(rows.size) - np.searchsorted(rows, latest)
+        # A sampled worker has the model of its latest download, which is newer than its previous message.
+        download_keys = np.sort(np.append(sort_keys(trace, trace.operands[downloads, 0], downloads), -1))
+        sync_keys = sort_keys(trace, workers, syncs)
+        events_since_download = sync_keys - download_keys[np.searchsorted(download_keys, sync_keys) - 1]
+        return np.arange(syncs.size) - np.searchsorted(syncs, syncs - events_since_download)
+    steps = np.zeros(syncs.size, np.int64)
+    for server in np.unique(trace.operands[syncs, 1:2]):
+        at_server = trace.operands[syncs, 1] == server
+        steps[at_server] = _gaps_between_repeats(workers[at_server])
     return steps
+
+
+def _gaps_between_repeats(workers: np.ndarray) -> np.ndarray:
+    """Count the entries since the previous entry of the same worker, or since the beginning."""
+    positions = np.argsort(workers, kind="stable")
+    is_repeat = np.diff(workers[positions], prepend=-1) == 0
+    previous_positions = np.where(is_repeat, np.roll(positions, 1), -1)
+    gaps = np.empty_like(positions)
+    gaps[positions] = positions - previous_positions - 1
+    return gaps
 
 
 class Traffic(NamedTuple):
@@ -723,21 +751,31 @@ def bytes_per_link(trace: Trace, message_bytes: float, model_bytes: float | None
         InvalidInput: The trace has several replicas.
     """
     model_bytes = message_bytes if model_bytes is None else model_bytes
-    sent, across = activity(trace).messages, trace.n_workers + 1
-    known = sent.receiver != UNKNOWN
-    key, link = np.unique(
-        ((sent.sender - SERVER) * across + sent.receiver - SERVER)[known], return_inverse=True
-    )
-    messages = np.bincount(link, minlength=key.size)
-    lost = np.bincount(link[sent.outcome[known] == Outcome.LOST], minlength=key.size)
-    sender, receiver = (ends + SERVER for ends in np.divmod(key, across))
-    gives = (receiver == SERVER) & all(op.pattern != SYNC.pattern for op in trace.ops)
-    size = np.where((sender == SERVER) | gives, model_bytes, float(message_bytes))
-    collectives = {}
+    sent = activity(trace).messages
+    sent = sent.where(sent.receiver != UNKNOWN)
+    # The keys of the links number the nodes from the server on.
+    nodes = trace.n_workers + 1
+    keys, link = np.unique((sent.sender - SERVER) * nodes + sent.receiver - SERVER, return_inverse=True)
+    sender = keys // nodes + SERVER
+    receiver = keys % nodes + SERVER
+    messages = np.bincount(link, minlength=keys.size)
+    lost = np.bincount(link[sent.outcome == Outcome.LOST], minlength=keys.size)
+    carries_gradients = (receiver == SERVER) & all(op.pattern != SYNC.pattern for op in trace.ops)
+    size_bytes = np.where((sender == SERVER) | carries_gradients, model_bytes, float(message_bytes))
+    collectives = _collective_totals(trace, message_bytes, model_bytes)
+    return Traffic(sender, receiver, messages, lost, messages * size_bytes, lost * size_bytes, collectives)
+
+
+def _collective_totals(trace: Trace, message_bytes: float, model_bytes: float) -> dict[str, dict[str, float]]:
+    totals = {}
     for code, op in enumerate(trace.ops):
         if op.is_group and op.pattern != MIX.pattern:
-            rows = trace.op == code
-            number = int(trace.messages_of_events[rows].sum())
-            each = model_bytes if op.is_reduction else message_bytes
-            collectives[op.name] = {"events": int(rows.sum()), "messages": number, "bytes": number * each}
-    return Traffic(sender, receiver, messages, lost, messages * size, lost * size, collectives)
+            is_op = trace.op == code
+            messages = int(trace.messages_of_events[is_op].sum())
+            size_bytes = model_bytes if op.is_reduction else message_bytes
+            totals[op.name] = {
+                "events": int(is_op.sum()),
+                "messages": messages,
+                "bytes": messages * size_bytes,
+            }
+    return totals

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import warnings
+from typing import NamedTuple
 
 import numpy as np
 
 from decentral import files
-from decentral.analysis.activity import Activity, Outcome, activity
+from decentral.analysis.activity import Activity, Intervals, Outcome, activity
 from decentral.analysis.events import members, slots_of, where
 from decentral.cluster.cluster import NANOSECOND_S
 from decentral.errors import Conflict
@@ -25,6 +26,14 @@ STEP_TOLERANCE = 0.05
 """The relative difference between the fitted and the measured step time above which the fit warns."""
 VARIATION_TOLERANCE = 0.2
 """The coefficient of variation of transit times above which the description says that the fit ignores it."""
+_CAVEAT = "The whole transfer time is modeled as latency, so the fit is valid only for messages of about the same size."
+
+
+class _FittedLinks(NamedTuple):
+    """The ``[links]`` table of a cluster file, and a description of what was measured."""
+
+    toml: str
+    description: str
 
 
 def write_cluster(trace: Trace, path: str | os.PathLike) -> str:
@@ -66,35 +75,37 @@ def write_cluster(trace: Trace, path: str | os.PathLike) -> str:
         message = f"The file {str(path)!r} already exists. Remove it, or choose another name."
         raise Conflict("--cluster", message, got=str(path))
     if trace.has_stages or trace.n_workers > MOST_WORKERS:
-        found = "is pipeline-parallel" if trace.has_stages else f"has {trace.n_workers} workers"
+        reason = "is pipeline-parallel" if trace.has_stages else f"has {trace.n_workers} workers"
         raise Conflict(
             "trace",
-            f"A cluster cannot be fitted to this trace, because it {found}. "
+            f"A cluster cannot be fitted to this trace, because it {reason}. "
             f"Use the trace of a run with at most {MOST_WORKERS} workers and without pipeline parallelism.",
             got=trace,
         )
     trace = trace.replica(0)
-    done = activity(trace)
-    times_s, exposed_s = _gradient_times_s(trace), None
-    if synchronous := {op for op in trace.ops if trace.counts[op.name]} <= {GRADIENT, AVERAGE}:
+    intervals = activity(trace)
+    times_s = _gradient_times_s(trace)
+    exposed_s = None
+    used_ops = {op for op in trace.ops if trace.counts[op.name]}
+    if used_ops <= {GRADIENT, AVERAGE}:
         times_s, exposed_s = _synchronous_times_s(trace)
-    means_s, rows = np.array([own.mean() for own in times_s]), min(max(map(len, times_s)), MOST_ROWS)
-    columns = [own[np.arange(rows) * max(len(own), rows) // rows % len(own)] for own in times_s]
+    means_s = np.array([series.mean() for series in times_s])
     speeds = means_s.min() / means_s
-    links, of_links = _links(trace, done, exposed_s)
+    table_s = _resampled(times_s)
+    links = _fit_links(trace, intervals, exposed_s)
     description = (
         f"Measured {sum(map(len, times_s)):,} gradients on {trace.n_workers} workers. "
-        f"A worker's mean compute time ranges from {means_s.min():.3g} to {means_s.max():.3g} s."
+        f"A worker's mean compute time ranges from {means_s.min():.3g} to {means_s.max():.3g} s.\n"
+        f"{links.description}"
     )
-    description += f"\n{of_links}"
-    if synchronous:
-        description += f"\n{_check_step_time(trace, np.stack(columns, 1), exposed_s)}"
-    text = "".join(f"# {line}\n" for line in description.splitlines())
-    text += f"workers = {trace.n_workers}\nspeeds = {_row(speeds)}\n\n{links}"
-    text += (
+    if exposed_s is not None:
+        description += f"\n{_check_step_time(trace, table_s, exposed_s)}"
+    header = "".join(f"# {line}\n" for line in description.splitlines())
+    text = (
+        f"{header}workers = {trace.n_workers}\nspeeds = {_row(speeds)}\n\n{links.toml}"
         '[compute]\nkind = "recorded"\n# Compute times in seconds at speed 1, with one column per worker.\n'
+        f"values = {_table(table_s * speeds)}\n"
     )
-    text += f"values = {_table(np.stack(columns, 1) * speeds)}\n"
     with (
         files.blaming(path, "--cluster", "a file that can be written", "{error}."),
         files.replacing(path) as file,
@@ -103,68 +114,67 @@ def write_cluster(trace: Trace, path: str | os.PathLike) -> str:
     return description
 
 
+def _resampled(times_s: list[np.ndarray]) -> np.ndarray:
+    """Return a table with one column per worker, thinning long series and repeating short ones."""
+    rows = min(max(map(len, times_s)), MOST_ROWS)
+    columns = []
+    for series in times_s:
+        indices = np.arange(rows) * max(len(series), rows) // rows
+        columns.append(series[indices % len(series)])
+    return np.stack(columns, 1)
+
+
 def _gradient_times_s(trace: Trace) -> list[np.ndarray]:
     """Return the durations in seconds of the completed gradients, as one array per worker."""
-    alone = where(trace, lambda op: op.computes == "before" and (op.gradients or op.messages))
+    is_gradient = where(trace, lambda op: op.computes == "before" and (op.gradients or op.messages))
     _, entry = members(trace, np.flatnonzero(where(trace, lambda op: op.is_reduction)))
     duration_s = np.zeros(len(trace)) if trace.duration_s is None else trace.duration_s
-    worker = np.append(trace.operands[alone, 0], trace.groups.sender[entry])
-    seconds = np.append(duration_s[alone], trace.groups.duration_s[entry])
-    found = [seconds[(worker == one) & (seconds > 0)] for one in range(trace.n_workers)]
-    for name, own in zip(trace.names, found, strict=True):
-        if not len(own):
+    workers = np.append(trace.operands[is_gradient, 0], trace.groups.sender[entry])
+    seconds = np.append(duration_s[is_gradient], trace.groups.duration_s[entry])
+    times_s = [seconds[(workers == worker) & (seconds > 0)] for worker in range(trace.n_workers)]
+    for name, series in zip(trace.names, times_s, strict=True):
+        if not len(series):
             raise Conflict(
                 "trace",
                 f"Worker {name} has no completed gradient with a duration in the trace, so its compute time cannot be fitted. "
                 "Record a longer run, or add the column duration_s to the log.",
             )
-    return found
+    return times_s
 
 
 def _synchronous_times_s(trace: Trace) -> tuple[list[np.ndarray], np.ndarray]:
-    """Split the duration of a synchronous run into the workers' compute times and the time that communication added.
+    """Return each worker's compute times, and the time that each all-reduce added to the slowest.
 
-    The trace must contain only gradients and all-reduces.
-
-    Returns:
-        A pair with these two items:
-
-        - A list with one array per worker, which holds the seconds that each of the worker's gradients took. A gradient is taken
-          to start when the worker's previous gradient or all-reduce ends.
-        - An array with the seconds that each all-reduce added. They are counted from the end of the slowest worker's last
-          gradient to the end of the all-reduce.
+    A gradient is taken to start when the worker's previous gradient or all-reduce ends.
     """
-    since_s = np.zeros(trace.n_workers)
-    times_s, exposed_s = [[] for _ in since_s], []
+    free_since_s = np.zeros(trace.n_workers)
+    times_s = [[] for _ in free_since_s]
+    exposed_s = []
     averages = where(trace, lambda op: op == AVERAGE)
     for time_s, worker, is_average in zip(trace.time_s, trace.operands[:, 0], averages, strict=True):
         if is_average:
-            exposed_s.append(time_s - since_s.max())
-            since_s[:] = time_s
+            exposed_s.append(time_s - free_since_s.max())
+            free_since_s[:] = time_s
         else:
-            times_s[worker].append(max(time_s - since_s[worker], NANOSECOND_S))
-            since_s[worker] = time_s
-    return [np.array(own) for own in times_s], np.array(exposed_s)
+            times_s[worker].append(max(time_s - free_since_s[worker], NANOSECOND_S))
+            free_since_s[worker] = time_s
+    return [np.array(series) for series in times_s], np.array(exposed_s)
 
 
-def _check_step_time(trace: Trace, times_s: np.ndarray, exposed_s: np.ndarray | None) -> str:
-    """Check that a cluster model that was fitted to a real training run predicts the run's mean time per step.
+def _check_step_time(trace: Trace, times_s: np.ndarray, exposed_s: np.ndarray) -> str:
+    """Describe the fitted and the measured step time, and warn if the fit is poor.
 
-    A warning is issued if the prediction is inaccurate, or if a single slow step inflates it.
-
-    Args:
-        trace: The measured events of the real run, which are only gradients and all-reduces.
-        times_s: The compute times of the fitted model in seconds, shape ``(steps, workers)``.
-        exposed_s: The seconds of each all-reduce that did not overlap with computation, or None to ignore communication.
-
-    Returns:
-        A text for the user that states the predicted and the measured time per step.
+    ``times_s`` has the shape ``(steps, workers)``.
     """
-    steps, averages = int(trace.gradients_of_workers.max()), trace.counts.get(AVERAGE.name, 0)
-    local_steps = min(max(steps // averages, 1), len(times_s)) if averages else len(times_s)
+    steps = int(trace.gradients_of_workers.max())
+    averages = trace.counts.get(AVERAGE.name, 0)
+    local_steps = len(times_s)
+    if averages:
+        local_steps = min(max(steps // averages, 1), local_steps)
     rounds_s = np.add.reduceat(times_s, np.arange(0, len(times_s), local_steps)).max(axis=1)
-    network_s = 0.0 if exposed_s is None else exposed_s.sum() / steps
-    fitted_s, measured_s = rounds_s.sum() / len(times_s) + network_s, trace.time_s[-1] / steps
+    network_s = exposed_s.sum() / steps
+    fitted_s = rounds_s.sum() / len(times_s) + network_s
+    measured_s = trace.time_s[-1] / steps
     slowest_s = times_s.max(axis=1)
     median_s = np.median(slowest_s) + network_s
     outliers = slowest_s + network_s > 3 * median_s
@@ -187,77 +197,73 @@ def _check_step_time(trace: Trace, times_s: np.ndarray, exposed_s: np.ndarray | 
     )
 
 
-def _links(trace: Trace, done: Activity, exposed_s: np.ndarray | None) -> tuple[str, str]:
-    """Estimate the latencies of a cluster's network links from the events of a real training run.
+def _fit_links(trace: Trace, intervals: Activity, exposed_s: np.ndarray | None) -> _FittedLinks:
+    """Fit the latencies to the timed messages, or to the collectives if there are none."""
+    sent = intervals.messages
+    is_timed = (sent.outcome == Outcome.DONE) & (sent.end_s > sent.start_s) & (sent.receiver >= SERVER)
+    if is_timed.any():
+        return _fit_to_messages(trace, sent.where(is_timed))
+    return _fit_to_collectives(trace, intervals, exposed_s)
 
-    Args:
-        trace: The measured events of one seed.
-        done: The time intervals of the run's computations and messages.
-        exposed_s: The seconds of each all-reduce that did not overlap with computation. With None, the full durations are used.
 
-    Returns:
-        Two strings. The first is the ``[links]`` table for the TOML file that describes the cluster, and is empty if no
-        communication was timed. The second tells the user what was measured.
-    """
-    n, sent = trace.n_workers, done.messages
-    sent = sent.where(
-        (sent.outcome == Outcome.DONE) & (sent.end_s > sent.start_s) & (sent.receiver >= SERVER)
+def _fit_to_messages(trace: Trace, sent: Intervals) -> _FittedLinks:
+    """Give each link the mean transit time of its messages."""
+    n = trace.n_workers
+    link = np.maximum(sent.sender, 0) * n + np.maximum(sent.receiver, 0)  # The server is at worker 0.
+    transit_s = sent.end_s - sent.start_s
+    counts = np.bincount(link, minlength=n * n)
+    total_s = np.bincount(link, transit_s, n * n)
+    mean_s = np.where(counts, total_s / np.maximum(counts, 1), transit_s.mean())
+    variation = (transit_s - mean_s[link]).std() / transit_s.mean()
+    latency_s = mean_s.reshape(n, n) + _wait_for_the_later_s(trace, mean_s.reshape(n, n))
+    toml = f'[links]\nkind = "table"\nsame_latency_s = {latency_s[0, 0]:.6g}\n'
+    toml += f"latency_s = {_table(latency_s * (1 - np.eye(n)))}\n\n"
+    description = (
+        f"Measured {len(link):,} messages on {np.count_nonzero(counts)} links. A link's mean transfer time ranges from "
+        f"{latency_s.min():.3g} to {latency_s.max():.3g} s. Unused links get the overall mean."
     )
-    caveat = "The whole transfer time is modeled as latency, so the fit is valid only for messages of about the same size."
-    if len(sent.event):
-        # The server is located at worker 0.
-        link, age_s = np.maximum(sent.sender, 0) * n + np.maximum(sent.receiver, 0), sent.end_s - sent.start_s
-        counts = np.bincount(link, minlength=n * n)
-        mean_s = np.where(counts, np.bincount(link, age_s, n * n) / np.maximum(counts, 1), age_s.mean())
-        variation = (age_s - mean_s[link]).std() / age_s.mean()
-        mean_s = mean_s + _wait_for_the_later_s(trace, mean_s.reshape(n, n))
-        table = f'[links]\nkind = "table"\nsame_latency_s = {mean_s[0]:.6g}\n'
-        table += f"latency_s = {_table(mean_s.reshape(n, n) * (1 - np.eye(n)))}\n\n"
-        description = (
-            f"Measured {len(link):,} messages on {np.count_nonzero(counts)} links. A link's mean transfer time ranges from "
-            f"{mean_s.min():.3g} to {mean_s.max():.3g} s. Unused links get the overall mean."
+    if variation > VARIATION_TOLERANCE:
+        description += (
+            f"\nTransfer times vary by {variation:.0%}, but the fitted latencies are constant. Simulated workers "
+            "therefore wait less for their partners, and may exchange more messages."
         )
-        if variation > VARIATION_TOLERANCE:
-            description += (
-                f"\nTransfer times vary by {variation:.0%}, but the fitted latencies are constant. Simulated workers "
-                "therefore wait less for their partners, and may exchange more messages."
-            )
-        return table, f"{description}\n{caveat}"
-    rows = where(trace, lambda op: op.is_group and op.pattern != MIX.pattern)
-    senders = np.bincount(done.communication.event, minlength=len(trace))[rows]
-    hops = np.where(where(trace, lambda op: op == GATHER)[rows], 1, 2) * (senders - 1)
-    if any(
-        op.sends for op in trace.ops
-    ):  # A server's step lasts as long as the transfer of its last gradient.
+    return _FittedLinks(toml, f"{description}\n{_CAVEAT}")
+
+
+def _fit_to_collectives(trace: Trace, intervals: Activity, exposed_s: np.ndarray | None) -> _FittedLinks:
+    """Give all links the mean time per hop of a ring. ``exposed_s`` replaces the full durations."""
+    is_collective = where(trace, lambda op: op.is_group and op.pattern != MIX.pattern)
+    senders = np.bincount(intervals.communication.event, minlength=len(trace))[is_collective]
+    is_gather = where(trace, lambda op: op == GATHER)[is_collective]
+    hops = np.where(is_gather, 1, 2) * (senders - 1)
+    if any(op.sends for op in trace.ops):
+        # A server's step lasts as long as the transfer of its last gradient.
         hops = np.ones_like(hops)
     if trace.duration_s is None or not (hops > 0).any():
-        return (
-            "",
-            "The trace has no message with a duration, so communication is instantaneous in this cluster file.",
-        )
-    took_s = (trace.duration_s[rows] if exposed_s is None else exposed_s)[hops > 0]
+        description = "The trace has no message with a duration, so communication is instantaneous in this cluster file."
+        return _FittedLinks("", description)
+    if exposed_s is None:
+        exposed_s = trace.duration_s[is_collective]
+    took_s = exposed_s[hops > 0]
     latency_s = took_s.sum() / hops[hops > 0].sum()
     description = (
         f"Measured {len(took_s):,} collectives with a mean duration of {took_s.mean():.3g} s. "
         f"Assuming a ring all-reduce, this is {latency_s:.3g} s per hop."
     )
-    return f"[links]\nlatency_s = {latency_s:.6g}\n\n", f"{description}\n{caveat}"
+    return _FittedLinks(f"[links]\nlatency_s = {latency_s:.6g}\n\n", f"{description}\n{_CAVEAT}")
 
 
 def _wait_for_the_later_s(trace: Trace, mean_s: np.ndarray) -> float:
-    """Return the mean extra time in seconds that a two-way exchange takes because latencies vary at random.
-
-    An exchange ends when the later of its two messages arrives. On average, it therefore lasts longer than the mean latency of
-    its slower direction. ``mean_s`` is the matrix of the mean latencies between the workers.
-    """
+    """Return by how much the later message of an exchange exceeds the mean latencies, on average."""
     slots = slots_of(trace, "pair")
     slots = slots.where(slots.reads & where(trace, lambda op: op.pattern)[slots.put])
     if not len(slots.put) or trace.duration_s is None:
         return 0.0
-    begun, which = np.unique(slots.put, return_inverse=True)
-    later_s, (i, j) = np.zeros(len(begun)), trace.operands[begun, :2].T
-    np.maximum.at(later_s, which, trace.duration_s[slots.used])
-    return max(float((later_s - np.maximum(mean_s, mean_s.T)[i, j]).mean()), 0.0)
+    exchanges, exchange_of_message = np.unique(slots.put, return_inverse=True)
+    later_s = np.zeros(len(exchanges))
+    first, second = trace.operands[exchanges, :2].T
+    np.maximum.at(later_s, exchange_of_message, trace.duration_s[slots.used])
+    return max(float((later_s - np.maximum(mean_s, mean_s.T)[first, second]).mean()), 0.0)
 
 
 def _row(values: np.ndarray) -> str:

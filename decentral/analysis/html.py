@@ -5,7 +5,6 @@ from __future__ import annotations
 import html
 import json
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 _WITHOUT_END = ("img", "link", "meta")
 
@@ -20,20 +19,19 @@ Content = str | Markup | None | Iterable["Content"]
 
 
 def element(tag: str, *content: Content, **attributes: str | int | None) -> Markup:
-    """Return an HTML element with escaped content and attributes.
+    """Return an HTML element with escaped content and attributes, skipping those that are None.
 
-    Args:
-        tag: The name of the tag.
-        content: Strings, elements, or lists of them. None is skipped.
-        attributes: The attributes. In their names, a trailing underscore is dropped (``class_``), and other underscores become
-            hyphens. Attributes with the value None are omitted.
+    In attribute names, a trailing underscore is dropped (``class_``), and other underscores become hyphens.
     """
     attribute_text = "".join(
         f' {name.rstrip("_").replace("_", "-")}="{html.escape(str(value))}"'
         for name, value in attributes.items()
         if value is not None
     )
-    return Markup(f"<{tag}{attribute_text}>" + ("" if tag in _WITHOUT_END else f"{_markup(content)}</{tag}>"))
+    start_tag = f"<{tag}{attribute_text}>"
+    if tag in _WITHOUT_END:
+        return Markup(start_tag)
+    return Markup(f"{start_tag}{_markup(content)}</{tag}>")
 
 
 def _markup(content: Content) -> str:
@@ -47,13 +45,13 @@ def folded(title: str, *content: Content) -> Markup:
     return element("details", element("summary", title), *content)
 
 
-def facts(entries: Mapping[str, Any]) -> Markup:
+def facts(entries: Mapping[str, object]) -> Markup:
     """Return an HTML table of names and JSON-compatible values. Nested dictionaries are flattened to dotted names."""
     rows = [element("tr", element("td", name), element("td", value)) for name, value in _flat(entries, "")]
     return element("table", rows, class_="facts")
 
 
-def _flat(entries: Mapping[str, Any], prefix: str) -> Iterable[tuple[str, str]]:
+def _flat(entries: Mapping[str, object], prefix: str) -> Iterable[tuple[str, str]]:
     for key, value in entries.items():
         if isinstance(value, Mapping):
             yield from _flat(value, f"{prefix}{key}.")
@@ -62,7 +60,9 @@ def _flat(entries: Mapping[str, Any], prefix: str) -> Iterable[tuple[str, str]]:
             yield f"{prefix}{key}", ", ".join(map(_format_value, items)) or "–"
 
 
-def _format_value(value: Any) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, float):
         return f"{value:.6g}"
-    return "–" if value is None else value if isinstance(value, str) else json.dumps(value, default=str)
+    if value is None:
+        return "–"
+    return value if isinstance(value, str) else json.dumps(value, default=str)

@@ -85,8 +85,11 @@ def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tu
     """
     if service is None or service.task is None:
         return ()
-    done, horizon_s, units = served(trace), trace.horizon_s, cluster.optical_units
-    if (last := int(done.unit.max(initial=-1))) >= len(units):
+    requests = served(trace)
+    horizon_s = trace.horizon_s
+    units = cluster.optical_units
+    last = int(requests.unit.max(initial=-1))
+    if last >= len(units):
         raise Conflict(
             "cluster.optical_units",
             f"The trace refers to the optical processing unit with index {last}, but the cluster has only "
@@ -94,12 +97,14 @@ def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tu
         )
     accounts = []
     for number, (unit, load) in enumerate(zip(units, optical_loads(service, cluster), strict=True)):
-        asked_s, start_s, end_s = (
-            times[done.unit == number] for times in (done.asked_s, done.start_s, done.end_s)
-        )
-        whole, began = int((end_s <= horizon_s).sum()), start_s <= horizon_s
-        busy_s = float((np.minimum(end_s, horizon_s) - start_s)[began].sum())
-        waits_s = (start_s - asked_s)[began]
+        at_unit = requests.unit == number
+        asked_s = requests.asked_s[at_unit]
+        start_s = requests.start_s[at_unit]
+        end_s = requests.end_s[at_unit]
+        completed = int((end_s <= horizon_s).sum())
+        has_started = start_s <= horizon_s
+        busy_s = float((np.minimum(end_s, horizon_s) - start_s)[has_started].sum())
+        waits_s = (start_s - asked_s)[has_started]
         watts = unit.hardware.power_w
         accounts.append(
             OpticalUnitUsage(
@@ -108,8 +113,8 @@ def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tu
                 task=load.task.describe(unit.hardware),
                 workers=len(unit.serves),
                 requests=asked_s.size,
-                served=whole,
-                frames=whole * load.cost.frames,
+                served=completed,
+                frames=completed * load.cost.frames,
                 busy_s=busy_s,
                 utilization=busy_s / horizon_s if horizon_s else 0.0,
                 wait_mean_s=float(waits_s.mean()) if waits_s.size else None,
@@ -124,12 +129,13 @@ def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tu
 def accounts_of(
     trace: Trace, environments: Sequence[Environment | None]
 ) -> tuple[tuple[OpticalUnitUsage, ...], ...]:
-    """Return the usage of the optical processing units for each replica of a trace, or an empty tuple if no replica uses any."""
+    """Return the usage of the OPUs in each replica, or an empty tuple if no replica uses any."""
     known = [
         (index, environment) for index, environment in enumerate(environments) if environment is not None
     ]
     if not any(environment.costs.service for _, environment in known):
         return ()
     return tuple(
-        unit_accounts(trace.replica(index), one.cluster_or_default, one.costs.service) for index, one in known
+        unit_accounts(trace.replica(index), environment.cluster_or_default, environment.costs.service)
+        for index, environment in known
     )

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import NamedTuple
 
 import numpy as np
 
 from decentral import files
-from decentral.analysis.activity import Intervals, activity, served
+from decentral.analysis.activity import activity, served
 from decentral.analysis.events import where
 from decentral.topology.nodes import worker_name
 from decentral.trace.ops import SERVER, UNKNOWN
@@ -38,65 +39,69 @@ def write_perfetto(traces: Mapping[str, Trace], path: str | os.PathLike) -> None
     with files.replacing(path) as file:
         file.write(b'{"displayTimeUnit": "ms", "traceEvents": [\n')
         for number, entry in enumerate(_entries(traces)):
-            file.write((",\n" * (number > 0) + json.dumps(entry)).encode())
+            if number:
+                file.write(b",\n")
+            file.write(json.dumps(entry).encode())
         file.write(b"\n]}\n")
 
 
-def _entries(traces: Mapping[str, Trace]) -> Iterator[dict[str, Any]]:
-    first = number = 1  # Viewers reserve process 0 for the idle task.
-    for name, whole in traces.items():
-        for index, replica in enumerate(whole.replicas):
-            trace = whole.replica(index)
-            frames = served(trace)
-            names = [worker_name(replica.labels, worker) for worker in range(trace.n_workers)]
-            names += [f"unit {unit}" for unit in range(int(frames.unit.max(initial=-1)) + 1)]
-            for process, label in enumerate(names, start=first):
+class _Bar(NamedTuple):
+    """One bar of the timeline. The rows are the workers, followed by the optical processing units."""
+
+    row: int
+    start_s: float
+    end_s: float
+    name: str
+    details: dict[str, str]
+
+
+def _entries(traces: Mapping[str, Trace]) -> Iterator[dict[str, object]]:
+    """Yield the JSON entries of all traces and seeds, with one process per row."""
+    first_process = 1  # Viewers reserve process 0 for the idle task.
+    ids = itertools.count(1)  # Asynchronous events with distinct IDs may overlap.
+    for name, all_seeds in traces.items():
+        for index, replica in enumerate(all_seeds.replicas):
+            trace = all_seeds.replica(index)
+            units = int(served(trace).unit.max(initial=-1)) + 1
+            labels = [worker_name(replica.labels, worker) for worker in range(trace.n_workers)]
+            labels += [f"unit {unit}" for unit in range(units)]
+            for process, label in enumerate(labels, start=first_process):
                 title = {"name": f"{name}, seed {replica.seed}: {label}"}
                 yield {"ph": "M", "name": "process_name", "pid": process, "tid": process, "args": title}
-            for lane, start_s, end_s, what, more in _slices(trace, names):
-                # Asynchronous events with distinct IDs may overlap.
-                entry = {"name": what, "cat": what, "id": number, "pid": first + lane, "tid": first + lane}
-                yield {"ph": "b", "ts": round(start_s * 1e6, 3), "args": more, **entry}
-                yield {"ph": "e", "ts": round(end_s * 1e6, 3), **entry}
-                number += 1
-            first += len(names)
+            for bar in itertools.chain(_worker_bars(trace, labels), _optical_bars(trace, labels)):
+                process = first_process + bar.row
+                entry = {"name": bar.name, "cat": bar.name, "id": next(ids), "pid": process, "tid": process}
+                yield {"ph": "b", "ts": round(bar.start_s * 1e6, 3), "args": bar.details, **entry}
+                yield {"ph": "e", "ts": round(bar.end_s * 1e6, 3), **entry}
+            first_process += len(labels)
 
 
-def _slices(trace: Trace, names: list[str]) -> Iterator[tuple[int, float, float, str, dict[str, str]]]:
-    """Yield one seed's intervals of computation and communication, which become the bars of the Perfetto timeline.
-
-    Each interval is a tuple ``(process, start in seconds, end in seconds, name, details)``. Here, ``process`` is the index of a
-    worker or an optical processing unit. These units are numbered after the workers.
-    """
-    done, frames = activity(trace), served(trace)
-    titles, ends = (
-        [op.title for op in trace.ops],
-        {SERVER: "server", UNKNOWN: "unknown (still in flight)", **dict(enumerate(names))},
-    )
-    of_group = where(trace, lambda op: op.is_group)
-
-    def rows(part: Intervals, chosen: np.ndarray, *more: np.ndarray) -> Iterator[tuple]:
-        columns = part.worker, part.start_s, part.end_s, trace.op[part.event], part.outcome, *more
-        return zip(*(column[chosen].tolist() for column in columns), strict=True)
-
-    for part in (done.compute, done.communication):
-        chosen = of_group[part.event] | (part is done.compute)
-        for worker, start_s, end_s, op, outcome in rows(part, chosen):
-            yield worker, start_s, end_s, titles[op], {"outcome": _OUTCOMES[outcome]}
-    sent = done.messages
-    for worker, start_s, end_s, op, outcome, *pair in rows(
-        sent, ~of_group[sent.event], sent.sender, sent.receiver
-    ):
-        more = {
-            "from": ends[pair[0]],
-            "to": ends[pair[1]],
-            "event": titles[op],
+def _worker_bars(trace: Trace, labels: list[str]) -> Iterator[_Bar]:
+    """Yield the computations, group operations and other messages of one seed."""
+    compute, communication, messages = activity(trace)
+    titles = [op.title for op in trace.ops]
+    is_group = where(trace, lambda op: op.is_group)
+    for intervals in (compute, communication.where(is_group[communication.event])):
+        for worker, start_s, end_s, event, outcome, _, _ in _rows(intervals):
+            yield _Bar(worker, start_s, end_s, titles[trace.op[event]], {"outcome": _OUTCOMES[outcome]})
+    node_labels = {SERVER: "server", UNKNOWN: "unknown (still in flight)", **dict(enumerate(labels))}
+    messages = messages.where(~is_group[messages.event])
+    for worker, start_s, end_s, event, outcome, sender, receiver in _rows(messages):
+        details = {
+            "from": node_labels[sender],
+            "to": node_labels[receiver],
+            "event": titles[trace.op[event]],
             "outcome": _OUTCOMES[outcome],
         }
-        yield worker, start_s, end_s, "message", more
-    for unit, worker, start_s, end_s in zip(
-        frames.unit, frames.worker, frames.start_s, frames.end_s, strict=True
-    ):
+        yield _Bar(worker, start_s, end_s, "message", details)
+
+
+def _optical_bars(trace: Trace, labels: list[str]) -> Iterator[_Bar]:
+    for _, unit, worker, _, start_s, end_s in _rows(served(trace)):
         if start_s < trace.horizon_s:
-            span_s = float(start_s), float(min(end_s, trace.horizon_s))
-            yield trace.n_workers + int(unit), *span_s, "frames", {"for": names[worker]}
+            until_s = min(end_s, float(trace.horizon_s))
+            yield _Bar(trace.n_workers + unit, start_s, until_s, "frames", {"for": labels[worker]})
+
+
+def _rows(table: tuple[np.ndarray, ...]) -> Iterator[tuple]:
+    return zip(*(column.tolist() for column in table), strict=True)

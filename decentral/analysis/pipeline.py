@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.analysis.events import require_one_replica, slots_of, spans_s, where
+from decentral.analysis.events import require_one_replica, slots_of, sort_keys, spans_s, where
 from decentral.errors import Conflict, check_integer
 from decentral.trace.trace import Trace
 
@@ -20,59 +20,40 @@ __all__ = ["Delays", "InFlight", "batch_ends_s", "delays", "in_flight", "stage_b
 
 
 def shape_of(trace: Trace) -> tuple[int, int]:
-    """Return the number of pipelines and the number of stages per pipeline in a trace.
-
-    Raises:
-        InvalidInput: The trace has several replicas, or is not pipeline-parallel.
-    """
+    """Return the number of pipelines and the number of stages per pipeline in a trace."""
     require_one_replica(trace)
-    last = next((op for op in trace.ops if op.kind and op.gradients), None)
-    if last is None:
+    last_stage_op = next((op for op in trace.ops if op.kind and op.gradients), None)
+    if last_stage_op is None:
         raise Conflict(
             "trace",
             "This analysis needs a pipeline-parallel trace, but the trace has no events of pipeline stages. "
             "Pass the trace of a run with the Pipeline protocol.",
         )
-    pipelines = dict(trace.banks)[last.operands[1].bank]
+    pipelines = dict(trace.banks)[last_stage_op.operands[1].bank]
     return pipelines, trace.n_workers // pipelines
 
 
 def broadcasts_errors(trace: Trace) -> bool:
-    """Return whether a trace comes from a pipeline without backward passes, as in direct feedback alignment.
-
-    In such a pipeline, the last stage broadcasts the model's output error to all stages.
-    """
+    """Return whether the last stage sends its error to all stages, as in direct feedback alignment."""
     return any(operand.bank == "error" for op in trace.ops for operand in op.operands)
 
 
 def changes_of(trace: Trace) -> str:
-    """Return the unit in which a trace's staleness is counted, as text for axis labels and tables.
-
-    - For a pipeline with backpropagation, the unit is ``"backward passes"``.
-    - For a pipeline with direct feedback alignment, it is ``"update passes"``.
-    - For all other traces, it is ``"updates"``.
-    """
+    """Return the name of the unit in which a trace's staleness is counted."""
     if broadcasts_errors(trace):
         return "update passes"
     return "backward passes" if trace.has_stages else "updates"
 
 
 def passes(trace: Trace) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Pair each forward pass of a pipeline-parallel run with the backward pass of the same batch on the same worker.
+    """Return the worker, forward event and backward event of each batch and stage, in sorted order.
 
-    With direct feedback alignment, there are no backward passes, and the worker's parameter update takes their place.
-
-    Returns:
-        Three arrays ``(worker, forward, backward)`` with one entry per forward pass, sorted by worker and then by ``forward``.
-
-        - ``worker`` is the index of the worker that ran both passes.
-        - ``forward`` is the index of the forward pass in ``trace``.
-        - ``backward`` is the index of the backward pass in ``trace``, or -1 if the run ended before it. It equals ``forward`` if
-          the last stage runs both passes as a single event.
+    The backward event is -1 if the run ended before it. In direct feedback alignment, it is the update.
     """
-    kept = slots_of(trace, "stash")
+    stashes = slots_of(trace, "stash")
     turns = np.flatnonzero(where(trace, lambda op: op.instruction == "turn"))
-    forward, backward = np.append(kept.opened, turns), np.append(kept.used, turns)
+    forward = np.append(stashes.opened, turns)
+    backward = np.append(stashes.used, turns)
     worker = trace.operands[forward, 0].astype(np.int64)
     order = np.lexsort((forward, worker))
     return worker[order], forward[order], backward[order]
@@ -138,14 +119,26 @@ def delays(trace: Trace, k: int = 1) -> Delays:
     """
     check_integer("k", k, 1)
     shape = shape_of(trace)
-    worker, forward, backward = (column[passes(trace)[2] >= 0] for column in passes(trace))
-    first = np.searchsorted(worker, worker)
-    keys = np.sort(worker * len(trace) + backward)
-    done, begun = (
-        (np.searchsorted(keys, worker * len(trace) + event) - first) // k for event in (backward, forward)
+    worker, forward, backward = passes(trace)
+    is_complete = backward >= 0
+    worker = worker[is_complete]
+    forward = forward[is_complete]
+    backward = backward[is_complete]
+    first_of_worker = np.searchsorted(worker, worker)
+    backward_keys = np.sort(sort_keys(trace, worker, backward))
+
+    def updates_before(events: np.ndarray) -> np.ndarray:
+        backward_passes = np.searchsorted(backward_keys, sort_keys(trace, worker, events)) - first_of_worker
+        return backward_passes // k
+
+    start_s, _ = spans_s(trace)
+    return Delays(
+        worker=worker,
+        batch=np.arange(worker.size) - first_of_worker,
+        updates=updates_before(backward) - updates_before(forward),
+        seconds=trace.time_s[backward] - start_s[forward],
+        shape=shape,
     )
-    seconds = trace.time_s[backward] - spans_s(trace)[0][forward]
-    return Delays(worker, np.arange(worker.size) - first, done - begun, seconds, shape)
 
 
 def batch_ends_s(trace: Trace) -> np.ndarray:
@@ -167,9 +160,9 @@ def batch_ends_s(trace: Trace) -> np.ndarray:
     """
     shape = shape_of(trace)
     worker, _, backward = passes(trace)
-    ends_s = [trace.time_s[backward[(worker == w) & (backward >= 0)]] for w in range(trace.n_workers)]
+    ends_s = [trace.time_s[backward[(worker == index) & (backward >= 0)]] for index in range(trace.n_workers)]
     count = min(map(len, ends_s))
-    return np.array([mine[:count] for mine in ends_s]).reshape(*shape, count).max(axis=1)
+    return np.array([series[:count] for series in ends_s]).reshape(*shape, count).max(axis=1)
 
 
 @dataclass(frozen=True, eq=False)
@@ -208,49 +201,57 @@ def in_flight(trace: Trace) -> InFlight:
         InvalidInput: The trace is not pipeline-parallel or has several replicas.
     """
     shape = shape_of(trace)
-    worker, forward, backward = passes(trace)
-    sent = [slots_of(trace, kind) for kind in ("token", "cotoken")]
-    waits = [np.zeros(0, np.int64)] * 3
-    if broadcasts_errors(trace):
-        # The error of batch b is available to every stage from the last stage's forward pass of batch b.
-        first, last = (
-            np.searchsorted(worker, each) for each in (worker, worker // shape[1] * shape[1] + shape[1] - 1)
-        )
-        made = last + np.arange(worker.size) - first
-        came = made < np.searchsorted(worker, worker // shape[1] * shape[1] + shape[1])
-        waits = [worker[came], forward[made[came]], backward[came]]
-    parts = (
-        (worker, forward, backward), *((trace.operands[each.opened, 0], each.opened, each.used) for each in sent), waits,
-    )  # fmt: skip
-    return InFlight(*(_most_open(trace, *part).reshape(shape) for part in parts))
+    return InFlight(
+        batches=_most_open(trace, *passes(trace)).reshape(shape),
+        activations=_most_unused(trace, "token").reshape(shape),
+        activation_gradients=_most_unused(trace, "cotoken").reshape(shape),
+        errors=_most_errors(trace, stages=shape[1]).reshape(shape),
+    )
+
+
+def _most_unused(trace: Trace, kind: str) -> np.ndarray:
+    """Return each worker's peak number of sent messages of a kind that are not used yet."""
+    slots = slots_of(trace, kind)
+    return _most_open(trace, trace.operands[slots.opened, 0], slots.opened, slots.used)
+
+
+def _most_errors(trace: Trace, stages: int) -> np.ndarray:
+    """Return each worker's peak number of broadcast errors that wait for their update."""
+    if not broadcasts_errors(trace):
+        return np.zeros(trace.n_workers, np.int64)
+    worker, forward, update = passes(trace)
+    batch = np.arange(worker.size) - np.searchsorted(worker, worker)
+    # The error of a batch is available to every stage from the last stage's forward pass of that batch.
+    last_stage = worker // stages * stages + stages - 1
+    last_pass = np.searchsorted(worker, last_stage) + batch
+    has_error = last_pass < np.searchsorted(worker, last_stage + 1)
+    return _most_open(trace, worker[has_error], forward[last_pass[has_error]], update[has_error])
 
 
 def _most_open(trace: Trace, worker: np.ndarray, opened: np.ndarray, closed: np.ndarray) -> np.ndarray:
-    """Return the largest number of items, such as batches or messages, that each worker holds at the same time.
+    """Return the most items that each worker holds at once, between the events that bound them.
 
-    Args:
-        trace: The events of one seed.
-        worker: The index of the worker that holds each item.
-        opened: The index in ``trace`` of the event at which the worker gets each item.
-        closed: The index in ``trace`` of the event at which the worker releases each item, or -1 if it never does.
-
-    Returns:
-        One count per worker, shape ``(n_workers,)``.
+    ``closed`` is -1 for an item that is never released.
     """
     closed = np.where(closed < 0, len(trace), closed)
     # The offset of 0.5 makes an item count even if the same event creates and releases it.
-    at = np.append(opened, np.maximum(closed, opened + 0.5))
-    worker, change = np.append(worker, worker), np.repeat([1, -1], len(opened))
-    order = np.lexsort((at, worker))
-    most = np.zeros(trace.n_workers, np.int64)
-    np.maximum.at(most, worker[order], np.cumsum(change[order]))  # The changes of each worker sum to 0.
-    return most
+    events = np.append(opened, np.maximum(closed, opened + 0.5))
+    worker = np.append(worker, worker)
+    change = np.repeat([1, -1], len(opened))
+    order = np.lexsort((events, worker))
+    peaks = np.zeros(trace.n_workers, np.int64)
+    np.maximum.at(peaks, worker[order], np.cumsum(change[order]))  # The changes of each worker sum to 0.
+    return peaks
 
 
 def stage_bytes(
-    flying: InFlight, parameters: ArrayLike, stash: ArrayLike = 0, activation: ArrayLike = 0,
-    activation_gradient: ArrayLike = 0, error: ArrayLike = 0,
-) -> np.ndarray:  # fmt: skip
+    flying: InFlight,
+    parameters: ArrayLike,
+    stash: ArrayLike = 0,
+    activation: ArrayLike = 0,
+    activation_gradient: ArrayLike = 0,
+    error: ArrayLike = 0,
+) -> np.ndarray:
     """Return the peak memory of each pipeline stage in bytes, for its parameters and for the batches and messages in flight.
 
     Each argument except ``flying`` is a size in bytes, given as a scalar or an array of shape ``(stages,)``.
@@ -269,7 +270,10 @@ def stage_bytes(
     Returns:
         An array of shape ``(pipelines, stages)``.
     """
-    sizes = stash, activation, activation_gradient, error
-    most = flying.batches, flying.activations, flying.activation_gradients, flying.errors
-    moving = sum(np.asarray(size) * number for size, number in zip(sizes, most, strict=True))
-    return np.asarray(parameters) + moving
+    in_flight_bytes = (
+        np.asarray(stash) * flying.batches
+        + np.asarray(activation) * flying.activations
+        + np.asarray(activation_gradient) * flying.activation_gradients
+        + np.asarray(error) * flying.errors
+    )
+    return np.asarray(parameters) + in_flight_bytes

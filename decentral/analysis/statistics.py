@@ -110,19 +110,16 @@ def paired(first: ArrayLike, second: ArrayLike) -> Paired:
     if finite:
         difference, half_width = _known(*mean_interval(first - second))
     if finite and (first > 0).all() and (second > 0).all():
-        log, spread = _known(*mean_interval(np.log(first / second)))
-        assert log is not None
-        ratio = math.exp(log)
-        interval = None if spread is None else (math.exp(log - spread), math.exp(log + spread))
+        log_ratio, log_half_width = _known(*mean_interval(np.log(first / second)))
+        assert log_ratio is not None
+        ratio = math.exp(log_ratio)
+        if log_half_width is not None:
+            interval = (math.exp(log_ratio - log_half_width), math.exp(log_ratio + log_half_width))
     return Paired(first.size, difference, half_width, ratio, interval)
 
 
 def in_pairs(first: ArrayLike, second: ArrayLike) -> tuple[np.ndarray, np.ndarray]:
-    """Convert the per-seed values of two algorithms to float64 arrays of the same shape ``(seeds,)``.
-
-    Raises:
-        InvalidInput: The arrays are empty, are not one-dimensional, or differ in length.
-    """
+    """Convert the per-seed values of two algorithms to float64 arrays of the same shape ``(seeds,)``."""
     first, second = (np.asarray(values, np.float64) for values in (first, second))
     if first.ndim != 1 or first.shape != second.shape or not first.size:
         raise Conflict(
@@ -135,7 +132,11 @@ def in_pairs(first: ArrayLike, second: ArrayLike) -> tuple[np.ndarray, np.ndarra
 
 def _known(mean: ArrayLike, half_width: ArrayLike) -> tuple[float | None, float | None]:
     """Convert a mean and a half-width to Python floats for JSON, with None for a value that is not finite."""
-    return tuple(float(value) if np.isfinite(value) else None for value in (mean, half_width))  # type: ignore[return-value]
+    return _finite_or_none(mean), _finite_or_none(half_width)
+
+
+def _finite_or_none(value: ArrayLike) -> float | None:
+    return float(np.asarray(value)) if np.isfinite(value) else None
 
 
 def final_metrics(metrics: Mapping[str, ArrayLike]) -> dict[str, dict[str, float | None]]:
@@ -156,36 +157,19 @@ def final_metrics(metrics: Mapping[str, ArrayLike]) -> dict[str, dict[str, float
 
 
 def slopes(x: ArrayLike, y: ArrayLike) -> np.ndarray:
-    """Return the exponent p of the power law y = c x^p, fitted by least squares on log y against log x.
-
-    Args:
-        x: The values of the independent variable, shape ``(points,)``.
-        y: The measured values, shape ``(points, ...)``, for example with one column per seed.
-
-    Returns:
-        An array with the trailing shape of ``y``. An entry is NaN if any of its values is not positive and finite.
-    """
+    """Fit the exponent p of y = c x^p along the first axis, by least squares on the logarithms."""
     return -decay_rate(np.log(np.asarray(x, np.float64)), np.moveaxis(np.asarray(y), 0, -1))
 
 
 def decay_rate(x: ArrayLike, y: ArrayLike, where: ArrayLike = True) -> np.ndarray:
-    """Return the rate r of the exponential decay y = c exp(-r x), fitted by least squares on log y.
+    """Fit the rate r of y = c exp(-r x) along the last axis, by least squares on log y.
 
-    The three arguments are broadcast against each other.
-
-    Args:
-        x: The values of the independent variable, such as seconds, shape ``(..., records)``.
-        y: The measured values, shape ``(..., records)``, for example with one row per seed.
-        where: A mask of the records to include in the fit.
-
-    Returns:
-        An array without the last axis. An entry is NaN if fewer than two records are included, or if an included value is not
-        positive and finite.
+    The rate is NaN unless ``where`` selects at least two values, all of which are positive and finite.
     """
     x, y, where = np.broadcast_arrays(np.asarray(x, np.float64), np.asarray(y, np.float64), where)
     with np.errstate(invalid="ignore", divide="ignore"):
-        away = x - x.sum(-1, where=where, keepdims=True) / where.sum(-1, keepdims=True)
-        rate = -(away * np.log(y)).sum(-1, where=where) / (away**2).sum(-1, where=where)
+        centered = x - x.sum(-1, where=where, keepdims=True) / where.sum(-1, keepdims=True)
+        rate = -(centered * np.log(y)).sum(-1, where=where) / (centered**2).sum(-1, where=where)
     return np.where(np.isfinite(rate), rate, np.nan)
 
 
@@ -198,10 +182,7 @@ TIME_UNITS = {"seconds": 1.0, "minutes": 60.0, "hours": 3600.0}
 
 
 def axis_metric(axis: str) -> tuple[str, float]:
-    """Return the recorded metric behind the name of a plot axis, and the divisor that converts it to the axis's unit.
-
-    For example, ``"hours"`` gives ``("time_s", 3600.0)``.
-    """
+    """Return the metric and the divisor of a plot axis, such as ``("time_s", 3600.0)`` for hours."""
     return ("time_s", TIME_UNITS[axis]) if axis in TIME_UNITS else (axis, 1.0)
 
 
@@ -249,27 +230,27 @@ def time_to_target(
     if y.ndim == 2:
         return np.array([time_to_target(*curve, target, direction) for curve in zip(x, y, strict=True)])
     finite = np.isfinite(x) & np.isfinite(y)
-    reached = np.flatnonzero(finite & (y <= target if direction == "below" else y >= target))
+    meets_target = y <= target if direction == "below" else y >= target
+    reached = np.flatnonzero(finite & meets_target)
     if reached.size == 0:
         return np.float64(np.inf)
-    last = reached[0]
-    if last == 0 or not finite[last - 1]:
-        return x[last]
-    ends, goal = y[last - 1 : last + 1], target
+    crossing = reached[0]
+    if crossing == 0 or not finite[crossing - 1]:
+        return x[crossing]
+    ends = y[crossing - 1 : crossing + 1]
+    goal = target
     if goal > 0 and (ends > 0).all():
-        ends, goal = np.log(ends), np.log(goal)
-    return x[last - 1] + (x[last] - x[last - 1]) * (goal - ends[0]) / (ends[1] - ends[0])
+        ends = np.log(ends)
+        goal = np.log(goal)
+    return x[crossing - 1] + (x[crossing] - x[crossing - 1]) * (goal - ends[0]) / (ends[1] - ends[0])
 
 
 def missing_and_mean(values: ArrayLike | Sequence[float | None], sign: int = 1) -> tuple[int, float]:
-    """Return a sort key that ranks a candidate, such as an algorithm, by its results on all seeds. The best key is the lowest.
-
-    The key is a pair: the number of seeds whose value is None or not finite, and ``sign`` times the mean of the other seeds. Use
-    ``sign=1`` if lower values are better, and ``sign=-1`` if higher values are.
-    """
+    """Return a sort key: the number of unknown values, then ``sign`` times the mean of the others."""
     values = np.asarray(values, np.float64)
     known = values[np.isfinite(values)]
-    return values.size - known.size, sign * float(known.mean()) if known.size else math.inf
+    score = sign * float(known.mean()) if known.size else math.inf
+    return values.size - known.size, score
 
 
 def time_to_target_summary(times: ArrayLike) -> dict[str, float | None]:
@@ -291,13 +272,13 @@ def time_to_target_summary(times: ArrayLike) -> dict[str, float | None]:
     times = np.atleast_1d(np.asarray(times, np.float64))
     reached = times[np.isfinite(times)]
     mean, half_width = _known(*mean_interval(reached)) if reached.size else (None, None)
-    everyone = reached.size == times.size
+    all_reached = reached.size == times.size
     return {
         "seeds": times.size,
         "reached": reached.size,
-        "mean": mean if everyone else None,
-        "half_width": half_width if everyone else None,
+        "mean": mean if all_reached else None,
+        "half_width": half_width if all_reached else None,
         "mean_of_reached": mean,
         "half_width_of_reached": half_width,
-        "median": _known(np.median(times), np.nan)[0],
+        "median": _finite_or_none(np.median(times)),
     }

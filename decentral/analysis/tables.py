@@ -70,17 +70,12 @@ _OTHER_HEADINGS = {
 
 
 def column_of(key: str, target: str = "target") -> Column:
-    """Return the printed heading of a column in a table of results, and the quantity (such as bytes or seconds) that it shows.
-
-    Args:
-        key: The name of the column in CSV and JSON, such as ``"bytes"``. An unknown key is used as its own heading.
-        target: The text that replaces the word "target" in headings. For example, with ``"loss 0.1"`` the column
-            ``"time_s_to_target"`` gets the heading "time to loss 0.1".
-    """
+    """Describe the column ``key``. ``target`` names the target in headings such as "time to loss 0.1"."""
     if key.endswith("_minus_best"):
         column = column_of(key.removesuffix("_minus_best"), target)
         return column._replace(heading=f"{column.heading} minus best")
-    if (axis := key.removesuffix("_to_target")) != key and axis in COLUMNS:
+    axis = key.removesuffix("_to_target")
+    if axis != key and axis in COLUMNS:
         start = {"time_s": "time to", "bytes": "sent until"}.get(axis, f"{axis} to")
         return Column(f"{start} {target}", COLUMNS[axis].quantity)
     return COLUMNS.get(key, Column(_OTHER_HEADINGS.get(key, key)))
@@ -166,20 +161,21 @@ def comparison_table(
     """
     if format not in FORMATS:
         raise InvalidInput("format", format, "a table format", suggest(format, FORMATS))
-    keys = list(dict.fromkeys(["algorithm", *(name for summary in summaries.values() for name in summary)]))
-    values = [
-        [{"algorithm": name, **summary}.get(key) for key in keys] for name, summary in summaries.items()
-    ]
+    rows = [{"algorithm": name, **summary} for name, summary in summaries.items()]
+    keys = list(dict.fromkeys(key for row in rows for key in row if key != "algorithm"))
     if format in _RAW_FORMATS:
-        headings = [first, *keys[1:]]
-        return _RAW_FORMATS[format](headings, [dict(zip(headings, row, strict=True)) for row in values])
-    described = [Column(first), *((columns or {}).get(key) or column_of(key) for key in keys[1:])]
-    printed = [_printed_column(column, [row[k] for row in values]) for k, column in enumerate(described)]
+        raw_rows = [{first: row["algorithm"]} | {key: row.get(key) for key in keys} for row in rows]
+        return _RAW_FORMATS[format]([first, *keys], raw_rows)
+    columns = columns or {}
+    printed = [_printed_column(Column(first), [row["algorithm"] for row in rows])]
+    for key in keys:
+        column = columns.get(key) or column_of(key)
+        printed.append(_printed_column(column, [row.get(key) for row in rows]))
     return _PRINTED_FORMATS[format](list(zip(*printed, strict=True)))
 
 
 class _Cell(NamedTuple):
-    """One cell of a printed table: its text (empty for an unknown value), whether it is a number, and whether it is the best."""
+    """A printed cell, whose text is empty for an unknown value."""
 
     text: str
     is_number: bool = False
@@ -187,68 +183,65 @@ class _Cell(NamedTuple):
 
 
 def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
-    """Format one column of a table for printing, and return its cells from top to bottom.
-
-    The first cell is the heading, which includes the unit. The other cells show ``values``. All numbers are converted to that
-    unit and share one number format.
-    """
-    pairs = {k: pair for k, value in enumerate(values) if (pair := _finite_mean(value))}
+    """Return the heading and the cells of a column, with one unit and one number format."""
+    means = [_finite_mean(value) for value in values]
+    pairs = {row: pair for row, pair in enumerate(means) if pair is not None}
     largest = max((abs(mean) for mean, _ in pairs.values()), default=0.0)
-    _, size, unit = unit_for(largest, column.quantity)
-    scaled = [(mean / size, half_width and half_width / size) for mean, half_width in pairs.values()]
+    _, divisor, unit = unit_for(largest, column.quantity)
+    scaled = [(mean / divisor, half_width and half_width / divisor) for mean, half_width in pairs.values()]
     numbers = dict(zip(pairs, _common_format(scaled), strict=True))
     suffix = f" ({unit})" if unit else ""
     cells = [_Cell(format_value(column.heading.removesuffix(suffix) + suffix))]
-    for k, value in enumerate(values):
+    for row, value in enumerate(values):
         is_best = isinstance(value, Mapping) and bool(value.get("best"))
-        cells.append(_Cell(numbers[k] if k in numbers else format_value(value), k in numbers, is_best))
+        text = numbers[row] if row in numbers else format_value(value)
+        cells.append(_Cell(text, is_number=row in numbers, is_best=is_best))
     return cells
 
 
 def _finite_mean(value: Value) -> tuple[float, float | None] | None:
-    """Return ``(mean, half-width of its confidence interval)`` for a table cell, or None if the cell has no finite number.
-
-    The half-width is None if the cell does not have one.
-    """
-    mean, half_width = (
-        (value["mean"], value.get("half_width")) if isinstance(value, Mapping) else (value, None)
-    )
+    """Return a cell's mean and optional half-width, or None if it has no finite number."""
+    if isinstance(value, Mapping):
+        mean = value["mean"]
+        half_width = value.get("half_width")
+    else:
+        mean = value
+        half_width = None
     if mean is None or isinstance(mean, str) or not math.isfinite(mean):
         return None
     if half_width is None or not math.isfinite(half_width):
         return float(mean), None
-    return float(mean), 0.0 if half_width < 1e-12 * abs(
-        mean
-    ) else half_width  # Anything less is a rounding error.
+    if half_width < 1e-12 * abs(mean):  # This is a rounding error.
+        half_width = 0.0
+    return float(mean), half_width
 
 
 def _common_format(pairs: Sequence[tuple[float, float | None]]) -> list[str]:
-    """Format the pairs ``(mean, half-width)`` of one table column as ``mean ± half-width``, all with the same decimals.
-
-    The whole column uses scientific notation if its values are very small or very large, or if they differ greatly in size.
-    """
-    sizes = [size for mean, half_width in pairs if (size := max(abs(mean), half_width or 0.0))]
-    smallest, largest = min(sizes, default=1.0), max(sizes, default=1.0)
+    """Format the pairs of a column as ``mean ± half-width``, all with the same decimals."""
+    sizes = [max(abs(mean), half_width or 0.0) for mean, half_width in pairs if mean or half_width]
+    smallest = min(sizes, default=1.0)
+    largest = max(sizes, default=1.0)
     if largest < 1e15 and all(mean.is_integer() and not half_width for mean, half_width in pairs):
-        of_mean = of_half_width = "z.0f"
+        mean_format = half_width_format = "z.0f"
     elif smallest < 1e-4 or not 1e-3 <= largest < 1e7 or largest > 1e6 * smallest:
-        of_mean, of_half_width = "z.3e", ".1e"
+        mean_format = "z.3e"
+        half_width_format = ".1e"
     else:
         # The largest value gets at most six significant digits, unless the smallest would then have fewer than two.
         limit = max(_decimals(largest, 6), _decimals(smallest, 2))
-        of_mean = of_half_width = f"z.{min(limit, max(_useful_decimals(*pair) for pair in pairs))}f"
-    return [
-        f"{mean:{of_mean}}" + ("" if half_width is None else f" ± {half_width:{of_half_width}}")
-        for mean, half_width in pairs
-    ]
+        useful = max(_useful_decimals(mean, half_width) for mean, half_width in pairs)
+        mean_format = half_width_format = f"z.{min(limit, useful)}f"
+    texts = []
+    for mean, half_width in pairs:
+        text = format(mean, mean_format)
+        if half_width is not None:
+            text += f" ± {half_width:{half_width_format}}"
+        texts.append(text)
+    return texts
 
 
 def _useful_decimals(mean: float, half_width: float | None) -> int:
-    """Return the number of decimals that are worth printing for ``mean ± half_width``.
-
-    The half-width gets two significant digits, unless the mean would then have more than five significant digits. A value without
-    a half-width gets four significant digits, or no decimals if it is an integer.
-    """
+    """Return the number of decimals that are worth printing for ``mean ± half_width``."""
     if not half_width:
         return 0 if mean.is_integer() else _decimals(mean, 4)
     return min(_decimals(half_width, 2), _decimals(max(abs(mean), half_width), 5))
@@ -270,7 +263,9 @@ def format_value(value: Value) -> str:
 
 
 def _text(rows: Sequence[Sequence[_Cell]]) -> str:
-    cells = [[cell.text or "-" * (k > 0) for cell in row] for k, row in enumerate(rows)]
+    headings, *body = rows
+    cells = [[cell.text for cell in headings]]
+    cells += [[cell.text or "-" for cell in row] for row in body]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     lines = [
         "  ".join([line[0].ljust(widths[0]), *map(str.rjust, line[1:], widths[1:])]).rstrip()
@@ -290,12 +285,12 @@ def _latex(rows: Sequence[Sequence[_Cell]]) -> str:
             "^": r"\textasciicircum{}",
             "²": "$^2$",
         }
-        return re.sub(r"[\\~^&%$#_{}²[*]", lambda found: special.get(found[0], "\\" + found[0]), text)
+        return re.sub(r"[\\~^&%$#_{}²[*]", lambda match: special.get(match[0], "\\" + match[0]), text)
 
     def source(cell: _Cell) -> str:
         if not cell.is_number:
             return escape(cell.text) or "--"
-        text = re.sub(r"e([+-]\d+)", lambda found: rf" \times 10^{{{int(found[1])}}}", cell.text)
+        text = re.sub(r"e([+-]\d+)", lambda match: rf" \times 10^{{{int(match[1])}}}", cell.text)
         text = text.replace("±", r"\pm")
         return rf"$\mathbf{{{text}}}$" if cell.is_best else f"${text}$"
 
@@ -319,7 +314,7 @@ def _html(rows: Sequence[Sequence[_Cell]]) -> str:
         return f'<{tag} style="text-align:{side};white-space:nowrap">{text}</{tag}>'
 
     def line(row: Sequence[_Cell], tag: str = "td") -> str:
-        cells = (source(cell, "right" if k else "left", tag) for k, cell in enumerate(row))
+        cells = (source(cell, "right" if column else "left", tag) for column, cell in enumerate(row))
         return f"<tr>{''.join(cells)}</tr>"
 
     body = "\n".join(map(line, rows[1:]))
@@ -327,13 +322,14 @@ def _html(rows: Sequence[Sequence[_Cell]]) -> str:
 
 
 def _csv(columns: Sequence[str], rows: Sequence[Row]) -> str:
-    means = {column for row in rows for column in columns if isinstance(row[column], Mapping)}
-    header, lines = [], [[] for _ in rows]
+    interval_columns = {column for row in rows for column in columns if isinstance(row[column], Mapping)}
+    header = []
+    lines = [[] for _ in rows]
     for column in columns:
-        header += [column, f"{column}_half_width"] if column in means else [column]
+        header += [column, f"{column}_half_width"] if column in interval_columns else [column]
         for line, row in zip(lines, rows, strict=True):
             value = row[column]
-            if column in means:
+            if column in interval_columns:
                 pair = value if isinstance(value, Mapping) else {"mean": value}
                 line += [pair.get("mean"), pair.get("half_width")]
             else:
