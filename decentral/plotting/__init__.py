@@ -12,9 +12,17 @@ if TYPE_CHECKING:
     from decentral.plotting.gantt import gantt_figure
 
 __all__ = [
-    "STYLE", "breakdown_figure", "colors", "gantt_figure", "paper_style", "plot_coordinate_check", "plot_metric", "save_figure",
-    "styles", "topology_figure",
-]  # fmt: skip
+    "STYLE",
+    "breakdown_figure",
+    "colors",
+    "gantt_figure",
+    "paper_style",
+    "plot_coordinate_check",
+    "plot_metric",
+    "save_figure",
+    "styles",
+    "topology_figure",
+]
 
 
 def __getattr__(name: str):

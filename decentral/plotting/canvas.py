@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -14,6 +14,7 @@ from decentral.analysis.statistics import mean_interval
 from decentral.plotting.style import STYLE
 
 if TYPE_CHECKING:
+    from matplotlib.artist import Artist
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
@@ -47,8 +48,25 @@ def canvas(
         if title:
             figure.suptitle(title, x=0.01, ha="left", fontsize=11, fontweight="bold")
         if note:
-            text = textwrap.fill(note, int(17.5 * figure.get_figwidth()))
-            figure.supxlabel(text, x=0.01, ha="left", fontsize=7.5, color="#6b6b6b", linespacing=1.4)
+            add_note(figure, note, characters_per_line=int(17.5 * figure.get_figwidth()))
+
+
+def add_note(figure: Figure, note: str, characters_per_line: int) -> None:
+    """Print a note in small type below the panels."""
+    text = textwrap.fill(note, characters_per_line)
+    figure.supxlabel(text, x=0.01, ha="left", fontsize=7.5, color="#6b6b6b", linespacing=1.4)
+
+
+def add_legend(figure: Figure, handles: Sequence[Artist], columns: int, title: str) -> None:
+    """Put a legend above the panels, whose title serves as the title of the figure."""
+    figure.legend(
+        handles=handles,
+        loc="outside upper left",
+        ncols=columns,
+        title=title or None,
+        title_fontproperties={"size": 11, "weight": "bold"},
+        alignment="left",
+    )
 
 
 def curve(
@@ -79,13 +97,16 @@ def curve(
         shade: The opacity of the band, from 0 to 1.
         style: Keyword arguments of matplotlib's ``plot``, such as ``color``, ``linestyle`` and ``label``.
     """
-    x, values = np.atleast_2d(x).mean(0), np.asarray(values)
+    x = np.atleast_2d(x).mean(0)
+    values = np.asarray(values)
     low = high = middle = np.exp(np.log(values).mean(0)) if geometric else values.mean(0)
     if band == "range":
-        low, high = values.min(0), values.max(0)
+        low = values.min(0)
+        high = values.max(0)
     elif band == "interval":
-        half = mean_interval(values)[1]
-        low, high = middle - half, middle + half
+        _, half_width = mean_interval(values)
+        low = middle - half_width
+        high = middle + half_width
     elif band == "bars":
         style = {"marker": "o", "markersize": 5, "capsize": 3} | style
         axes.errorbar(x, middle, mean_interval(values)[1], **style)

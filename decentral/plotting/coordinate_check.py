@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,6 +16,8 @@ from decentral.errors import InvalidInput
 from decentral.plotting.style import STYLE, save_figure
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
     from decentral.plotting.figure import ShownFigure
 
 
@@ -101,31 +104,39 @@ def coordinate_figure(
     from decentral.plotting.figure import ShownFigure
 
     columns = 2 if len(checks) == 4 else min(len(checks), 3)
-    rows = -(-len(checks) // columns)
+    rows = math.ceil(len(checks) / columns)
     with matplotlib.rc_context(STYLE):
         figure = ShownFigure(figsize=(1.0 + 3.9 * columns, 0.6 + 3.6 * rows), layout="constrained")
         panels = figure.subplots(rows, columns, sharey=True, squeeze=False)
-        color = matplotlib.colormaps["viridis"]
         for axes, (name, check) in zip(panels.flat, checks.items(), strict=False):
-            found, values = check.slopes(), check.change[:, -1]
-            values = np.where(np.isfinite(values) & (values > 0), values, np.nan)
-            for k, layer in enumerate(check.layers):
-                style = {"color": color(0.9 * k / max(len(check.layers) - 1, 1))}
-                slope, half = found[layer]
-                label = f"{layer}: " + (f"{slope:+.2f}" if np.isfinite(slope) else "unknown")
-                label += f" ± {half:.2f}" if np.isfinite(half) else ""
-                axes.plot(check.widths, np.median(values[..., k], axis=1), label=label, **style)
-                for of_seed in values[..., k].T:
-                    axes.plot(check.widths, of_seed, "o", markersize=3, alpha=0.6, **style)
-            axes.set(title=f"{name}, step {check.steps[-1]}", xscale="log", yscale="log")
-            axes.set_xticks(check.widths, list(map(str, check.widths)))
-            axes.tick_params(axis="x", which="minor", bottom=False, labelbottom=False)
-            axes.margins(x=0.04)
-            axes.set_xlabel("width")
-            axes.legend(title="log-log slope per layer", fontsize=7, title_fontsize=7)
+            _draw_check(axes, name, check)
         for axes in panels.flat[len(checks) :]:
             axes.set_axis_off()
         for axes in panels[:, 0]:
             axes.set_ylabel("standard deviation of the change")
         figure.suptitle(title)
     return figure
+
+
+def _draw_check(axes: Axes, name: str, check: CoordinateCheck) -> None:
+    """Draw each layer's change at the last step against the width."""
+    import matplotlib
+
+    layer_slopes = check.slopes()
+    changes = check.change[:, -1]
+    changes = np.where(np.isfinite(changes) & (changes > 0), changes, np.nan)
+    for index, layer in enumerate(check.layers):
+        color = matplotlib.colormaps["viridis"](0.9 * index / max(len(check.layers) - 1, 1))
+        slope, half_width = layer_slopes[layer]
+        label = f"{layer}: {slope:+.2f}" if np.isfinite(slope) else f"{layer}: unknown"
+        if np.isfinite(half_width):
+            label += f" ± {half_width:.2f}"
+        axes.plot(check.widths, np.median(changes[..., index], axis=1), label=label, color=color)
+        for seed_changes in changes[..., index].T:
+            axes.plot(check.widths, seed_changes, "o", markersize=3, alpha=0.6, color=color)
+    axes.set(title=f"{name}, step {check.steps[-1]}", xscale="log", yscale="log")
+    axes.set_xticks(check.widths, list(map(str, check.widths)))
+    axes.tick_params(axis="x", which="minor", bottom=False, labelbottom=False)
+    axes.margins(x=0.04)
+    axes.set_xlabel("width")
+    axes.legend(title="log-log slope per layer", fontsize=7, title_fontsize=7)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, SupportsFloat
 
 import numpy as np
 
@@ -44,7 +44,7 @@ Computation is blue, communication within a worker is amber, communication betwe
 
 
 def breakdown_figure(
-    title: str, parts: Mapping[str, Mapping[str, Any]], labels: Mapping[str, str] | None = None
+    title: str, parts: Mapping[str, Mapping[str, SupportsFloat]], labels: Mapping[str, str] | None = None
 ) -> ShownFigure:
     """Draw the time of a training step as one stacked bar per algorithm.
 
@@ -69,25 +69,23 @@ def breakdown_figure(
     with matplotlib.rc_context(STYLE):
         figure = ShownFigure(figsize=(9.0, 1.6 + 0.55 * len(parts)), layout="constrained")
         axes = figure.add_subplot()
-        totals = {name: sum(float(np.asarray(s)) for s in of.values()) for name, of in parts.items()}
-        scale, unit = (1e3, "ms") if max(totals.values()) < 1 else (1.0, "s")
-        shown = [
-            part
-            for part in labels
-            if any(float(np.asarray(of.get(part, 0))) > 2e-3 * totals[name] for name, of in parts.items())
-        ]
+        totals = np.array([sum(map(float, times_s.values())) for times_s in parts.values()])
+        scale, unit = (1e3, "ms") if max(totals) < 1 else (1.0, "s")
         left = np.zeros(len(parts))
-        for part in shown:
-            widths = np.array([float(np.asarray(of.get(part, 0))) for of in parts.values()]) * scale
+        for part in labels:
+            seconds = np.array([float(times_s.get(part, 0)) for times_s in parts.values()])
+            if not (seconds > 2e-3 * totals).any():
+                continue
+            widths = seconds * scale
             axes.barh(
                 range(len(parts)), widths, left=left, color=COLORS[part], height=0.7, label=labels[part]
             )
             left += widths
-        for place, total in enumerate(totals.values()):
+        for place, total in enumerate(totals):
             axes.text(total * scale, place, f"  {total * scale:.3g} {unit}", va="center", fontsize=8)
         axes.set_yticks(range(len(parts)), list(parts))
         axes.set_ylim(len(parts) - 0.4, -0.6)
-        axes.set_xlim(0, 1.12 * max(totals.values()) * scale)
+        axes.set_xlim(0, 1.12 * max(totals) * scale)
         axes.set_xlabel(f"time per step ({unit})")
         axes.grid(axis="y", visible=False)
         axes.set_title(title)

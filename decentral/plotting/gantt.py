@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -12,6 +11,7 @@ from decentral.analysis.activity import (
     Activity,
     Intervals,
     Outcome,
+    Served,
     Staleness,
     Traffic,
     Utilization,
@@ -24,6 +24,7 @@ from decentral.analysis.activity import (
 from decentral.analysis.events import where
 from decentral.analysis.pipeline import broadcasts_errors, changes_of
 from decentral.errors import InvalidInput
+from decentral.plotting.canvas import add_legend, add_note
 from decentral.plotting.style import BLUE, OTHERS, PURPLE, RED, STYLE
 from decentral.trace.ops import SERVER, UNKNOWN
 from decentral.trace.trace import Trace
@@ -33,9 +34,15 @@ if TYPE_CHECKING:
 
     from decentral.plotting.figure import ShownFigure
 
-_COMPUTE, _COMMUNICATION, _LOST, _IDLE, _GRAY = BLUE, OTHERS[1], RED, "#dcdcdc", "#6b6b6b"
+_COMPUTE = BLUE
+_COMMUNICATION = OTHERS[1]
+_LOST = RED
+_IDLE = "#dcdcdc"
+_GRAY = "#6b6b6b"
 _FRAMES = "#3f7f3f"
-_MOST_WORKERS, _MOST_LINES, _MOST_LINKS = 32, 200, 32
+_MOST_WORKERS = 32
+_MOST_LINES = 200
+_MOST_LINKS = 32
 
 
 # -- chart data, shared with reports -----------------------------------------------------------------------------------
@@ -83,68 +90,72 @@ class Chart(NamedTuple):
 
 
 def chart_of(trace: Trace, most: int = _MOST_WORKERS) -> Chart:
-    """Compute the rows, bars and message lines of a Gantt chart from the events of a simulated run.
-
-    Args:
-        trace: The events of the run, for a single seed.
-        most: The maximum number of workers to show. The same limit applies to optical processing units. If there are more
-            workers, they are sorted by speed and an evenly spaced subset is shown.
-    """
-    done, horizon_s = activity(trace), trace.horizon_s
-    drawn, note = _drawn(trace.gradients_of_workers, most)
-    row_of = np.full(
-        trace.n_workers + 2, -1
-    )  # The last two entries stand for the server and an unknown node.
-    row_of[drawn] = np.arange(drawn.size)
-
-    def bars(part: Intervals, chosen: np.ndarray | bool = True) -> Intervals:
-        rows = part._replace(worker=row_of[part.worker])
-        return rows.where((rows.worker >= 0) & chosen)
-
-    if trace.has_stages:
-        up = where(trace, lambda op: op.computes == "after")[done.compute.event]
-        back = (
-            "update from the broadcast error"
-            if broadcasts_errors(trace)
-            else "backward (includes forward in the last stage)"
-        )
-        lanes = [
-            Lane("forward", _COMPUTE, 0.1, 0.38, bars(done.compute, up)),
-            Lane(back, PURPLE, 0.52, 0.38, bars(done.compute, ~up)),
-        ]
-    else:
-        lanes = [
-            Lane("computing", _COMPUTE, 0.1, 0.5, bars(done.compute)),
-            Lane("communicating", _COMMUNICATION, 0.63, 0.27, bars(done.communication)),
-        ]
-    frames = served(trace)
-    units = min(most, int(frames.unit.max(initial=-1)) + 1)
+    """Compute the chart of one seed, with at most ``most`` workers and as many OPUs."""
+    intervals = activity(trace)
+    workers, note = _shown_workers(trace.gradients_of_workers, most)
+    # The last two entries stand for the server and an unknown node.
+    row_of = np.full(trace.n_workers + 2, -1)
+    row_of[workers] = np.arange(workers.size)
+    lanes = _worker_lanes(trace, intervals, row_of)
+    requests = served(trace)
+    units = min(most, int(requests.unit.max(initial=-1)) + 1)
     if units:
-        outcome = np.where(frames.end_s > horizon_s, Outcome.IN_PROGRESS, Outcome.DONE)
-        ends_s, unknown = np.minimum(frames.end_s, horizon_s), np.full(outcome.size, UNKNOWN)
-        shown = Intervals(
-            drawn.size + frames.unit, frames.start_s, ends_s, frames.event, outcome, unknown, unknown
-        )
-        shown = shown.where((frames.unit < units) & (frames.start_s < horizon_s))
-        lanes.append(Lane("OPU processing frames", _FRAMES, 0.2, 0.6, shown))
+        lanes.append(_optical_lane(requests, units, workers.size, trace.horizon_s))
+    names = [trace.names[worker] for worker in workers] + [f"OPU {unit}" for unit in range(units)]
+    lines = _message_lines(trace, intervals.messages, row_of)
+    return Chart(names, workers, lanes, lines, _beginning_s(trace, intervals), note)
 
-    sent = done.messages
+
+def _worker_lanes(trace: Trace, intervals: Activity, row_of: np.ndarray) -> list[Lane]:
+    """Return the lanes of computation and communication, or of a pipeline's two passes."""
+
+    def in_rows(part: Intervals) -> Intervals:
+        rows = row_of[part.worker]
+        return part._replace(worker=rows).where(rows >= 0)
+
+    compute = in_rows(intervals.compute)
+    if not trace.has_stages:
+        return [
+            Lane("computing", _COMPUTE, 0.1, 0.5, compute),
+            Lane("communicating", _COMMUNICATION, 0.63, 0.27, in_rows(intervals.communication)),
+        ]
+    is_forward = where(trace, lambda op: op.computes == "after")[compute.event]
+    backward_label = "backward (includes forward in the last stage)"
+    if broadcasts_errors(trace):
+        backward_label = "update from the broadcast error"
+    return [
+        Lane("forward", _COMPUTE, 0.1, 0.38, compute.where(is_forward)),
+        Lane(backward_label, PURPLE, 0.52, 0.38, compute.where(~is_forward)),
+    ]
+
+
+def _optical_lane(requests: Served, units: int, first_row: int, horizon_s: float) -> Lane:
+    unknown = np.full(requests.event.size, UNKNOWN)
+    bars = Intervals(
+        worker=first_row + requests.unit,
+        start_s=requests.start_s,
+        end_s=np.minimum(requests.end_s, horizon_s),
+        event=requests.event,
+        outcome=np.where(requests.end_s > horizon_s, Outcome.IN_PROGRESS, Outcome.DONE),
+        sender=unknown,
+        receiver=unknown,
+    )
+    is_shown = (requests.unit < units) & (requests.start_s < horizon_s)
+    return Lane("OPU processing frames", _FRAMES, 0.2, 0.6, bars.where(is_shown))
+
+
+def _message_lines(trace: Trace, sent: Intervals, row_of: np.ndarray) -> Intervals:
+    """Return the messages between the rows of a chart, sorted by their starts."""
     arrives_s = np.where(sent.worker != sent.sender, sent.start_s, sent.end_s)
     lines = sent._replace(sender=row_of[sent.sender], receiver=row_of[sent.receiver], end_s=arrives_s)
     # The messages of a group operation are simultaneous and already shown by its bars.
-    of_group = where(trace, lambda op: op.is_group)[sent.event]
-    lines = lines.where((lines.sender >= 0) & (lines.receiver >= 0) & ~of_group)
-    lines = lines.where(np.argsort(lines.start_s, kind="stable"))
-    names = [trace.names[worker] for worker in drawn] + [f"OPU {unit}" for unit in range(units)]
-    return Chart(names, drawn, lanes, lines, _beginning_s(trace, done), note)
+    is_group = where(trace, lambda op: op.is_group)[sent.event]
+    lines = lines.where((lines.sender >= 0) & (lines.receiver >= 0) & ~is_group)
+    return lines.where(np.argsort(lines.start_s, kind="stable"))
 
 
-def _drawn(gradients: np.ndarray, most: int) -> tuple[np.ndarray, str]:
-    """Select at most ``most`` workers to show in a Gantt chart.
-
-    Returns:
-        The indices of the workers, and a note that explains the selection. The note is empty if all workers are shown.
-    """
+def _shown_workers(gradients: np.ndarray, most: int) -> tuple[np.ndarray, str]:
+    """Select at most ``most`` workers, and explain the selection unless it has all of them."""
     if gradients.size <= most:
         return np.arange(gradients.size), ""
     evenly = np.linspace(0, gradients.size - 1, most).round().astype(int)
@@ -152,12 +163,14 @@ def _drawn(gradients: np.ndarray, most: int) -> tuple[np.ndarray, str]:
     return np.argsort(gradients, kind="stable")[evenly], f"{most} of {gradients.size} workers, {order}"
 
 
-def _beginning_s(trace: Trace, done: Activity) -> float:
-    gradients, ends_s = trace.gradients_of_workers, [trace.horizon_s]
+def _beginning_s(trace: Trace, intervals: Activity) -> float:
+    gradients = trace.gradients_of_workers
+    ends_s = [trace.horizon_s]
     slowest = np.argmin(np.where(gradients > 0, gradients, np.iinfo(np.int64).max))
-    for worker, number in ((slowest, 12), (np.argmax(gradients), 24)):
-        mine = np.sort(done.compute.end_s[done.compute.worker == worker])
-        ends_s += mine[number - 1 : number].tolist()
+    for worker, count in ((slowest, 12), (np.argmax(gradients), 24)):
+        gradient_ends_s = np.sort(intervals.compute.end_s[intervals.compute.worker == worker])
+        if len(gradient_ends_s) >= count:
+            ends_s.append(float(gradient_ends_s[count - 1]))
     return min(1.02 * min(ends_s), trace.horizon_s) or 1.0
 
 
@@ -207,7 +220,8 @@ def gantt_figure(
 
     if until_s is not None and not 0 < until_s < np.inf:
         raise InvalidInput("until_s", until_s, "a positive, finite number of seconds")
-    replicas, trace = trace.replicas, trace.replica(0)
+    replicas = trace.replicas
+    trace = trace.replica(0)
     chart = chart_of(trace)
     until_s = min(until_s or chart.beginning_s, trace.horizon_s) or 1.0
     height = min(0.32 * len(chart.names), 6.4)
@@ -219,28 +233,21 @@ def gantt_figure(
         _draw_bars(bars, chart, until_s)
         bars.set_ylabel("node" if trace.replicas[0].labels else "worker")
         bars.set_title("The beginning of the run" if until_s < trace.horizon_s else "The whole run")
-        notes = [f"Seed {replicas[0].seed}, the first of {len(replicas)}." * (len(replicas) > 1), chart.note]
-        notes.append(_draw_lines(bars, chart, until_s))
-        notes.append(
-            "In the time shares, communication that overlaps computation counts as computation."
-            * (trace.duration_s is not None)
-        )
+        notes = [chart.note, _draw_lines(bars, chart, until_s)]
+        if len(replicas) > 1:
+            notes.insert(0, f"Seed {replicas[0].seed}, the first of {len(replicas)}.")
+        if trace.duration_s is not None:
+            notes.append("In the time shares, communication that overlaps computation counts as computation.")
         _draw_shares(figure.add_subplot(grid[0, 6:], sharey=bars), utilization(trace), chart.workers)
         _draw_staleness(figure.add_subplot(grid[1, :4]), staleness(trace), changes_of(trace))
         traffic = bytes_per_link(trace, message_bytes or 1, model_bytes)
         _draw_links(figure.add_subplot(grid[1, 4:]), traffic, trace.names, "B" if message_bytes else "")
-        named = [(lane.color, lane.label) for lane in chart.lanes]
-        named += [(_LOST, "lost")] * any(
-            (lane.bars.outcome == Outcome.LOST).any() for lane in chart.lanes
-        ) + [(_IDLE, "idle")]
-        figure.legend(
-            handles=[Patch(color=color, label=label) for color, label in named], loc="outside upper left", ncols=6,
-            title=title or None, title_fontproperties={"size": 11, "weight": "bold"}, alignment="left",
-        )  # fmt: skip
-        figure.supxlabel(
-            textwrap.fill(" ".join(filter(None, notes)), width=185),
-            x=0.01, ha="left", fontsize=7.5, color=_GRAY, linespacing=1.4,
-        )  # fmt: skip
+        handles = [Patch(color=lane.color, label=lane.label) for lane in chart.lanes]
+        if any((lane.bars.outcome == Outcome.LOST).any() for lane in chart.lanes):
+            handles.append(Patch(color=_LOST, label="lost"))
+        handles.append(Patch(color=_IDLE, label="idle"))
+        add_legend(figure, handles, columns=6, title=title)
+        add_note(figure, " ".join(filter(None, notes)), characters_per_line=185)
     return figure
 
 
@@ -248,14 +255,21 @@ def _draw_bars(axes: Axes, chart: Chart, until_s: float) -> None:
     """Draw the bars of a Gantt chart up to ``until_s``. An instantaneous event appears as a thin tick."""
     for lane in chart.lanes:
         bars = lane.bars.where(lane.bars.start_s <= until_s)
-        width, top = bars.end_s - bars.start_s, bars.worker + lane.top - 0.5
+        width = bars.end_s - bars.start_s
+        top = bars.worker + lane.top - 0.5
         colors = np.where(bars.outcome == Outcome.LOST, _LOST, lane.color)
         # A white outline separates adjacent bars, but it would hide a narrow one.
         is_wide = width > until_s / 200
         axes.bar(
-            bars.start_s, lane.height, np.maximum(width, until_s / 500), top, align="edge", color=colors,
-            linewidth=np.where(is_wide, 0.5, 0.0), edgecolor="white",
-        )  # fmt: skip
+            bars.start_s,
+            lane.height,
+            np.maximum(width, until_s / 500),
+            top,
+            align="edge",
+            color=colors,
+            linewidth=np.where(is_wide, 0.5, 0.0),
+            edgecolor="white",
+        )
     rows = len(chart.names)
     axes.set_xlim(0, until_s)
     axes.set_ylim(rows - 0.4, -0.6)
@@ -266,40 +280,34 @@ def _draw_bars(axes: Axes, chart: Chart, until_s: float) -> None:
 
 
 def _draw_lines(axes: Axes, chart: Chart, until_s: float) -> str:
-    """Draw each message of a Gantt chart as a line from its sender to its receiver, unless there are more than 200.
-
-    Returns:
-        A sentence for the note below the figure, which explains the lines or their absence.
-    """
+    """Draw each message as a line unless there are too many, and return a note about the lines."""
     from matplotlib.collections import LineCollection
 
     number = int(np.searchsorted(chart.lines.start_s, until_s, side="right"))
-    if not 0 < number <= _MOST_LINES:
-        return "There are too many messages to draw a line for each." * (number > 0)
+    if not number:
+        return ""
+    if number > _MOST_LINES:
+        return "There are too many messages to draw a line for each."
     lines = chart.lines.where(slice(number))
-    ends = np.stack([lines.start_s, lines.sender + 0.26, lines.end_s, lines.receiver + 0.26], axis=1).reshape(
-        -1, 2, 2
-    )
+    departures = np.column_stack([lines.start_s, lines.sender + 0.26])
+    arrivals = np.column_stack([lines.end_s, lines.receiver + 0.26])
+    ends = np.stack([departures, arrivals], axis=1)
     colors = np.where(lines.outcome == Outcome.LOST, _LOST, "#404040")
     axes.add_collection(LineCollection(list(ends), colors=list(colors), linewidths=0.7, alpha=0.7))
     return "Thin lines connect the sender and the receiver of each message."
 
 
-def _draw_shares(axes: Axes, busy: Utilization, drawn: np.ndarray) -> None:
-    """Draw the fraction of the run that each worker of a Gantt chart spent computing, communicating and idle.
-
-    The panel also states the mean fractions of computing and of idle time.
-    """
+def _draw_shares(axes: Axes, busy: Utilization, workers: np.ndarray) -> None:
+    """Draw the share of the run that each worker spent computing, communicating and idle."""
     axes.set_title("Share of the whole run")
     if not (busy.idle_share < 1).any():
         _show_text(axes, "events take no time")
         return
     compute = busy.compute_s / busy.horizon_s
     shares = np.stack([compute, np.maximum(1 - compute - busy.idle_share, 0), busy.idle_share])
-    for share, left, color in zip(
-        shares, np.cumsum(shares, 0) - shares, (_COMPUTE, _COMMUNICATION, _IDLE), strict=True
-    ):
-        axes.barh(np.arange(drawn.size), share[drawn], 0.72, left[drawn], color=color)
+    lefts = np.cumsum(shares, 0) - shares
+    for share, left, color in zip(shares, lefts, (_COMPUTE, _COMMUNICATION, _IDLE), strict=True):
+        axes.barh(np.arange(workers.size), share[workers], 0.72, left[workers], color=color)
     axes.set_xlim(0, 1)
     axes.set_xticks([0, 0.5, 1], ["0", "50 %", "100 %"])
     axes.set_xlabel(
@@ -312,75 +320,84 @@ def _draw_shares(axes: Axes, busy: Utilization, drawn: np.ndarray) -> None:
 def _draw_staleness(axes: Axes, stale: Staleness, changes: str) -> None:
     from matplotlib.ticker import MaxNLocator
 
-    updates, what, since = stale.updates, "gradients", f"other {changes} between reading and applying"
-    if (
-        stale.server_steps.size
-    ):  # This is the staleness that matters to asynchronous methods with local steps.
-        updates, what, since = (
-            stale.server_steps,
-            "messages to the server",
-            "server replies to other workers since the sender's last reply",
-        )
-    axes.set_title(f"Staleness of {what}")
+    if stale.server_steps.size:
+        # This is the staleness that matters to asynchronous methods with local steps.
+        updates = stale.server_steps
+        subject = "messages to the server"
+        label = "server replies to other workers since the sender's last reply"
+    else:
+        updates = stale.updates
+        subject = "gradients"
+        label = f"other {changes} between reading and applying"
+    axes.set_title(f"Staleness of {subject}")
     if not updates.size:
         _show_text(axes, "no gradients")
         return
-    top = int(updates.max())
-    wide = top // 40 + 1  # The number of integer values per bar.
-    shares = np.bincount(updates // wide) / updates.size
-    axes.bar(np.arange(shares.size) * wide + (wide - 1) / 2, shares, 0.85 * wide, color=PURPLE)
+    maximum = int(updates.max())
+    bin_width = maximum // 40 + 1
+    shares = np.bincount(updates // bin_width) / updates.size
+    axes.bar(np.arange(shares.size) * bin_width + (bin_width - 1) / 2, shares, 0.85 * bin_width, color=PURPLE)
     axes.axvline(updates.mean(), color="#262626", linewidth=1, linestyle=(0, (3, 1.5)))
-    high = np.percentile(updates, 95, method="inverted_cdf")
-    text = f"mean {updates.mean():.3g}, 95th percentile {high:.0f}, maximum {top}"
+    p95 = np.percentile(updates, 95, method="inverted_cdf")
+    text = f"mean {updates.mean():.3g}, 95th percentile {p95:.0f}, maximum {maximum}"
     axes.annotate(text, (0.98, 0.95), xycoords="axes fraction", ha="right", va="top")
-    axes.set_xlim(-0.7, max(shares.size * wide, 3) - 0.3)
+    axes.set_xlim(-0.7, max(shares.size * bin_width, 3) - 0.3)
     axes.set_ylim(0, 1.22 * shares.max())
-    axes.set_xlabel(since)
-    axes.set_ylabel(f"share of {what}")
+    axes.set_xlabel(label)
+    axes.set_ylabel(f"share of {subject}")
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.yaxis.set_major_formatter(lambda share, _: f"{100 * share:.4g} %" if share <= 1 else "")
     axes.grid(axis="x", visible=False)
 
 
 def _draw_links(axes: Axes, traffic: Traffic, names: Sequence[str], unit: str) -> None:
-    """Draw a bar chart of the traffic on each network link, from the busiest link to the least busy.
-
-    If there are too many links, an evenly spaced subset is drawn.
-
-    Args:
-        axes: The matplotlib axes to draw on.
-        traffic: The messages and bytes that were sent and lost on each link.
-        names: The names of the workers, for the labels of the bars.
-        unit: ``"B"`` to plot the number of bytes, or ``""`` to plot the number of messages.
-    """
+    """Draw the traffic per link, busiest first. ``unit`` is ``"B"`` for bytes or empty for messages."""
     from matplotlib.ticker import EngFormatter
 
-    what, amount = ("Bytes", "bytes") if unit else ("Messages", "messages")
-    sent, lost = (traffic.bytes_sent, traffic.bytes_lost) if unit else (traffic.messages, traffic.lost)
-    short = EngFormatter(unit, places=1 if unit else None, sep=" " * len(unit))
+    if unit:
+        quantity = "bytes"
+        sent = traffic.bytes_sent
+        lost = traffic.bytes_lost
+        formatter = EngFormatter(unit, places=1)
+    else:
+        quantity = "messages"
+        sent = traffic.messages
+        lost = traffic.lost
+        formatter = EngFormatter(sep="")
     all_reduces = "; ".join(
-        f"{each['events']} all-reduces: {short(each[amount])}" for each in traffic.collectives.values()
+        f"{totals['events']} all-reduces: {formatter(totals[quantity])}"
+        for totals in traffic.collectives.values()
     )
-    axes.set_title(f"{what} per link" + f", and {all_reduces}" * bool(all_reduces and sent.size))
+    title = f"{quantity.capitalize()} per link"
+    if all_reduces and sent.size:
+        title += f", and {all_reduces}"
+    axes.set_title(title)
     if not sent.size:
         _show_text(axes, f"no point-to-point messages\n{all_reduces}".strip())
         return
     order = np.argsort(-sent, kind="stable")
     order = order[np.linspace(0, sent.size - 1, min(sent.size, _MOST_LINKS)).round().astype(int)]
-    place, called = np.arange(order.size), {SERVER: "server", **dict(enumerate(names))}
-    axes.bar(place, sent[order], 0.8, color=_COMMUNICATION)
-    axes.bar(place, lost[order], 0.8, color=_LOST)
+    positions = np.arange(order.size)
+    node_names = {SERVER: "server", **dict(enumerate(names))}
+    axes.bar(positions, sent[order], 0.8, color=_COMMUNICATION)
+    axes.bar(positions, lost[order], 0.8, color=_LOST)
     ends = traffic.sender[order].tolist(), traffic.receiver[order].tolist()
-    labels = [f"{called[sender]}→{called[receiver]}" for sender, receiver in zip(*ends, strict=True)]
+    labels = [f"{node_names[sender]}→{node_names[receiver]}" for sender, receiver in zip(*ends, strict=True)]
     upright = order.size > 8 or len("".join(labels)) > 64
     axes.set_xticks(
-        place, labels, rotation=90 * upright, fontsize=9 if order.size < 16 else 7, parse_math=False
+        positions,
+        labels,
+        rotation=90 if upright else 0,
+        fontsize=9 if order.size < 16 else 7,
+        parse_math=False,
     )
-    some = f" ({order.size} of {sent.size} links, sampled from the busiest to the least busy)"
-    axes.set_xlabel("from → to" + some * (order.size < sent.size))
+    label = "from → to"
+    if order.size < sent.size:
+        label += f" ({order.size} of {sent.size} links, sampled from the busiest to the least busy)"
+    axes.set_xlabel(label)
     axes.set_ylim(0, 1.05 * sent.max())
-    axes.set_ylabel(f"{amount} sent")
-    axes.yaxis.set_major_formatter(EngFormatter(unit, sep=" " * len(unit)))
+    axes.set_ylabel(f"{quantity} sent")
+    axes.yaxis.set_major_formatter(EngFormatter(unit, sep=formatter.sep))
     axes.grid(axis="x", visible=False)
 
 

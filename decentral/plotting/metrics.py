@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import textwrap
+import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -12,11 +12,13 @@ from numpy.typing import ArrayLike
 from decentral.analysis.statistics import TIME_UNITS, axis_metric, mean_interval
 from decentral.errors import Conflict, InvalidInput, suggest
 from decentral.metrics import require_recorded
+from decentral.plotting.canvas import add_legend, add_note
 from decentral.plotting.names import proper_name
 from decentral.plotting.style import STYLE, paper_style, styles
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from matplotlib.lines import Line2D
 
     from decentral.plotting.figure import ShownFigure
 
@@ -117,12 +119,41 @@ def plot_metric(
     """
     import matplotlib
     from matplotlib.layout_engine import ConstrainedLayoutEngine
-    from matplotlib.lines import Line2D
-    from matplotlib.ticker import EngFormatter
 
     from decentral.plotting.figure import ShownFigure
 
-    x, names = "time_s" if x == "seconds" else x, names or {}
+    panels = _choose_panels(results, metric, x, venue)
+    line_styles = styles(results)
+    layout = ConstrainedLayoutEngine()
+    if venue is None:
+        size = (0.6 + 3.7 * len(panels), 3.7)
+        settings = STYLE
+        layout.set(w_pad=0.1, h_pad=0.08, wspace=0.04)
+    else:
+        size, settings = paper_style(venue, height=0.7)
+    with matplotlib.rc_context(settings):
+        figure = ShownFigure(figsize=size, layout=layout)
+        has_one_axis = len({axis for axis, _ in panels}) == 1
+        row = figure.subplots(1, len(panels), sharex=has_one_axis, squeeze=False)[0]
+        notes: list[str] = []
+        for axes, (axis, metrics) in zip(row, panels, strict=True):
+            _draw_panel(axes, results, metrics, axis, line_styles, log, notes)
+            _label_panel(axes, axis, metrics[0], for_paper=venue is not None)
+        shows_worst = any(len(metrics) > 1 for _, metrics in panels)
+        handles = _legend_handles(results, names or {}, line_styles, shows_worst)
+        _fit_legend(figure, handles, title, character_in=0.08 if venue is None else 0.065)
+        if venue is None:
+            note = " ".join([_seeds_note(results), *dict.fromkeys(notes)])
+            add_note(figure, note, characters_per_line=int(18 * figure.get_figwidth()))
+    return figure
+
+
+def _choose_panels(
+    results: Results, metric: str | None, x: str, venue: str | None
+) -> list[tuple[str, list[str]]]:
+    """Check the arguments of :func:`plot_metric`, and return each panel's axis and metrics."""
+    if x == "seconds":
+        x = "time_s"
     if x not in _LABELS:
         raise InvalidInput(
             "axis",
@@ -130,66 +161,69 @@ def plot_metric(
             "a unit of time such as 'seconds', or a counter such as 'gradients'",
             suggest(x, [*TIME_UNITS, *AXES]),
         )
-    there = {metric for metrics in results.values() for metric in metrics}
+    recorded = {name for metrics in results.values() for name in metrics}
     if metric is not None:
-        require_recorded("metric", metric, there)
-        panels = [(x, [metric])]
-    elif venue is not None:
+        require_recorded("metric", metric, recorded)
+        return [(x, [metric])]
+    if venue is not None:
         message = f"venue is {venue!r}, but no metric is given. The default overview figure is too wide for a paper."
         raise Conflict("venue", f"{message} Pass a metric, or omit venue.", venue)
-    elif not (panels := overview_panels(results, x)):
+    panels = overview_panels(results, x)
+    if not panels:
         allowed = "results with a metric that an overview shows, such as loss or validation_accuracy"
-        raise InvalidInput(
-            "results", sorted(there), allowed, "To plot one of the recorded metrics, pass its name as metric."
-        )
-    line_styles = styles(results)
-    notes: dict[str, None] = {}  # This is an ordered set.
-    (width, height), settings, layout = (0.6 + 3.7 * len(panels), 3.7), STYLE, ConstrainedLayoutEngine()
-    if venue is not None:
-        (width, height), settings = paper_style(venue, height=0.7)
+        advice = "To plot one of the recorded metrics, pass its name as metric."
+        raise InvalidInput("results", sorted(recorded), allowed, advice)
+    return panels
+
+
+def _label_panel(axes: Axes, x: str, metric: str, *, for_paper: bool) -> None:
+    import matplotlib
+    from matplotlib.ticker import EngFormatter
+
+    axes.set_xlabel(_LABELS[x])
+    if axis_metric(x)[0] not in ("time_s", "epochs"):
+        axes.xaxis.set_major_formatter(EngFormatter(sep=""))
+    # This also applies to ticks that matplotlib creates later.
+    axes.tick_params(which="both", labelsize=matplotlib.rcParams["xtick.labelsize"])
+    heading, label = METRICS.get(metric, (metric, ""))
+    if for_paper:
+        axes.set_ylabel(heading.partition(" of the ")[0])
     else:
-        layout.set(w_pad=0.1, h_pad=0.08, wspace=0.04)
-    with matplotlib.rc_context(settings):
-        figure = ShownFigure(figsize=(width, height), layout=layout)
-        one_axis = len({against for against, _ in panels}) == 1
-        row = figure.subplots(1, len(panels), sharex=one_axis, squeeze=False)[0]
-        for axes, (against, metrics) in zip(row, panels, strict=True):
-            _panel(axes, results, metrics, against, line_styles, log, notes)
-            axes.set_xlabel(_LABELS[against])
-            if axis_metric(against)[0] not in ("time_s", "epochs"):
-                axes.xaxis.set_major_formatter(EngFormatter(sep=""))
-            # This also applies to ticks that matplotlib creates later.
-            axes.tick_params(which="both", labelsize=matplotlib.rcParams["xtick.labelsize"])
-            heading, label = METRICS.get(metrics[0], (metrics[0], ""))
-            if venue is None:
-                axes.set_title(heading)
-            axes.set_ylabel(label if venue is None else heading.partition(" of the ")[0])
-        shown = list(results)[:MOST_NAMES]
-        handles = [
-            Line2D([], [], label=names.get(name, proper_name(name)), **line_styles[name]) for name in shown
-        ]
-        if len(results) > len(shown):
-            handles.append(Line2D([], [], linewidth=0, label=f"and {len(results) - len(shown)} more"))
-        if any(len(metrics) > 1 for _, metrics in panels):
-            handles += [
-                Line2D([], [], color="#262626", label="accuracy of the averaged model"),
-                Line2D([], [], color="#262626", linewidth=_THIN, label="accuracy of the worst worker"),
-            ]
-        letter = 0.08 if venue is None else 0.065  # The width of a character in inches.
-        widths = [0.6 + letter * len(str(handle.get_label())) for handle in handles]
-        columns = len(handles) if sum(widths) < width else max(1, int(width / max(widths)))
-        # The figure has space for one legend row, and must grow for each further row.
-        figure.set_figheight(height + 2.5 * letter * (-(-len(handles) // columns) - 1))
-        figure.legend(
-            handles=handles, loc="outside upper left", ncols=columns, title=title or None,
-            title_fontproperties={"size": 11, "weight": "bold"}, alignment="left",
-        )  # fmt: skip
-        if venue is None:
-            figure.supxlabel(
-                textwrap.fill(" ".join([_seeds_note(results), *notes]), width=int(18 * width)),
-                x=0.01, ha="left", fontsize=7.5, color="#6b6b6b", linespacing=1.4,
-            )  # fmt: skip
-    return figure
+        axes.set_title(heading)
+        axes.set_ylabel(label)
+
+
+def _legend_handles(
+    results: Results,
+    names: Mapping[str, str],
+    line_styles: Mapping[str, Mapping[str, Any]],
+    shows_worst: bool,
+) -> list[Line2D]:
+    from matplotlib.lines import Line2D
+
+    shown = list(results)[:MOST_NAMES]
+    handles = [
+        Line2D([], [], label=names.get(name, proper_name(name)), **line_styles[name]) for name in shown
+    ]
+    if len(results) > len(shown):
+        handles.append(Line2D([], [], linewidth=0, label=f"and {len(results) - len(shown)} more"))
+    if shows_worst:
+        handles.append(Line2D([], [], color="#262626", label="accuracy of the averaged model"))
+        handles.append(Line2D([], [], color="#262626", linewidth=_THIN, label="accuracy of the worst worker"))
+    return handles
+
+
+def _fit_legend(figure: ShownFigure, handles: list[Line2D], title: str, character_in: float) -> None:
+    """Add a legend with as many columns as fit, given the width of a character in inches."""
+    width_in = figure.get_figwidth()
+    entries_in = [0.6 + character_in * len(str(handle.get_label())) for handle in handles]
+    columns = len(handles)
+    if sum(entries_in) >= width_in:
+        columns = max(1, int(width_in / max(entries_in)))
+    # The figure has space for one legend row, and must grow for each further row.
+    rows = math.ceil(len(handles) / columns)
+    figure.set_figheight(figure.get_figheight() + 2.5 * character_in * (rows - 1))
+    add_legend(figure, handles, columns, title)
 
 
 def _seeds_note(results: Results) -> str:
@@ -202,151 +236,171 @@ def _seeds_note(results: Results) -> str:
 
 
 def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
-    """Choose the panels of the overview figure that :func:`plot_metric` draws if no metric is given.
+    """Return the horizontal axis and the one or two metrics of each panel of an overview."""
+    recorded = {metric for metrics in results.values() for metric in metrics}
 
-    Returns:
-        For each panel, the name of its horizontal axis and a list of the one or two metrics that it shows.
-    """
-    there = {metric for metrics in results.values() for metric in metrics}
-    quality: list[list[str]] = [["suboptimality"], ["validation_loss"], ["loss"]]
-    accuracy = [
-        ["validation_accuracy", "validation_accuracy_worst"], ["distance_to_optimum"], ["train_accuracy"],
-        ["batch_loss"],
-    ]  # fmt: skip
-    choices = [(x, quality), (x, [["consensus_distance"]]), (x, accuracy)]
+    def first_recorded(*candidates: str) -> list[str]:
+        return [metric for metric in candidates if metric in recorded][:1]
+
     # With a single global model, at a server or in a pipeline, the consensus distance is always zero.
-    if {"consensus_distance", "samples", "updates"} <= there and not any(
-        np.any(metrics.get("consensus_distance", 1)) for metrics in results.values()
-    ):
-        there -= {"consensus_distance", "validation_accuracy_worst"}
-        if axis_metric(x)[0] == "time_s":
-            data = "tokens" if all("tokens" in metrics for metrics in results.values()) else "samples"
-            choices = [(x, quality), (data, quality), ("updates", quality), (x, accuracy)]
-    if len(results) > MOST_WITH_BANDS:
-        there -= {"validation_accuracy_worst"}
-    if "squared_gradient_norm" in there:
-        choices = [(x, [["squared_gradient_norm"]]), *choices[:2], choices[-1]]
-    return [
-        (against, [metric for metric in found if metric in there])
-        for against, choice in choices
-        if (found := next((metrics for metrics in choice if metrics[0] in there), None))
-    ]
+    workers_differ = any(np.any(metrics.get("consensus_distance", 1)) for metrics in results.values())
+    has_one_model = {"consensus_distance", "samples", "updates"} <= recorded and not workers_differ
+    loss = first_recorded("suboptimality", "validation_loss", "loss")
+    progress = first_recorded("validation_accuracy", "distance_to_optimum", "train_accuracy", "batch_loss")
+    if "validation_accuracy" in recorded and not has_one_model and len(results) <= MOST_WITH_BANDS:
+        progress += first_recorded("validation_accuracy_worst")
+
+    panels = [(x, first_recorded("squared_gradient_norm")), (x, loss)]
+    if not has_one_model:
+        panels.append((x, first_recorded("consensus_distance")))
+    elif axis_metric(x)[0] == "time_s":
+        has_tokens = all("tokens" in metrics for metrics in results.values())
+        panels.append(("tokens" if has_tokens else "samples", loss))
+        if "squared_gradient_norm" not in recorded:
+            panels.append(("updates", loss))
+    panels.append((x, progress))
+    return [(axis, metrics) for axis, metrics in panels if metrics]
 
 
 def log_axis(metric: str, values: np.ndarray) -> tuple[bool, float]:
-    """Decide whether to plot a metric on a logarithmic axis by default.
-
-    The axis is logarithmic if most values are positive and they span more than a factor of 10, unless the metric is an accuracy.
-
-    Args:
-        metric: The name of the metric.
-        values: The metric's finite values for all algorithms.
-
-    Returns:
-        A pair ``(is_logarithmic, lower_limit)``. The limit is the smallest value that a logarithmic axis should show.
-    """
+    """Return whether a metric's finite values suit a log axis, and the least value to show on it."""
     positive = values[values > 0]
     if not positive.size:
         return False, 0.0
     least = float(positive.min())
     # A few zeros are tolerated, because workers with equal initial models have a consensus distance of zero at time 0.
-    wide = "accuracy" not in metric and positive.size > values.size / 2 and positive.max() > 10 * least
-    if (
-        "consensus" in metric
-    ):  # The rounding errors after an exact average would compress the rest of the axis.
+    is_wide = "accuracy" not in metric and positive.size > values.size / 2 and positive.max() > 10 * least
+    if "consensus" in metric:
+        # The rounding errors after an exact average would compress the rest of the axis.
         least = max(least, 1e-3 * float(np.percentile(positive, 5)))
         # If averages are frequent, the rounding errors are too many for the percentile, but a wide gap sets them apart.
         ordered = np.sort(positive)
-        least = float(ordered[1:][ordered[1:] / 1e8 > ordered[:-1]].max(initial=least))
-    return bool(wide), least
+        above_gaps = ordered[1:][ordered[1:] / 1e8 > ordered[:-1]]
+        least = float(above_gaps.max(initial=least))
+    return bool(is_wide), least
 
 
-def _panel(
+class _Curve(NamedTuple):
+    """One metric of one algorithm. ``values`` has the shape ``(seeds, points)``, the other arrays ``(points,)``."""
+
+    algorithm: str
+    metric: str
+    x: np.ndarray
+    values: np.ndarray
+    mean: np.ndarray
+    half_width: np.ndarray
+
+
+def _curve(results: Results, algorithm: str, metric: str, x: str, notes: list[str]) -> _Curve:
+    """Average the points at which all seeds are finite, and append any remarks to ``notes``."""
+    records = results[algorithm]
+    x_metric, divisor = axis_metric(x)
+    if x_metric not in records:
+        allowed = f"a horizontal axis that was recorded for the algorithm {algorithm}"
+        raise InvalidInput("x", x_metric, allowed, suggest(x_metric, records))
+    positions = np.atleast_2d(np.asarray(records[x_metric], np.float64))
+    positions, values = np.broadcast_arrays(positions, np.asarray(records[metric], np.float64))
+    finite = np.flatnonzero((np.isfinite(positions) & np.isfinite(values)).all(axis=0))
+    # A mini-batch metric has no value before the first gradient, which needs no remark.
+    skipped = finite[0] if finite.size and metric.startswith("batch_") else 0
+    if finite.size < values.shape[1] - skipped:
+        notes.append("Points at which some seed has no finite value are omitted.")
+    positions = positions[:, finite]
+    values = values[:, finite]
+    if np.any(positions != positions[0]):
+        notes.append(f"{_LABELS[x].capitalize()}: mean over the seeds.")
+    return _Curve(algorithm, metric, positions.mean(axis=0) / divisor, values, *mean_interval(values))
+
+
+def _draw_panel(
     axes: Axes,
     results: Results,
     metrics: Sequence[str],
     x: str,
     line_styles: Mapping[str, Mapping[str, Any]],
     log: bool | None,
-    notes: dict[str, None],
+    notes: list[str],
 ) -> None:
-    """Draw the learning curves of all algorithms in one panel of a figure.
+    """Draw the curves of all algorithms, and append remarks for the figure's footnote to ``notes``."""
+    main_metric = metrics[0]
+    curves = []
+    for metric in metrics:
+        curves += [_curve(results, name, metric, x, notes) for name in results if metric in results[name]]
+    values = np.concatenate([curve.values.ravel() for curve in curves])
+    floor = _log_floor(main_metric, values, log)
+    if floor is not None:
+        axes.set_yscale("log")
+        if (values <= 0).any():
+            notes.append("Zero and negative values are omitted from log axes.")
 
-    Remarks for the figure's footnote, such as a mention of omitted points, are added to ``notes``.
-    """
+    has_bands = len(results) <= MOST_WITH_BANDS
+    for number, curve in enumerate(curves, start=1):
+        is_main = curve.metric == main_metric
+        style = dict(line_styles[curve.algorithm])
+        if not is_main:
+            style["linewidth"] = _THIN
+        elif not has_bands:
+            style["linewidth"] = 1.4
+        mean = curve.mean if floor is None else np.where(curve.mean > 0, curve.mean, np.nan)
+        axes.plot(curve.x, mean, marker="o" if mean.size == 1 else None, **style)
+        if np.isnan(curve.half_width).all():
+            continue
+        if has_bands:
+            band = _interval(curve, np.arange(mean.size), floor, notes)
+            axes.fill_between(*band, color=style["color"], alpha=0.15 if is_main else 0.08, linewidth=0)
+        else:
+            # The error bars of different curves are staggered so that they do not overlap.
+            shares = (np.arange(_ERROR_BARS) + number / len(curves)) / _ERROR_BARS
+            points = np.unique(np.round(shares * (mean.size - 1)).astype(int))
+            axes.vlines(*_interval(curve, points, floor, notes), color=style["color"], linewidth=_THIN)
+
+    if floor is not None:
+        _format_log_axis(axes, floor)
+    if "consensus" in main_metric:
+        notes.append("A lower consensus distance means closer workers, not a better model.")
+    if "accuracy" in main_metric:
+        _format_accuracy_axis(axes, curves, notes)
+
+
+def _log_floor(metric: str, values: np.ndarray, log: bool | None) -> float | None:
+    """Return the bottom of a logarithmic axis, or None if the axis is linear."""
+    log_by_default, least = log_axis(metric, values)
+    if log is None:
+        log = log_by_default
+    if not log or not (values > 0).any():
+        return None
+    return least * (least / values.max()) ** 0.05
+
+
+def _interval(
+    curve: _Curve, points: np.ndarray, floor: float | None, notes: list[str]
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return the positions and both ends of the confidence intervals at some points."""
+    lower = (curve.mean - curve.half_width)[points]
+    upper = (curve.mean + curve.half_width)[points]
+    if floor is not None and (lower < floor).any():
+        notes.append("Intervals are clipped at the bottom of a log axis.")
+        lower = np.maximum(lower, floor)
+        upper = np.maximum(upper, floor)
+    return curve.x[points], lower, upper
+
+
+def _format_log_axis(axes: Axes, floor: float) -> None:
     from matplotlib.ticker import LogLocator
 
-    curves = []  # Each is (metric, line style, x, mean, half-width).
-    drawn = []  # The values of all seeds.
-    label, (x, unit) = _LABELS[x], axis_metric(x)
-    for metric, (name, values) in ((metric, entry) for metric in metrics for entry in results.items()):
-        if metric not in values:
-            continue
-        if x not in values:
-            raise InvalidInput(
-                "x", x, f"a horizontal axis that was recorded for the algorithm {name}", suggest(x, values)
-            )
-        horizontal, vertical = np.broadcast_arrays(
-            *(np.atleast_2d(np.asarray(values[key], np.float64)) for key in (x, metric))
-        )
-        finite = np.flatnonzero((np.isfinite(horizontal) & np.isfinite(vertical)).all(axis=0))
-        # A mini-batch metric has no value before the first gradient, which needs no remark.
-        skipped = finite[0] if finite.size and metric.startswith("batch_") else 0
-        if finite.size < vertical.shape[1] - skipped:
-            notes["Points at which some seed has no finite value are omitted."] = None
-        if np.any(horizontal[:, finite] != horizontal[:1, finite]):
-            notes[f"{label.capitalize()}: mean over the seeds."] = None
-        drawn.append(vertical[:, finite].ravel())
-        mean, half_width = mean_interval(vertical[:, finite])
-        curves.append(
-            (metric, line_styles[name], horizontal[:, finite].mean(axis=0) / unit, mean, half_width)
-        )
-    accuracy = "accuracy" in metrics[0]
-    values = np.concatenate(drawn)
-    positive = values[values > 0]
-    wide, least = log_axis(metrics[0], values)
-    log = bool(positive.size and (wide if log is None else log))
-    floor = -np.inf
-    if log:
-        axes.set_yscale("log")
-        floor = least * (least / positive.max()) ** 0.05
-        if positive.size < values.size:
-            notes["Zero and negative values are omitted from log axes."] = None
-    has_bands = len(results) <= MOST_WITH_BANDS
-    for number, (metric, style, horizontal, mean, half_width) in enumerate(curves):
-        second = metric != metrics[0]
-        width: dict[str, Any] = {"linewidth": _THIN} if second else {} if has_bands else {"linewidth": 1.4}
-        axes.plot(
-            horizontal, np.where(mean > 0, mean, np.nan) if log else mean,
-            marker="o" if mean.size == 1 else None, **style, **width,
-        )  # fmt: skip
-        if np.isnan(half_width).all():
-            continue
-        # The error bars of different curves are staggered so that they do not overlap.
-        shares = (np.arange(_ERROR_BARS) + (number + 1) / len(curves)) / _ERROR_BARS
-        at = slice(None) if has_bands else np.unique(np.round(shares * (mean.size - 1)).astype(int))
-        lower, upper = (mean - half_width)[at], (mean + half_width)[at]
-        if (lower < floor).any():
-            notes["Intervals are clipped at the bottom of a log axis."] = None
-        interval = horizontal[at], np.maximum(lower, floor), np.maximum(upper, floor)
-        if has_bands:
-            axes.fill_between(*interval, color=style["color"], alpha=0.08 if second else 0.15, linewidth=0)
-        else:
-            axes.vlines(*interval, color=style["color"], linewidth=_THIN)
-    if log:
-        axes.set_ylim(bottom=floor)
-        bottom, top = axes.get_ylim()
-        if 1e-3 < bottom < top < 1e5:  # In this range, decimals are shorter than powers of ten.
-            axes.yaxis.set_major_formatter("{x:g}")
-            axes.yaxis.set_minor_locator(LogLocator(subs=(2, 5)))
-            axes.yaxis.set_minor_formatter("{x:g}")
-    if "consensus" in metrics[0]:
-        notes["A lower consensus distance means closer workers, not a better model."] = None
-    if accuracy:
-        axes.yaxis.set_major_formatter(lambda share, _: f"{100 * share:.4g} %")
-        bottom, top = axes.get_ylim()
-        late = min(mean[mean.size // 2 :].min(initial=1) for *_, mean, _ in curves)
-        if bottom < 2 * late - top:  # The initial rise would compress the rest of the curves.
-            bottom = 2 * late - top
-            notes["The accuracy axis omits the low initial values."] = None
-        axes.set_ylim(max(bottom, 0), min(top, 1.005))
+    axes.set_ylim(bottom=floor)
+    bottom, top = axes.get_ylim()
+    if 1e-3 < bottom < top < 1e5:  # In this range, decimals are shorter than powers of ten.
+        axes.yaxis.set_major_formatter("{x:g}")
+        axes.yaxis.set_minor_locator(LogLocator(subs=(2, 5)))
+        axes.yaxis.set_minor_formatter("{x:g}")
+
+
+def _format_accuracy_axis(axes: Axes, curves: Sequence[_Curve], notes: list[str]) -> None:
+    axes.yaxis.set_major_formatter(lambda share, _: f"{100 * share:.4g} %")
+    bottom, top = axes.get_ylim()
+    late_minimum = min(curve.mean[curve.mean.size // 2 :].min(initial=1) for curve in curves)
+    if bottom < 2 * late_minimum - top:  # The initial rise would compress the rest of the curves.
+        bottom = 2 * late_minimum - top
+        notes.append("The accuracy axis omits the low initial values.")
+    axes.set_ylim(max(bottom, 0), min(top, 1.005))

@@ -21,11 +21,20 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 # The petroff10 cycle (Petroff, Accessible color sequences for data visualization, arXiv 2107.02270).
-BLUE, RED, PURPLE = "#3f90da", "#bd1f01", "#832db6"
-ORANGE, YELLOW, GRAY, BROWN, SKY, KHAKI, SILVER = OTHERS = (
-    "#e76300", "#ffa90e", "#717581", "#a96b59", "#92dadd", "#b9ac70", "#94a4a2"
-)  # fmt: skip
-GREEN, INK = "#1f7a5c", "#404040"  # These are for annotations, such as bounds and targets.
+BLUE = "#3f90da"
+RED = "#bd1f01"
+PURPLE = "#832db6"
+ORANGE = "#e76300"
+YELLOW = "#ffa90e"
+GRAY = "#717581"
+BROWN = "#a96b59"
+SKY = "#92dadd"
+KHAKI = "#b9ac70"
+SILVER = "#94a4a2"
+OTHERS = (ORANGE, YELLOW, GRAY, BROWN, SKY, KHAKI, SILVER)
+# These are for annotations, such as bounds and targets.
+GREEN = "#1f7a5c"
+INK = "#404040"
 
 _PALETTE = (BLUE, RED, PURPLE, "#009e60", YELLOW, "#4d4d4d", "#6be0dc", "#f781bf")
 """The colors of algorithms, which are dark gray and seven hues.
@@ -120,12 +129,19 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
         # Starting from a hash of the name makes it likely that the name has the same color in other figures.
         start = zlib.crc32(name.encode()) % len(_PALETTE)
         candidates = [(color, line) for line in _LINES for color in _PALETTE[start:] + _PALETTE[:start]]
-        uses = Counter(part for style in chosen.values() for part in (style, *style))
+        style_uses = Counter(chosen.values())
+        color_uses = Counter(color for color, _ in chosen.values())
+        line_uses = Counter(line for _, line in chosen.values())
         if name in preferred:
             line_costs = {line: int(line != preferred[name][1]) for line in _LINES}
+        elif len(names) > _MOST_SOLID:
+            line_costs = line_uses
         else:
-            line_costs = {line: uses[line] if len(names) > _MOST_SOLID else 0 for line in _LINES}
-        costs = {style: (uses[style], uses[style[0]], line_costs[style[1]]) for style in candidates}
+            line_costs = dict.fromkeys(_LINES, 0)
+        costs = {
+            (color, line): (style_uses[color, line], color_uses[color], line_costs[line])
+            for color, line in candidates
+        }
         chosen[name] = min(candidates, key=costs.__getitem__)
     return {name: {"color": chosen[name][0], "linestyle": chosen[name][1]} for name in names}
 

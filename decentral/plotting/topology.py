@@ -24,7 +24,9 @@ MOST_WORKERS = 400
 """The maximum number of workers that are drawn. A larger graph is illegible, and its layout takes a minute to compute."""
 MOST_NAMES = 40
 """The maximum number of workers whose names are drawn. More names would overlap."""
-_WORKER, _EDGE, _UNIT = "#3f90da", "#94a4a2", "#e76300"
+_WORKER = "#3f90da"
+_EDGE = "#94a4a2"
+_UNIT = "#e76300"
 
 
 def topology_figure(
@@ -88,36 +90,45 @@ def _draw(axes: Axes, topology: Topology, optical_units: Sequence[OpticalUnitNod
     places = layout(graph, topology.n)
     units = [node for node in graph if not isinstance(node, int)]
     rates = {(i, j): rate for i, j, rate in graph.edges(data="rate") if rate is not None}
-    links = [edge for edge in graph.edges if edge not in rates]  # Links to OPUs have no exchange rate.
-    size = float(np.clip(2200 / topology.n, 14, 110))
+    optical_links = [edge for edge in graph.edges if edge not in rates]
+    node_size = float(np.clip(2200 / topology.n, 14, 110))
     width = float(np.clip(8 / math.sqrt(len(rates)), 0.3, 1.3))
-    highest = max(rates.values())
-    common = {"pos": places, "ax": axes, "node_size": size}
+    highest_rate = max(rates.values())
+    common = {"pos": places, "ax": axes, "node_size": node_size}
     nx.draw_networkx_edges(
-        graph, edgelist=list(rates), edge_color=_EDGE, **common,
-        width=[max(0.2, 1.5 * rate / highest) * width for rate in rates.values()],
-    )  # fmt: skip
-    nx.draw_networkx_edges(graph, edgelist=links, edge_color=_UNIT, style="dotted", width=0.8, **common)
+        graph,
+        edgelist=list(rates),
+        edge_color=_EDGE,
+        **common,
+        width=[max(0.2, 1.5 * rate / highest_rate) * width for rate in rates.values()],
+    )
+    nx.draw_networkx_edges(
+        graph, edgelist=optical_links, edge_color=_UNIT, style="dotted", width=0.8, **common
+    )
     workers = np.array([places[node] for node in range(topology.n)])
-    axes.scatter(*workers.T, s=size, color=_WORKER, edgecolors="white", linewidths=0.6, zorder=3)
+    axes.scatter(*workers.T, s=node_size, color=_WORKER, edgecolors="white", linewidths=0.6, zorder=3)
     if len(topology.labels) <= MOST_NAMES:
         for label, place in zip(topology.labels, workers, strict=False):
             axes.annotate(
-                str(label), place, (0, -4 - math.sqrt(size) / 2), textcoords="offset points", ha="center", va="top",
-                fontsize=7, zorder=5, parse_math=False,
-            )  # fmt: skip
+                str(label),
+                place,
+                (0, -4 - math.sqrt(node_size) / 2),
+                textcoords="offset points",
+                ha="center",
+                va="top",
+                fontsize=7,
+                zorder=5,
+                parse_math=False,
+            )
     if units:
         squares = np.array([places[node] for node in units])
-        axes.scatter(*squares.T, s=1.6 * size, marker="s", color=_UNIT, edgecolors="white", zorder=4)
+        axes.scatter(*squares.T, s=1.6 * node_size, marker="s", color=_UNIT, edgecolors="white", zorder=4)
     axes.set_aspect("equal", adjustable="datalim")
     axes.margins(0.12)
 
 
 def layout(graph: nx.Graph, n: int) -> dict:
-    """Return a deterministic position (x, y) at which to draw each node of a graph with ``n`` workers.
-
-    The nodes are placed on a circle if the graph has only the workers 0 to n - 1 and these form a cycle.
-    """
+    """Return a deterministic position for each node, on a circle if the ``n`` workers form a cycle."""
     import networkx as nx
 
     plain = nx.Graph()  # Edge attributes are dropped, so that rates are not taken for lengths.

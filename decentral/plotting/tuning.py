@@ -24,15 +24,7 @@ _CAPTION = "Means over the tuning seeds. The chosen value is circled. Trials wit
 
 
 def plot_tuning(record: Mapping[str, Any], path: Path, names: Mapping[str, str] | None = None) -> Path:
-    """Plot the results of a hyperparameter search, save the figure and return its path.
-
-    Each hyperparameter has a panel, which shows the best score among the trials at each of its values.
-
-    Args:
-        record: The results of the search, as stored in ``tuning.json``.
-        path: The output file, whose name ends in ``.png``, ``.pdf`` or ``.svg``.
-        names: The labels of the algorithms, by their names in ``record``.
-    """
+    """Plot the search in a ``tuning.json`` with one panel per hyperparameter, and save the figure."""
     return save_figure(tuning_figure(record, names or {}), path)
 
 
@@ -69,9 +61,8 @@ def _draw_panel(
 ) -> None:
     """Draw each algorithm's best score against the values of one hyperparameter."""
     curves = {name: _best_scores(entry, key, timed=target is not None) for name, entry in entries.items()}
-    positions = _label_values(
-        axes, list(dict.fromkeys(value for curve in curves.values() for value in curve))
-    )
+    tried_values = list(dict.fromkeys(value for curve in curves.values() for value in curve))
+    positions = _label_values(axes, tried_values)
     for name, curve in curves.items():
         axes.plot(
             [positions[value] for value in curve], list(curve.values()), marker=".", **line_styles[name]
@@ -115,25 +106,22 @@ def _label_values(axes: Axes, values: Sequence[Any]) -> dict[Any, float]:
 
 
 def _best_scores(entry: Mapping[str, Any], key: str, *, timed: bool) -> dict[Any, float]:
-    """Return a dictionary from each tried value of a hyperparameter to the best score of the trials with that value.
-
-    Numeric values are sorted in increasing order. Values without any scored trial are left out.
-    """
+    """Return the best score at each tried value of a hyperparameter, with numeric values sorted."""
     better = max if entry["direction"] == "above" and not timed else min
     curve: dict[Any, float] = {}
     for trial in entry["trials"]:
         if key in trial["values"] and trial["score"] is not None:
             value = _place(trial["values"][key])
             curve[value] = better(trial["score"], curve.get(value, trial["score"]))
-    numbers = all(isinstance(value, int | float) for value in curve)
-    return dict(sorted(curve.items())) if numbers else curve
+    is_numeric = all(isinstance(value, int | float) for value in curve)
+    return dict(sorted(curve.items())) if is_numeric else curve
 
 
 def _place(value: Any) -> Any:
-    """Return the position of a value on an axis. A non-numeric value becomes a string, which matplotlib treats as a category."""
+    """Return a number as it is, and any other value as the name of a category."""
     return value if type(value) in (int, float) else str(value)
 
 
 def _spans_decades(values: Sequence[Any]) -> bool:
-    numbers = all(isinstance(value, int | float) for value in values)
-    return bool(values) and numbers and min(values) > 0 and max(values) > 5 * min(values)
+    is_numeric = all(isinstance(value, int | float) for value in values)
+    return bool(values) and is_numeric and min(values) > 0 and max(values) > 5 * min(values)
