@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -66,7 +65,7 @@ class Camera:
         """Whether the camera has shot noise or read noise, so that two images of the same input differ."""
         return self.photons is not None or self.read_noise > 0
 
-    def read(self, intensity: jax.Array, mean: Any, key: jax.Array | None = None) -> jax.Array:
+    def read(self, intensity: jax.Array, mean: float | jax.Array, key: jax.Array | None = None) -> jax.Array:
         """Return the image that the camera records, with the shape and the unit of ``intensity``.
 
         Args:
@@ -83,11 +82,11 @@ class Camera:
             )
         value = intensity / mean
         if key is not None and self.is_noisy:
-            shot, read = jax.random.split(key)
+            shot_key, read_key = jax.random.split(key)
             if self.photons is not None:
-                value = _poisson(shot, self.photons * value) / self.photons
+                value = _poisson(shot_key, self.photons * value) / self.photons
             if self.read_noise > 0:
-                value = value + self.read_noise * jax.random.normal(read, value.shape, value.dtype)
+                value = value + self.read_noise * jax.random.normal(read_key, value.shape, value.dtype)
         if self.full_scale is not None:
             value = jnp.clip(value, 0, self.full_scale)
         if self.bits is not None:
@@ -95,7 +94,7 @@ class Camera:
             value = jnp.round(value / step) * step
         return value * mean
 
-    def saturated(self, image: jax.Array, mean: Any) -> jax.Array:
+    def saturated(self, image: jax.Array, mean: float | jax.Array) -> jax.Array:
         """Return a boolean mask of the pixels of an image that reached the camera's maximum intensity.
 
         Args:
@@ -108,27 +107,23 @@ class Camera:
 
 
 def _poisson(key: jax.Array, rate: jax.Array) -> jax.Array:
-    """Draw Poisson counts with the means ``rate``, using one uniform random number for each.
-
-    For means below the constant ``NORMAL_FROM_PHOTONS``, the exact distribution function is inverted. For larger means, a normal
-    approximation with a skewness correction (Cornish-Fisher expansion) is used.
-
-    This function replaces ``jax.random.poisson``, whose rejection sampling is too slow for a training loop because it repeats
-    until every entry of the array is accepted.
-    """
+    """Draw Poisson counts from one uniform number each, which is faster than JAX's rejection sampling."""
     uniform = jax.random.uniform(key, rate.shape, rate.dtype)
-    few = jnp.minimum(rate, NORMAL_FROM_PHOTONS)
+    # Small means invert the exact distribution function.
+    small_rate = jnp.minimum(rate, NORMAL_FROM_PHOTONS)
 
-    def add(k: jax.Array, state: tuple) -> tuple:
-        probability, below, count = state
-        probability = probability * few / (k + 1)
-        return probability, below + probability, count + (uniform > below)
+    def add(photons: jax.Array, state: tuple) -> tuple:
+        probability, cumulative, count = state
+        probability = probability * small_rate / (photons + 1)
+        return probability, cumulative + probability, count + (uniform > cumulative)
 
-    none = jnp.exp(-few)
-    count = jax.lax.fori_loop(0, MAX_EXACT_PHOTONS, add, (none, none, jnp.zeros_like(rate)))[2]
+    zero_probability = jnp.exp(-small_rate)
+    start = (zero_probability, zero_probability, jnp.zeros_like(rate))
+    _, _, count = jax.lax.fori_loop(0, MAX_EXACT_PHOTONS, add, start)
+    # Large means use a normal approximation with a skewness correction (Cornish-Fisher expansion).
     normal = jax.scipy.special.ndtri(jnp.clip(uniform, 2.0**-24, 1 - 2.0**-24))
-    many = jnp.round(rate + jnp.sqrt(rate) * normal + (normal**2 - 1) / 6)
-    return jnp.where(rate < NORMAL_FROM_PHOTONS, count, many)
+    approximate_count = jnp.round(rate + jnp.sqrt(rate) * normal + (normal**2 - 1) / 6)
+    return jnp.where(rate < NORMAL_FROM_PHOTONS, count, approximate_count)
 
 
 IDEAL = Camera(bits=None, full_scale=None)

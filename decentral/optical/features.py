@@ -175,14 +175,15 @@ class OpticalRandomFeatures(_Features):
         """
         check_is_fitted(self)
         X = validate_data(self, X, dtype=np.float64, reset=False)
-        unit, features = self.unit_, np.empty((len(X), self.n_components), np.float32)
+        unit = self.unit_
+        features = np.empty((len(X), self.n_components), np.float32)
         for first in range(0, len(X), BATCH):
             bits = self._encode(X[first : first + BATCH])
-            device = jax.random.fold_in(jax.random.key(self.seed_), self.device_id)
-            noise = jax.random.fold_in(device, zlib.crc32(bits.tobytes()))
+            device_key = jax.random.fold_in(jax.random.key(self.seed_), self.device_id)
+            noise_key = jax.random.fold_in(device_key, zlib.crc32(bits.tobytes()))
             padded = np.pad(bits, ((0, -len(bits) % ROUNDED_TO), (0, 0)))
-            read = unit.intensity(padded, noise if unit.camera.is_noisy else None)
-            features[first : first + BATCH] = np.asarray(read)[: len(bits)]
+            images = unit.intensity(padded, noise_key if unit.camera.is_noisy else None)
+            features[first : first + BATCH] = np.asarray(images)[: len(bits)]
         features /= np.float32(self.exposure_ * np.sqrt(self.n_components))
         return features
 
@@ -190,9 +191,14 @@ class OpticalRandomFeatures(_Features):
     def unit_(self) -> OpticalUnit:
         """The simulated optical processing unit with which the fitted transformer computes its features."""
         return OpticalUnit(
-            self.seed_, self.bits_, self.n_components, device_id=self.device_id, exposure=self.exposure_,
-            camera=Camera() if self.camera is None else self.camera, hardware=self.hardware,
-        )  # fmt: skip
+            self.seed_,
+            self.bits_,
+            self.n_components,
+            device_id=self.device_id,
+            exposure=self.exposure_,
+            camera=Camera() if self.camera is None else self.camera,
+            hardware=self.hardware,
+        )
 
     @property
     def cost_(self) -> str:
@@ -244,8 +250,8 @@ class FourierFeatures(_Features):
             The fitted transformer.
         """
         values = self._fit(X).astype(np.float64)
-        some = values[:: max(len(values) // 1000, 1)]
-        scale = median_distance(some) if len(np.unique(some, axis=0)) > 1 else 1.0
+        subsample = values[:: max(len(values) // 1000, 1)]
+        scale = median_distance(subsample) if len(np.unique(subsample, axis=0)) > 1 else 1.0
         sampler = RBFSampler(
             gamma=1 / scale**2, n_components=self.n_components, random_state=self.random_state
         )

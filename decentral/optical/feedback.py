@@ -43,10 +43,10 @@ from decentral.optical.unit import OpticalUnit
 from decentral.problem import Problem
 from decentral.problem.pipelining import required_stages
 from decentral.protocol.service import Service
+from decentral.pytrees import PyTree
 
 __all__ = ["FEEDBACKS", "Feedback"]
 
-PyTree = Any
 
 KINDS = ("dfa", "shallow", "backprop", "intensity")
 MATRICES = ("gaussian", "shared_slice", "uniform", "optical")
@@ -166,7 +166,7 @@ class Feedback:
     # -- the feedback of one layer -------------------------------------------------------------------------------------
 
     def signal(
-        self, error: jax.Array, width: int, layer: Any, unit_key: jax.Array, noise_key: jax.Array
+        self, error: jax.Array, width: int, layer: int | jax.Array, unit_key: jax.Array, noise_key: jax.Array
     ) -> jax.Array:
         """Return the feedback signal that replaces the backpropagated gradient at the output of one layer.
 
@@ -198,59 +198,51 @@ class Feedback:
         # The mean loss divides each row's error by the number of rows. Undo this, so that the threshold of the ternary
         # compression does not depend on the batch size.
         rows = jnp.maximum(jnp.sum(jnp.any(error != 0, -1)), 1).astype(error.dtype)
-        signal = self._projected(self._sent(error * rows), width, layer, words_of(unit_key))
+        signal = self._projected(self._compressed(error * rows), width, layer, words_of(unit_key))
         if self.snr is not None:
-            size = jnp.sqrt(jnp.mean(signal**2, -1, keepdims=True))
+            rms = jnp.sqrt(jnp.mean(signal**2, -1, keepdims=True))
             noise = jax.random.normal(jax.random.fold_in(noise_key, 0), signal.shape, signal.dtype)
-            signal += size / self.snr * noise
+            signal += rms / self.snr * noise
         return signal / rows
 
-    def _sent(self, error: jax.Array) -> jax.Array:
-        """Return the neural network's output errors after top-k or ternary compression, or unchanged if neither is enabled.
-
-        The result is the input of the random projection that produces the feedback signal.
-        """
-        size = jnp.abs(error)
+    def _compressed(self, error: jax.Array) -> jax.Array:
+        """Apply the top-k or ternary compression, if any, to the output errors."""
+        magnitude = jnp.abs(error)
         if self.k is not None:
             if self.k > error.shape[-1]:
                 raise InvalidInput(
                     "feedback.k", self.k, f"at most {error.shape[-1]}, the number of outputs of the network"
                 )
-            largest = jax.lax.top_k(size, self.k)[1]
+            largest = jax.lax.top_k(magnitude, self.k)[1]
             return error * jax.nn.one_hot(largest, error.shape[-1], dtype=error.dtype).sum(-2)
         if self.error == "ternary":
             threshold = self.threshold or min(max(2 / error.shape[-1], 0.2), 0.5)
-            kept = size > threshold
-            mean = jnp.sum(size * kept, -1, keepdims=True) / jnp.maximum(jnp.sum(kept, -1, keepdims=True), 1)
+            kept = magnitude > threshold
+            mean = jnp.sum(magnitude * kept, -1, keepdims=True) / jnp.maximum(
+                jnp.sum(kept, -1, keepdims=True), 1
+            )
             return jnp.sign(error) * kept * mean
         return error
 
-    def _projected(self, sent: jax.Array, width: int, layer: Any, unit: jax.Array) -> jax.Array:
-        """Compute the feedback signal of one hidden layer, by projecting the neural network's output error with a random matrix.
-
-        In direct feedback alignment, this signal replaces the gradient that backpropagation would pass to the layer.
-
-        Args:
-            sent: The output error after any compression, shape ``(..., outputs)``.
-            width: The width of the hidden layer.
-            layer: The index of the hidden layer.
-            unit: The random key from which the matrices are generated, as two uint32 values.
-
-        Returns:
-            The feedback signal, shape ``(..., width)``.
-        """
-        scores = sent.shape[-1]
+    def _projected(
+        self, error: jax.Array, width: int, layer: int | jax.Array, unit_key: jax.Array
+    ) -> jax.Array:
+        """Multiply errors by a layer's feedback matrix, which gives the shape ``(..., width)``."""
+        inputs = error.shape[-1]
         # The first rows of a layer's matrix do not depend on its width, except that "uniform" entries scale as 1 / sqrt(width).
-        root = math.sqrt(width / scores)  # The entries of a Projection have the variance 1 / width.
+        scale = math.sqrt(width / inputs)  # The entries of a Projection have the variance 1 / width.
         if self.matrix == "optical":
             first = jnp.asarray(layer) * REGION
-            return root * OpticalUnit(unit, scores, width, first=first, precision=self._precision).apply(sent)
+            return scale * OpticalUnit(unit_key, inputs, width, first=first, precision=self._precision).apply(
+                error
+            )
         if self.matrix == "uniform":
-            return Dense(unit, scores, width, entries="uniform").apply(sent) / math.sqrt(3)
-        key = fold(unit, layer if self.matrix == "gaussian" else 0)
-        signal = root * Dense(key, scores, width).apply(sent)
+            return Dense(unit_key, inputs, width, entries="uniform").apply(error) / math.sqrt(3)
+        key = fold(unit_key, layer if self.matrix == "gaussian" else 0)
+        signal = scale * Dense(key, inputs, width).apply(error)
         if self.kind == "intensity":
-            return (signal**2 + (root * Dense(fold(key, 1), scores, width).apply(sent)) ** 2) / 2
+            imaginary = scale * Dense(fold(key, 1), inputs, width).apply(error)
+            return (signal**2 + imaginary**2) / 2
         return signal
 
     @property
@@ -343,9 +335,12 @@ class Feedback:
                 batch, index = row
                 model_key = micro_batch_key(problem.model_key(key, count), index)
                 noise_key = micro_batch_key(self.noise_key(key, count), index)
-                new = self.gradients(stages, point.tensors, state, batch, model_key, unit, noise_key)
-                weight = new.weight if problem.accumulate > 1 else jnp.sign(new.weight)
-                return (add_weighted(total, (new.tensors, new.loss), weight), new.model_state), weight
+                result = self.gradients(stages, point.tensors, state, batch, model_key, unit, noise_key)
+                weight = result.weight if problem.accumulate > 1 else jnp.sign(result.weight)
+                return (
+                    add_weighted(total, (result.tensors, result.loss), weight),
+                    result.model_state,
+                ), weight
 
             start = (jax.tree.map(jnp.zeros_like, (point.tensors, point.loss)), point.model_state)
             batches = read_batches(readers or [problem], shards, worker, key, count)
@@ -384,18 +379,18 @@ class Feedback:
         """
         activations, auxiliary_loss, new_state = stages.forward(params, state, batch, key)
         loss, weight, error = stages.error(activations[-1], batch)
-        parts = stages.params.split(params)
-        states = stages.state.split(state)
+        layer_params = stages.params.split(params)
+        layer_states = stages.state.split(state)
         gradients = []
         cotangent = error
-        for j in reversed(range(len(stages))):
-            if self.kind != "backprop" and j < len(stages) - 1:
-                cotangent = self.cotangent(error, activations[j + 1], j, unit_key, noise_key)
-            gradient, cotangent, _ = stages[j].backward(
-                parts[j],
-                states[j],
-                activations[j],
-                stage_key(key, stages.streams[j]),
+        for layer in reversed(range(len(stages))):
+            if self.kind != "backprop" and layer < len(stages) - 1:
+                cotangent = self.cotangent(error, activations[layer + 1], layer, unit_key, noise_key)
+            gradient, cotangent, _ = stages[layer].backward(
+                layer_params[layer],
+                layer_states[layer],
+                activations[layer],
+                stage_key(key, stages.streams[layer]),
                 cotangent,
                 self.auxiliary_weight,
             )
@@ -414,7 +409,12 @@ class Feedback:
         return jax.random.fold_in(jax.random.fold_in(key, NOISE), count)
 
     def cotangent(
-        self, error: jax.Array, outputs: PyTree, layer: Any, unit_key: jax.Array, noise_key: jax.Array
+        self,
+        error: jax.Array,
+        outputs: PyTree,
+        layer: int | jax.Array,
+        unit_key: jax.Array,
+        noise_key: jax.Array,
     ) -> PyTree:
         """Return the feedback signal for one layer, in the same structure and shapes as the layer's outputs.
 
@@ -438,11 +438,13 @@ class Feedback:
         noise = jax.random.fold_in(noise_key, layer)
         signal = self.signal(error, sum(widths), layer, unit_key, noise)
         cuts = list(itertools.accumulate(widths))[:-1]
-        parts = zip(jnp.split(signal, cuts, axis=-1), leaves, strict=True)
-        return structure.unflatten(
-            part.reshape(leaf.shape).astype(leaf.dtype) if part.size else jnp.zeros(leaf.shape, leaf.dtype)
-            for part, leaf in parts
-        )
+        cotangents = []
+        for part, leaf in zip(jnp.split(signal, cuts, axis=-1), leaves, strict=True):
+            if part.size:
+                cotangents.append(part.reshape(leaf.shape).astype(leaf.dtype))
+            else:
+                cotangents.append(jnp.zeros(leaf.shape, leaf.dtype))
+        return structure.unflatten(cotangents)
 
     def alignment(
         self, stages: Stages, params: PyTree, state: PyTree, batch: PyTree, unit_key: jax.Array
@@ -472,9 +474,10 @@ class Feedback:
         exact = stages.params.split(Feedback("backprop").gradients(*arguments).tensors)
 
         def cosine(approximate: PyTree, exact: PyTree) -> jax.Array:
-            one, other = ravel_pytree(approximate)[0], ravel_pytree(exact)[0]
-            size = jnp.linalg.norm(one) * jnp.linalg.norm(other)
-            return jnp.where(size > 0, one @ other / jnp.where(size > 0, size, 1), 0)
+            approximate_vector, _ = ravel_pytree(approximate)
+            exact_vector, _ = ravel_pytree(exact)
+            norms = jnp.linalg.norm(approximate_vector) * jnp.linalg.norm(exact_vector)
+            return jnp.where(norms > 0, approximate_vector @ exact_vector / jnp.where(norms > 0, norms, 1), 0)
 
         return jnp.stack([*map(cosine, approximate[:-1], exact[:-1])])
 
@@ -483,29 +486,15 @@ FEEDBACKS = {kind: partial(Feedback, kind) for kind in KINDS}
 """The constructors of :class:`Feedback`, keyed by the value of ``feedback.kind`` in a spec."""
 
 
-def as_feedback(value: Any) -> Feedback | None:
-    """Convert a name such as ``"dfa"``, or a dict of settings, to a :class:`Feedback`. An instance or None is returned as it is.
-
-    Raises:
-        InvalidInput: The kind or an argument is unknown or invalid.
-    """
+def as_feedback(value: object) -> Feedback | None:
+    """Convert a name such as ``"dfa"``, or a table, to a :class:`Feedback`. None stays None."""
     if isinstance(value, Mapping):
         value = {"kind": "dfa", **value}
     return None if value is None else made("feedback", value, FEEDBACKS, Feedback)
 
 
-def check_feedback(feedback: Feedback, oracle: Any, algorithm: str, problem: Problem) -> None:
-    """Check that a feedback (a replacement for backpropagation) can be used with an algorithm and a problem.
-
-    Args:
-        feedback: The feedback to check.
-        oracle: The kind of gradient that the algorithm asks for, which is its ``oracle`` property.
-        algorithm: The name of the algorithm, for the error message.
-        problem: The problem whose neural network is trained.
-
-    Raises:
-        InvalidInput: The algorithm does not use gradients, or the problem does not support the feedback.
-    """
+def check_feedback(feedback: Feedback, oracle: object, algorithm: str, problem: Problem) -> None:
+    """Check that a feedback suits a problem and the ``oracle`` that an algorithm asks for."""
     if oracle != feedback:
         message = (
             f"The setting feedback.kind = {feedback.kind!r} changes how gradients of the loss are computed, but {algorithm} "
@@ -516,13 +505,25 @@ def check_feedback(feedback: Feedback, oracle: Any, algorithm: str, problem: Pro
 
 
 def _checked_stages(feedback: Feedback, problem: Problem) -> Stages:
-    """Return a problem's stages after checking that they can be trained with ``feedback``, such as direct feedback alignment.
-
-    Raises:
-        InvalidInput: The model has no hidden layer, or the problem has no batch size. The error is also raised if the feedback's
-            threshold is too low for the number of classes, or if a layer's outputs have an unsupported size, shape or dtype.
-    """
+    """Return a problem's stages after checking that ``feedback`` can train them."""
     stages = required_stages(problem, f"The feedback {feedback.kind!r}")
+    _check_threshold(feedback, stages)
+    leading_shape = stages.scores.shape[:-1] or stages.scores.shape
+    widths = stages.widths
+    if feedback.matrix == "optical":
+        _check_fits_opu(widths)
+    for layer, outputs in enumerate(stages.boundaries):
+        if feedback.is_random and not widths[layer]:
+            message = (
+                f"This layer returns {shown(outputs)}. Feedback alignment needs a floating-point output whose shape starts "
+                f"with {list(leading_shape)}, like that of the network's final output. Change the layer's output, "
+                "or remove the feedback setting."
+            )
+            raise Conflict(f"stages[{layer}]", message)
+    return stages
+
+
+def _check_threshold(feedback: Feedback, stages: Stages) -> None:
     has_classes = any(
         not is_float(leaf) and leaf.shape == stages.scores.shape[:-1]
         for leaf in jax.tree.leaves(stages.batch)
@@ -530,28 +531,21 @@ def _checked_stages(feedback: Feedback, problem: Problem) -> Stages:
     classes = stages.scores.shape[-1]
     if feedback.threshold is not None and has_classes and feedback.threshold <= 1 / classes:
         raise InvalidInput(
-            "feedback.threshold", feedback.threshold, f"above 1/C = {1 / classes:g} for {classes} classes",
+            "feedback.threshold",
+            feedback.threshold,
+            f"above 1/C = {1 / classes:g} for {classes} classes",
             "At initialization, every wrong class has an error of about 1/C. A threshold of 1/C or less keeps all "
             "these errors, which gives every sample nearly the same feedback.",
-        )  # fmt: skip
-    lead = stages.scores.shape[:-1] or stages.scores.shape
-    widths = stages.widths
-    if feedback.matrix == "optical":
-        unit = optical_unit(OpticalUnit.hardware)
-        capacity = unit.max_outputs
-        if max(widths) > REGION or REGION * (len(widths) - 1) + widths[-1] > capacity:
-            message = (
-                f"The hidden layers, whose widths are {widths}, do not fit on one optical processing unit. The device "
-                f"{unit.name} has {capacity:,} outputs, and each layer is given a range of {REGION:,} of them. Use "
-                "narrower or fewer layers, or compute the feedback digitally with feedback.matrix = 'gaussian'."
-            )
-            raise Conflict("problem", message, widths)
-    for j, outputs in enumerate(stages.boundaries):
-        if feedback.is_random and not widths[j]:
-            message = (
-                f"This layer returns {shown(outputs)}. Feedback alignment needs a floating-point output whose shape starts "
-                f"with {list(lead)}, like that of the network's final output. Change the layer's output, or remove the feedback "
-                "setting."
-            )
-            raise Conflict(f"stages[{j}]", message)
-    return stages
+        )
+
+
+def _check_fits_opu(widths: Sequence[int]) -> None:
+    unit = optical_unit(OpticalUnit.hardware)
+    capacity = unit.max_outputs
+    if max(widths) > REGION or REGION * (len(widths) - 1) + widths[-1] > capacity:
+        message = (
+            f"The hidden layers, whose widths are {widths}, do not fit on one optical processing unit. The device "
+            f"{unit.name} has {capacity:,} outputs, and each layer is given a range of {REGION:,} of them. Use "
+            "narrower or fewer layers, or compute the feedback digitally with feedback.matrix = 'gaussian'."
+        )
+        raise Conflict("problem", message, widths)

@@ -26,11 +26,7 @@ MATRICES: dict[str, type[Projection]] = {"fourier": Dense, "fastfood": Fastfood,
 
 @lru_cache(maxsize=16)
 def _cached_projection(kind: type[Projection], seed: int, inputs: int, outputs: int) -> Projection:
-    """Return a random projection whose matrix is generated once and then cached.
-
-    A run projects one vector at a time, so without the cache, generating the matrix would dominate the cost. The matrix is a
-    concrete array even if this function is called during JAX tracing.
-    """
+    """Return a projection with a concrete stored matrix, because drawing it would dominate the cost."""
     with jax.ensure_compile_time_eval():
         return kind(seed, inputs, outputs).hold()
 
@@ -66,27 +62,17 @@ class Direction:
 
     @property
     def outputs(self) -> int:
-        """The length of this encoder's output. It is ``size`` real values if ``levels`` is 0, or else ``size * levels`` bits."""
+        """The length of an encoding."""
         return self.size * max(1, self.levels)
 
     @property
     def distance(self) -> float:
-        """The typical (root-mean-square) distance between this encoder's outputs for two independent random vectors.
-
-        A change detector that compares these outputs with a Gaussian kernel uses it as the kernel's default length scale.
-        """
+        """The root-mean-square distance between the encodings of two independent random vectors."""
         shares = np.arange(1, self.levels + 1) / (self.levels + 1)
         return math.sqrt(2 * self.size * (np.sum(shares * (1 - shares)) if self.levels else 1))
 
     def __call__(self, vector: jax.Array) -> jax.Array:
-        """Compress a long vector, such as a gradient, to a short array that describes its direction but not its norm.
-
-        The vector is first reduced to ``size`` sums of randomly signed coordinates. These sums are scaled to a mean square of 1,
-        unless they are all zero. If ``levels`` is positive, each sum is then quantized to that many bits.
-
-        Returns:
-            An array of shape ``(outputs,)``, with the dtype of ``vector``.
-        """
+        """Encode the direction of a vector, with the shape ``(outputs,)`` and the same dtype."""
         order, sign = _random_groups(vector.shape[0], self.size, self.seed)
         grouped = jnp.append(vector, jnp.zeros(1, vector.dtype))[order] * jnp.asarray(sign, vector.dtype)
         sketch = grouped.sum(1)
@@ -103,14 +89,9 @@ class Direction:
 
 @lru_cache(maxsize=16)
 def _random_groups(inputs: int, size: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
-    """Assign the ``inputs`` coordinates of a vector at random to ``size`` groups, and give each coordinate a random sign.
+    """Return a random split of coordinates into ``size`` groups, one per row, and a sign for each.
 
-    The groups are used to shorten a vector to ``size`` values, by summing the signed coordinates within each group. The groups
-    have nearly equal sizes, so that all sums have a similar scale and can be quantized with the same thresholds.
-
-    Returns:
-        The coordinates and their signs, both of shape ``(size, ceil(inputs / size))``. Each row is one group. Smaller groups are
-        padded with the out-of-range coordinate ``inputs``.
+    Smaller groups are padded with the out-of-range coordinate ``inputs``.
     """
     rng = np.random.default_rng([seed, inputs, size])
     columns = -(-inputs // size)
@@ -185,13 +166,13 @@ FEATURES = {kind: partial(Features, kind) for kind in ("identity", *MATRICES)}
 """The constructors of :class:`Features`, keyed by the value of ``features.kind`` in a spec."""
 
 
-def as_code(recipe: Any) -> Direction:
+def as_code(recipe: object) -> Direction:
     """Convert a dict such as ``{"size": 32, "levels": 4}`` to a :class:`Direction` encoder. An instance is returned as it is."""
     table = {"kind": "direction", **recipe} if isinstance(recipe, Mapping) else recipe
     return made("code", table, {"direction": Direction}, Direction)
 
 
-def as_features(recipe: Any) -> Features:
+def as_features(recipe: object) -> Features:
     """Convert a name, or a dict such as ``{"kind": "fourier", "rows": 512}``, to a random feature map (:class:`Features`)."""
     return made("features", recipe, FEATURES, Features)
 

@@ -78,26 +78,24 @@ def newma_parameters(window: int) -> Factors:
     def log_weight(log_factor: float) -> float:
         return log_factor + window * math.log1p(-math.exp(log_factor))
 
-    def partner(fast: float) -> float:
-        """Return the forgetting factor of a change detector's slow moving average, given the factor ``fast`` of its fast one.
-
-        The slow factor s is chosen so that both averages give the same weight to a sample that is B steps old, where B is the
-        window length. It is thus the solution of ``s (1 - s)^B = fast (1 - fast)^B`` with ``s < 1 / (B + 1)``.
-        """
+    def slow_factor(fast: float) -> float:
+        """Return the slow factor that weights a sample of age ``window`` as much as ``fast`` does."""
         level = log_weight(math.log(fast))
         # Because l (1 - l)^B <= l, `level` is a lower bound on the logarithm of the root.
         log = brentq(lambda log: log_weight(log) - level, level, math.log(middle), xtol=1e-15, rtol=1e-14)
         return math.exp(log)  # type: ignore[arg-type]
 
     def criterion(fast: float) -> float:
-        slow = partner(fast)
-        far, near = (1 - slow) ** window, (1 - fast) ** window
-        return (math.sqrt(fast + slow) + far**2 - near**2) / (far - near)
+        slow = slow_factor(fast)
+        slow_decay = (1 - slow) ** window
+        fast_decay = (1 - fast) ** window
+        return (math.sqrt(fast + slow) + slow_decay**2 - fast_decay**2) / (slow_decay - fast_decay)
 
     # The authors search this grid. The minimum is flat, so an exact minimizer would differ from theirs in the fourth digit.
-    best = min(np.exp(np.linspace(math.log(1.001 * middle), -0.01, 1000)).tolist(), key=criterion)
+    grid = np.exp(np.linspace(math.log(1.001 * middle), -0.01, 1000))
+    best = min(grid.tolist(), key=criterion)
     fast = (best + middle) / 2
-    slow = partner(fast)
+    slow = slow_factor(fast)
     return Factors(fast, slow, math.floor(1 / (4 * (fast + slow) ** 2)))
 
 
@@ -110,9 +108,9 @@ class Reading(NamedTuple):
         flag: Whether the statistic exceeds the threshold and the warm-up is over.
     """
 
-    statistic: Any
-    threshold: Any
-    flag: Any
+    statistic: jax.Array
+    threshold: jax.Array
+    flag: jax.Array
 
 
 class DetectorState(NamedTuple):
@@ -127,9 +125,9 @@ class DetectorState(NamedTuple):
         count: The number of samples so far, as int32.
     """
 
-    memory: Any
-    moments: Any
-    count: Any
+    memory: jax.Array
+    moments: jax.Array
+    count: jax.Array
 
 
 @dataclass(frozen=True)
@@ -207,19 +205,20 @@ class Newma:
             )
         features = features.astype(state.memory.dtype)
         factors = jnp.asarray(self.factors[:2], features.dtype)[:, None]
-        begun = jnp.where(state.count == 0, features, state.memory)
-        memory = begun + factors * (features - begun)
+        previous = jnp.where(state.count == 0, features, state.memory)
+        memory = previous + factors * (features - previous)
         difference = memory[0] - memory[1]
-        square = jnp.vdot(difference, difference)
+        squared_distance = jnp.vdot(difference, difference)
         # Treat a distance at the level of rounding errors, as after the first sample, as 0.
         rounding = (16 * jnp.finfo(memory.dtype).eps) ** 2 * jnp.max(jnp.sum(memory**2, -1))
-        square = jnp.where(square > rounding, square, 0)
-        new = jnp.stack([square, square**2])
-        moments = state.moments + jnp.asarray(self.factors.slow, new.dtype) * (new - state.moments)
+        squared_distance = jnp.where(squared_distance > rounding, squared_distance, 0)
+        powers = jnp.stack([squared_distance, squared_distance**2])
+        moments = state.moments + jnp.asarray(self.factors.slow, powers.dtype) * (powers - state.moments)
         # Rounding errors can make the variance slightly negative.
         deviation = jnp.sqrt(jnp.maximum(moments[1] - moments[0] ** 2, 0))
         threshold = jnp.sqrt(jnp.maximum(moments[0] + NormalDist().inv_cdf(self.quantile) * deviation, 0))
-        statistic, count = jnp.sqrt(square), state.count + 1
+        statistic = jnp.sqrt(squared_distance)
+        count = state.count + 1
         flag = (statistic > threshold) & (count > self.warmup)
         return DetectorState(memory, moments, count), Reading(statistic, threshold, flag)
 
@@ -248,7 +247,9 @@ class Newma:
         finite = np.asarray(jnp.isfinite(features).all(-1))
         if not finite.all():
             where = np.argwhere(~finite)[0].tolist()
-            at = f"sample {where[-1]}" + (f" of stream {where[0]}" if len(where) > 1 else "")
+            at = f"sample {where[-1]}"
+            if len(where) > 1:
+                at += f" of stream {where[0]}"
             message = f"A value in {at} is NaN or infinite, and would corrupt the running means permanently. Remove such samples."
             raise Conflict("features", message)
         return _run(self, features)
@@ -267,6 +268,6 @@ DETECTORS: dict[str, type[Newma]] = {"newma": Newma}
 """The classes of change detectors, keyed by the value of ``detector.kind`` in a spec."""
 
 
-def as_detector(recipe: Any) -> Newma:
+def as_detector(recipe: object) -> Newma:
     """Convert a dict such as ``{"kind": "newma", "window": 100}`` to a change detector. A detector is returned as it is."""
     return made("detector", recipe, DETECTORS, Newma)

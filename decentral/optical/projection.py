@@ -18,7 +18,7 @@ import numpy as np
 from scipy.linalg import hadamard
 
 from decentral.errors import SEEDS, Conflict, InvalidInput, check_choice, check_integer
-from decentral.pytrees import pytree, static
+from decentral.pytrees import PyTree, pytree, static
 
 TILE = 2**20
 """The number of matrix entries that are generated at a time."""
@@ -31,21 +31,15 @@ _ROTATIONS = ((13, 15, 26, 6), (17, 29, 16, 24))
 
 
 def words_of(key: Any) -> jax.Array:
-    """Convert an integer seed or a JAX key to a raw random key, which is a uint32 array of shape ``(2,)``.
-
-    An array that is already a raw key is returned as it is.
-    """
+    """Convert a seed or a JAX key to a raw key, which is a uint32 array of shape ``(2,)``."""
     if isinstance(key, jax.Array):
         return jax.random.key_data(key)[..., :2] if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else key
     seed = check_integer("projection.key", key, 0, SEEDS)
     return jnp.asarray(np.array([seed >> 32, seed & 0xFFFFFFFF], np.uint32))
 
 
-def fold(words: jax.Array, number: Any) -> jax.Array:
-    """Derive a new random key from the key ``words`` and the integer ``number``, as ``jax.random.fold_in`` does.
-
-    Both keys are raw uint32 arrays of shape ``(2,)``. JAX may trace ``number``.
-    """
+def fold(words: jax.Array, number: int | jax.Array) -> jax.Array:
+    """Derive a raw key from another and an integer, as ``jax.random.fold_in`` does."""
     return jnp.stack(threefry(words, jnp.uint32(0), jnp.asarray(number).astype(jnp.uint32)))
 
 
@@ -56,12 +50,14 @@ def threefry(words: jax.Array, row: jax.Array, column: jax.Array) -> tuple[jax.A
     against each other. On a CPU, this inlined version takes a quarter of the time of JAX's.
     """
     keys = (words[0], words[1], words[0] ^ words[1] ^ jnp.uint32(0x1BD11BDA))
-    a, b = row + keys[0], column + keys[1]
+    a = row + keys[0]
+    b = column + keys[1]
     for group in range(5):
         for rotation in _ROTATIONS[group % 2]:
             a = a + b
             b = a ^ ((b << jnp.uint32(rotation)) | (b >> jnp.uint32(32 - rotation)))
-        a, b = a + keys[(group + 1) % 3], b + keys[(group + 2) % 3] + jnp.uint32(group + 1)
+        a = a + keys[(group + 1) % 3]
+        b = b + keys[(group + 2) % 3] + jnp.uint32(group + 1)
     return a, b
 
 
@@ -79,24 +75,15 @@ def uniforms(words: jax.Array, row: jax.Array, column: jax.Array) -> tuple[jax.A
 
     def uniform(word: jax.Array) -> jax.Array:
         mantissa = (word >> jnp.uint32(9)) | jnp.uint32(0x3F800000)
-        return 2 * (jax.lax.bitcast_convert_type(mantissa, jnp.float32) - jnp.float32(1.5)) + jnp.float32(
-            2**-23
-        )
+        one_to_two = jax.lax.bitcast_convert_type(mantissa, jnp.float32)
+        return 2 * (one_to_two - jnp.float32(1.5)) + jnp.float32(2**-23)
 
     first, second = threefry(words, row, column)
     return uniform(first), uniform(second)
 
 
 def normals(words: jax.Array, row: jax.Array, column: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Generate two arrays of Gaussian random values with mean 0 and variance 1/2, for selected entries of a random matrix.
-
-    The two arrays can serve as the real and imaginary parts of complex Gaussians of variance 1.
-
-    Args:
-        words: The random key of the matrix, as two uint32 values.
-        row: The row indices of the entries.
-        column: The column indices of the entries, which are broadcast against ``row``.
-    """
+    """Return two Gaussian arrays of variance 1/2, indexed like those of :func:`uniforms`."""
     first, second = uniforms(words, row, column)
     return jax.lax.erf_inv(first), jax.lax.erf_inv(second)
 
@@ -106,7 +93,7 @@ def signs(word: jax.Array) -> jax.Array:
     return 1 - 2 * (word >> jnp.uint32(31)).astype(jnp.int8)
 
 
-def counters(count: int, first: Any = 0) -> jax.Array:
+def counters(count: int, first: int | jax.Array = 0) -> jax.Array:
     """Return ``count`` consecutive uint32 values, starting at ``first``, which may be traced."""
     return jnp.asarray(first).astype(jnp.uint32) + jnp.arange(count, dtype=jnp.uint32)
 
@@ -120,18 +107,17 @@ def walsh_hadamard(x: jax.Array) -> jax.Array:
     H is a Kronecker product of small Hadamard matrices. The vector is therefore viewed as an array with axes of length up to 16.
     Each pass transforms the last axis and moves it to the front, so that memory is read sequentially. After the last pass, the
     axes are back in their original order.
-
-    Args:
-        x: A real array of shape ``(..., size)``, where ``size`` is a power of two.
     """
-    size, lead = x.shape[-1], x.shape[:-1]
+    size = x.shape[-1]
+    batch_shape = x.shape[:-1]
     if size.bit_count() != 1:
         raise InvalidInput("walsh_hadamard", size, "a power of two as the length of the input's last axis")
-    left = size
-    while left > 1:
-        points = min(RADIX, left)
-        x = product(x.reshape(*lead, size // points, points), jnp.asarray(hadamard(points), x.dtype))
-        x, left = x.swapaxes(-1, -2).reshape(*lead, size), left // points
+    remaining = size
+    while remaining > 1:
+        points = min(RADIX, remaining)
+        x = product(x.reshape(*batch_shape, size // points, points), jnp.asarray(hadamard(points), x.dtype))
+        x = x.swapaxes(-1, -2).reshape(*batch_shape, size)
+        remaining = remaining // points
     return x
 
 
@@ -213,18 +199,18 @@ class Projection:
             An array of shape ``(..., inputs)``.
         """
         y = vectors("y", y, self.outputs)
-        of = jax.ShapeDtypeStruct((*y.shape[:-1], self.inputs), y.dtype)
-        return jax.linear_transpose(self.apply, of)(y)[0]
+        input_type = jax.ShapeDtypeStruct((*y.shape[:-1], self.inputs), y.dtype)
+        return jax.linear_transpose(self.apply, input_type)(y)[0]
 
     def hold(self) -> Self:
         """Return a copy of the projection that stores its matrix instead of generating it on every use."""
         return dataclasses.replace(self, drawn=self._draw())
 
-    def _draw(self) -> Any:
+    def _draw(self) -> PyTree:
         """Generate the random arrays that define the matrix, such as its entries or its signs and permutations."""
         raise NotImplementedError
 
-    def _parts(self) -> Any:
+    def _parts(self) -> PyTree:
         """Return the random arrays that define the projection matrix, either the stored ones or newly generated ones."""
         return self._draw() if self.drawn is None else self.drawn
 
@@ -251,32 +237,35 @@ class Tiled(Projection):
         """
         return self.outputs / (self.outputs + self.inputs + 1)
 
-    def _rows(self, indices: jax.Array) -> Any:
+    def _rows(self, indices: jax.Array) -> PyTree:
         """Generate the matrix rows with the given indices, shape ``(count, inputs)``.
 
         A subclass with a complex matrix returns a pair of arrays, which are the real and the imaginary part.
         """
         raise NotImplementedError
 
-    def _tile(self, first: Any, count: int) -> Any:
+    def _tile(self, first: int | jax.Array, count: int) -> PyTree:
         return self._rows(counters(count, self.first) + jnp.asarray(first).astype(jnp.uint32))
 
-    def _draw(self) -> Any:
+    def _draw(self) -> PyTree:
         return self._tile(0, self.outputs)
 
-    def _project(self, x: jax.Array) -> Any:
-        def times(rows: Any) -> Any:
+    def _project(self, x: jax.Array) -> PyTree:
+        def times(rows: PyTree) -> PyTree:
             return jax.tree.map(lambda part: product(x, part), rows)
 
-        outputs, tile = self.outputs, max(1, TILE // self.inputs)
-        if self.drawn is not None or tile >= outputs:
+        outputs = self.outputs
+        tile_rows = max(1, TILE // self.inputs)
+        if self.drawn is not None or tile_rows >= outputs:
             return times(self._parts())
         # With a checkpoint, the transposed product generates the rows again instead of storing all of them.
-        of_tile = jax.checkpoint(lambda first: times(self._tile(first, tile)), prevent_cse=False)
-        parts = jax.lax.map(of_tile, jnp.arange(0, outputs, tile, dtype=jnp.uint32))
-        return jax.tree.map(
-            lambda y: jnp.moveaxis(y, 0, -2).reshape(*y.shape[1:-1], -1)[..., :outputs], parts
-        )
+        project_tile = jax.checkpoint(lambda first: times(self._tile(first, tile_rows)), prevent_cse=False)
+        parts = jax.lax.map(project_tile, jnp.arange(0, outputs, tile_rows, dtype=jnp.uint32))
+
+        def join_tiles(y: jax.Array) -> jax.Array:
+            return jnp.moveaxis(y, 0, -2).reshape(*y.shape[1:-1], -1)[..., :outputs]
+
+        return jax.tree.map(join_tiles, parts)
 
 
 @pytree
@@ -300,9 +289,14 @@ class Dense(Tiled):
         check_choice("projection.entries", self.entries, ("normal", "uniform"))
 
     def _rows(self, indices: jax.Array) -> jax.Array:
-        draw, scale = (normals, math.sqrt(2)) if self.entries == "normal" else (uniforms, math.sqrt(3))
-        both = draw(self.key, indices[:, None], counters(-(-self.inputs // 2)))
-        return scale * jnp.concatenate(both, axis=-1)[:, : self.inputs]
+        if self.entries == "normal":
+            draw = normals
+            scale = math.sqrt(2)
+        else:
+            draw = uniforms
+            scale = math.sqrt(3)
+        halves = draw(self.key, indices[:, None], counters(-(-self.inputs // 2)))
+        return scale * jnp.concatenate(halves, axis=-1)[:, : self.inputs]
 
 
 @pytree
@@ -374,27 +368,17 @@ class Hadamard(Projection):
         spread = last * (points - last) / max(points - 1, 1)
         return 1 / (1 + (self.inputs - 1) * spread / self.outputs**2)
 
-    def _draw(self) -> Any:
+    def _draw(self) -> PyTree:
         blocks, points = self.blocks
         words, order = threefry(self.key, counters(blocks)[:, None], counters(points))
         return signs(words[:, : self.inputs]), jnp.argsort(order).astype(jnp.int32)
 
     def _mixed(self, x: jax.Array, drawn: tuple[jax.Array, jax.Array]) -> jax.Array:
-        """Apply several independent randomized Walsh-Hadamard transforms to the vectors ``x``.
-
-        Each transform multiplies ``x`` by random signs, pads it with zeros, applies the Walsh-Hadamard transform and permutes
-        the result.
-
-        Args:
-            x: The input vectors, along the last axis.
-            drawn: The arrays ``(signs, permutations)``, each with one row per transform.
-
-        Returns:
-            An array of shape ``(..., transforms, padded length)``.
-        """
+        """Apply each block's signs, transform and permutation, giving the shape ``(..., blocks, size)``."""
         sign, order = drawn
         x = x[..., None, :] * sign
-        x = walsh_hadamard(jnp.pad(x, [(0, 0)] * (x.ndim - 1) + [(0, order.shape[-1] - x.shape[-1])]))
+        padding = [(0, 0)] * (x.ndim - 1) + [(0, order.shape[-1] - x.shape[-1])]
+        x = walsh_hadamard(jnp.pad(x, padding))
         return jnp.take_along_axis(x, jnp.broadcast_to(order, x.shape), -1)
 
     def _project(self, x: jax.Array) -> jax.Array:
@@ -434,14 +418,14 @@ class Fastfood(Hadamard):
         )
         raise Conflict("projection", message, "fastfood")
 
-    def _draw(self) -> Any:
+    def _draw(self) -> PyTree:
         blocks, points = self.blocks
-        normal, other = normals(fold(self.key, 1), counters(blocks)[:, None], counters(points))
+        normal, norm_noise = normals(fold(self.key, 1), counters(blocks)[:, None], counters(points))
         # Draw the norms of Gaussian rows. The cube root of a chi-squared variable is nearly normal (Wilson and Hilferty 1931).
         # Its mean and variance are checked against the documentation of a third-party implementation, the R package fastmatrix
         # (https://www.rdocumentation.org/packages/fastmatrix/versions/0.5-7721/topics/WH.normal).
-        third = 2 / (9 * points)
-        norms = jnp.sqrt(jnp.maximum(1 - third + math.sqrt(2 * third) * other, 0) ** 3)
+        variance = 2 / (9 * points)
+        norms = jnp.sqrt(jnp.maximum(1 - variance + math.sqrt(2 * variance) * norm_noise, 0) ** 3)
         return super()._draw(), normal, norms / jnp.linalg.norm(normal, axis=-1, keepdims=True)
 
     def _project(self, x: jax.Array) -> jax.Array:

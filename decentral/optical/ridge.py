@@ -60,25 +60,27 @@ def random_features(
     from decentral.optical.features import OpticalRandomFeatures
 
     check_choice("problem.units", units, ("shared", "private"))
-    l2, real = check_number("problem.l2", l2), check_dtype(dtype)
-    found = digits(seed=seed).mapped(lambda x: x.reshape(len(x), -1))
-    parts = found.partitioned(n, "iid", seed)
-    unit = OpticalRandomFeatures(components, encoder="thermometer", random_state=seed).fit(
-        found.train_features
-    )
+    l2 = check_number("problem.l2", l2)
+    float_type = check_dtype(dtype)
+    dataset = digits(seed=seed).mapped(lambda x: x.reshape(len(x), -1))
+    parts = dataset.partitioned(n, "iid", seed)
+    transformer = OpticalRandomFeatures(components, encoder="thermometer", random_state=seed)
+    transformer.fit(dataset.train_features)
     devices = range(n if units == "private" else 1)
 
     def project(device: int, samples: np.ndarray) -> np.ndarray:
-        return with_intercept(unit.set_params(device_id=device).transform(samples)).astype(real)
+        return with_intercept(transformer.set_params(device_id=device).transform(samples)).astype(float_type)
 
-    shards = [{"features": project(i % len(devices), x), "target": y} for i, (x, y) in enumerate(parts)]
-    by_unit = np.stack([project(device, found.validation_features) for device in devices], axis=1)
+    shards = [
+        {"features": project(worker % len(devices), x), "target": y} for worker, (x, y) in enumerate(parts)
+    ]
+    by_unit = np.stack([project(device, dataset.validation_features) for device in devices], axis=1)
     problem = from_sample_loss(
-        partial(_squared_residual, classes=found.classes, l2=l2),
-        np.zeros((components + 1, found.classes), real),
+        partial(_squared_residual, classes=dataset.classes, l2=l2),
+        np.zeros((components + 1, dataset.classes), float_type),
         shards,
         batch_size=batch_size,
-        validation={"features": by_unit, "target": found.validation_labels},
+        validation={"features": by_unit, "target": dataset.validation_labels},
         accuracy=softmax_accuracy,
         name=f"random_features, {units}",
     )
@@ -95,18 +97,9 @@ PROBLEMS = {"random_features": random_features}
 
 
 def _squared_residual(params: PyTree, sample: PyTree, classes: int, l2: float) -> jax.Array:
-    """Return the loss of a linear ridge classifier on one sample, ``|W^T phi - t|^2 + l2 |W|^2``.
-
-    Args:
-        params: The weight matrix W, shape ``(features, classes)``.
-        sample: A dictionary with the feature vector phi under ``"features"`` and the class label under ``"target"``. If it has
-            several feature vectors, one per optical processing unit, the loss is averaged over them.
-        classes: The number of classes. The vector t has this length, with 1 for the correct class and -1 for the others.
-        l2: The regularization strength.
-    """
+    """Return the ridge loss of one sample, averaged over its feature vectors from different OPUs."""
     scores = precise_matmul(sample["features"], params)
-    targets = jnp.where(jnp.arange(classes, dtype=jnp.int32) == sample["target"], 1.0, -1.0).astype(
-        scores.dtype
-    )
+    is_correct = jnp.arange(classes, dtype=jnp.int32) == sample["target"]
+    targets = jnp.where(is_correct, 1.0, -1.0).astype(scores.dtype)
     error = jnp.mean(jnp.sum(jnp.square(scores - targets), axis=-1))
     return error + l2 * jnp.vdot(params, params, precision="highest")

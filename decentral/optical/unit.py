@@ -113,6 +113,9 @@ class OpticalUnit(Tiled):
                     f"shape (outputs, inputs) = {(self.outputs, self.inputs)}, but one has the shape {np.shape(part)}."
                 )
                 raise Conflict("drawn", message, np.shape(part))
+        self._check_fits_hardware()
+
+    def _check_fits_hardware(self) -> None:
         unit = optical_unit(self.hardware)
         if self.inputs > unit.max_inputs:
             raise InvalidInput(
@@ -120,7 +123,8 @@ class OpticalUnit(Tiled):
                 self.inputs,
                 f"at most {unit.max_inputs:,}, the largest input length that the optical device {self.hardware} supports",
             )
-        if self.outputs + (self.first if isinstance(self.first, int) else 0) > unit.max_outputs:
+        first_pixel = self.first if isinstance(self.first, int) else 0
+        if first_pixel + self.outputs > unit.max_outputs:
             allowed = (
                 f"at most the {unit.max_outputs:,} camera pixels of {self.hardware}, minus the index of the first pixel in"
                 " use (the argument 'first')"
@@ -169,9 +173,8 @@ class OpticalUnit(Tiled):
             wrong = [] if values.dtype == bool else values[(values != 0) & (values != 1)]
             if len(wrong):
                 raise Conflict("x", f"The vector contains {wrong[0]!s}, which is neither 0 nor 1. {advice}")
-        elif jnp.issubdtype(
-            x.dtype, jnp.inexact
-        ):  # Traced values cannot be inspected, so only the dtype is checked.
+        elif jnp.issubdtype(x.dtype, jnp.inexact):
+            # Traced values cannot be inspected, so only the dtype is checked.
             message = f"Inside a compiled function, the input's dtype must be boolean or integer, but it is {x.dtype}. {advice}"
             raise Conflict("x", message)
         return vectors("x", jnp.asarray(x) != 0, self.inputs)
@@ -231,20 +234,24 @@ class OpticalUnit(Tiled):
         Raises:
             InvalidInput: ``x`` is not binary, or the camera is noisy and ``key`` is None.
         """
-        of_anchor = _field(self, jnp.ones(self.inputs, jnp.float32))
-        of_x = _field(self, self._mirrors(x))
+        anchor_field = _field(self, jnp.ones(self.inputs, jnp.float32))
+        input_field = _field(self, self._mirrors(x))
         # By linearity, the field of a - x needs no third matrix product.
-        rest = tuple(a - b for a, b in zip(of_anchor, of_x, strict=True))
-        noise = [None] * 3 if key is None else jax.random.split(key, 3)
+        complement_field = tuple(a - b for a, b in zip(anchor_field, input_field, strict=True))
+        noise_keys = [None] * 3 if key is None else jax.random.split(key, 3)
         images = [
-            self.camera.read(re**2 + im**2, self.inputs, one)
-            for (re, im), one in zip((of_anchor, of_x, rest), noise, strict=True)
+            self.camera.read(re**2 + im**2, self.inputs, noise_key)
+            for (re, im), noise_key in zip(
+                (anchor_field, input_field, complement_field), noise_keys, strict=True
+            )
         ]
-        bright, own, other = images
-        seen = bright > WEAK * self.inputs
+        anchor_image, input_image, complement_image = images
+        is_usable = anchor_image > WEAK * self.inputs
         for image in images:
-            seen = seen & ~self.camera.saturated(image, self.inputs)
-        return jnp.where(seen, (bright + own - other) / (2 * jnp.sqrt(jnp.where(seen, bright, 1.0))), 0.0)
+            is_usable = is_usable & ~self.camera.saturated(image, self.inputs)
+        interference = anchor_image + input_image - complement_image
+        anchor_amplitude = jnp.sqrt(jnp.where(is_usable, anchor_image, 1.0))
+        return jnp.where(is_usable, interference / (2 * anchor_amplitude), 0.0)
 
     # -- as a projection -----------------------------------------------------------------------------------------------
 
@@ -303,9 +310,10 @@ class OpticalUnit(Tiled):
                 f"matrix as `known`. Storing its {self.inputs:,} x {self.outputs:,} entries takes the memory that the OPU would "
                 "otherwise save. Random features, distances, norms and feedback alignment need no transpose.",
             )
-        y, along = vectors("y", y, self.outputs), jnp.sum(self.known, axis=1, keepdims=True)
-        size = jnp.abs(along)  # This is 0 for a pixel that stayed dark in the calibration.
-        matrix = jnp.real(jnp.conj(along) * self.known) / jnp.where(size > 0, size, 1)
+        y = vectors("y", y, self.outputs)
+        anchor_field = jnp.sum(self.known, axis=1, keepdims=True)
+        amplitude = jnp.abs(anchor_field)  # This is 0 for a pixel that stayed dark in the calibration.
+        matrix = jnp.real(jnp.conj(anchor_field) * self.known) / jnp.where(amplitude > 0, amplitude, 1)
         return math.sqrt(2 / self.outputs) * product(y, matrix.T)
 
     def verdict(self, batch: int) -> str:
@@ -320,13 +328,12 @@ class OpticalUnit(Tiled):
             batch: The number of input vectors.
         """
         task = RandomProjection(self.inputs, self.outputs, batch, "intensity", complex_rows=True)
-        return verdict(
-            task, ProjectionHardware(optical_unit(self.hardware), of_device(device(BASELINE_GPU), 1, 1, 1e9))
-        )
+        gpu = of_device(device(BASELINE_GPU), devices=1, node_size=1, node_bytes_per_s=1e9)
+        return verdict(task, ProjectionHardware(optical_unit(self.hardware), gpu))
 
 
 @jax.jit
-def _field(unit: OpticalUnit, x: jax.Array) -> Any:
+def _field(unit: OpticalUnit, x: jax.Array) -> tuple[jax.Array, jax.Array]:
     """Return the real and imaginary parts of ``H x``, where H is the random complex matrix of the optical device ``unit``."""
     return unit._project(x)
 
