@@ -1,7 +1,8 @@
 """The interface between a simulation and its executor, and the code that both executors share.
 
 A *bank* is an array of states or buffers of one kind, a *slot* is the buffer of one gradient or message in flight, and a *row* is
-a batch of independent events.
+a batch of independent events (a single one in the sequential executor). A *section* is a sequence of rows, followed by group
+operations such as an all-reduce. A *window* is the part of a run's events that is in memory.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import jax
 import numpy as np
@@ -25,18 +26,26 @@ from decentral.executor.start import Start
 from decentral.executor.targets import Targets
 from decentral.jaxpr.kernel import shapes_like
 from decentral.problem import Problem
+from decentral.pytrees import PyTree
 from decentral.results.model import FinalModels
 from decentral.results.record import Record
 from decentral.trace.stream import Window
 from decentral.trace.trace import Trace
 
-Piece = tuple[int, int, int, int, int]
-"""A part of a run that is executed in one step, as ``(first row, last row, first section, last section, record)``.
 
-``record`` is the index of the evaluation at the end of the part, or -1 if there is none. A row is a batch of independent events.
-A section is a sequence of rows, followed by group operations such as an all-reduce. For the sequential executor, every event is a
-row.
-"""
+class Piece(NamedTuple):
+    """The rows and sections of one step, and the index of the evaluation after it, or -1."""
+
+    first_row: int
+    end_row: int
+    first_section: int
+    end_section: int
+    barrier: int = -1
+
+    @property
+    def has_events(self) -> bool:
+        """Whether there is anything to execute."""
+        return self.end_row > self.first_row or self.end_section > self.first_section
 
 
 @dataclass(frozen=True, eq=False)
@@ -71,7 +80,7 @@ class RunLayout:
     problems: Sequence[Problem]
     record: Record
     devices: Devices | None
-    initial_states: Any
+    initial_states: PyTree
     shapes: BatchShapes | None
     program: Program
     context: ExecutionContext
@@ -108,10 +117,7 @@ class RunLayout:
 
     @property
     def state_banks(self) -> dict[str, int]:
-        """A dictionary that counts the run's states by their kind of owner, over all seeds.
-
-        For example, it is ``{"worker": 16}`` for a gossip run with 8 workers and 2 seeds.
-        """
+        """The number of states in each bank, over all seeds."""
         trace = self.trace
         names = ("worker", "server") if self.served else dict(trace.banks) or (self.holder,)
         return {name: trace.persistent[name] * self.replicas for name in names}
@@ -148,12 +154,12 @@ class RunLayout:
         return "worker" if self.served else None
 
 
-def whole_state(state: Any) -> Any:
+def whole_state(state: PyTree) -> Any:
     """Select all of a state."""
     return state
 
 
-def model_state_of(state: Any) -> Any:
+def model_state_of(state: PyTree) -> Any:
     """Select the non-trainable part of a model's state."""
     return state.model_state
 
@@ -174,19 +180,10 @@ class Executor(abc.ABC):
 
     @abc.abstractmethod
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:
-        """Divide the next part of a run's events into steps, each of which one call of :meth:`advance` executes.
+        """Divide a window into steps for :meth:`advance`.
 
-        A long run loads its events into memory in consecutive parts, called windows. A short run has a single window.
-
-        Args:
-            window: The window to plan, which also gives the positions at which metrics are evaluated.
-            trace: The events of this window. Any unequal weights of the workers in the objective must already be applied to them.
-            events: The number of events before each evaluation of the metrics, for the whole run.
-            is_first: Whether this is the first window of the run.
-
-        Returns:
-            One tuple per step. It holds the four arguments of :meth:`advance`, and then the index of the evaluation that follows
-            the step, or -1 if none does.
+        ``trace`` has the window's events with the objective's weights applied. ``events`` has the number of events before
+        each evaluation of the whole run.
         """
 
     @abc.abstractmethod
@@ -199,27 +196,16 @@ class Executor(abc.ABC):
 
     @abc.abstractmethod
     def advance(self, first: int, last: int, section: int, end: int) -> None:
-        """Apply the next part of the run's events to the states.
+        """Execute the rows ``first:last`` and complete the sections ``section:end``.
 
         The devices may still be computing afterward, unless a record or the end of the run follows.
-
-        The arguments are index ranges that :meth:`plan_window` has computed. The plan groups independent events into batches. It
-        groups consecutive batches into sections, each of which ends with collective operations such as an all-reduce.
-
-        Args:
-            first: The index of the first batch to execute.
-            last: The index after the last batch to execute.
-            section: The index of the first section to complete.
-            end: The index after the last section to complete.
         """
 
     @abc.abstractmethod
     def last_write_s(self, record: int | None) -> np.ndarray:
-        """Return the simulated time in seconds at which each state was last updated, for all workers and then all servers.
+        """Return the time of the last update of each worker and then each server.
 
-        Args:
-            record: None to get the times as of the end of the run, or an index to get them as of one evaluation of the metrics.
-                Index 0 is the first evaluation in the part of the run that is currently in memory.
+        ``record`` selects an evaluation within the current window, and None the end of the run.
         """
 
     @abc.abstractmethod
@@ -237,13 +223,7 @@ class Executor(abc.ABC):
 
     @abc.abstractmethod
     def states(self, select: Callable[[Any], Any] = whole_state, bank: str | None = None) -> Any:
-        """Return the algorithm's current states as one pytree of NumPy arrays, stacked along a leading axis.
-
-        Args:
-            select: A function that picks the wanted part of a state. By default, the whole state is returned.
-            bank: ``"worker"`` for the states of all workers, or ``"server"`` for those of all servers. By default, there is one
-                state per trained model, whether a worker, a server or a pipeline holds it.
-        """
+        """Return a part of each state of a bank, stacked on the host. The default is one per model."""
 
     @abc.abstractmethod
     def magnitudes(self) -> np.ndarray:
@@ -253,17 +233,10 @@ class Executor(abc.ABC):
     def final(
         self, models: slice, algorithms: Sequence[Algorithm], elapsed: np.ndarray, members: np.ndarray | None
     ) -> tuple[Callable[[], Any] | None, Callable[[], FinalModels]]:
-        """Return two functions with which a ``Result`` fetches the final states and the final parameters on demand.
+        """Return functions that fetch the final states (or None if too large) and the final models.
 
-        The functions take no arguments. They do not refer to this executor, so its memory can be freed. The first
-        is None if the states are too large to keep.
-
-        Args:
-            models: The models to include, as a slice of the list of all models of all seeds.
-            algorithms: The algorithm of each included seed.
-            elapsed: The time from each model's last update to the end of the run. It matters for algorithms whose state changes
-                continuously between updates.
-            members: A mask ``(seeds, models)`` of the models that count in the average, or None for all.
+        They do not keep this executor alive. ``models`` selects among the models of all seeds, and ``algorithms`` belongs to
+        the selected seeds. ``elapsed`` and ``members`` are as in :meth:`measure`.
         """
 
     @abc.abstractmethod
@@ -272,19 +245,12 @@ class Executor(abc.ABC):
 
     @abc.abstractmethod
     def load(self, arrays: Mapping[str, np.ndarray], *, grow: bool) -> None:
-        """Restore the states, and the gradients and messages in flight, from a checkpoint that :meth:`arrays` returned.
-
-        If ``grow`` is true, the checkpoint may come from a run that reserved space for fewer gradients and messages than this
-        one.
-        """
+        """Restore :meth:`arrays`, which may have fewer slots than this run if ``grow`` is true."""
 
     @property
     @abc.abstractmethod
     def rounding(self) -> Any:
-        """The settings of this executor that affect floating-point rounding, such as its batch widths.
-
-        A run can continue exactly from the end of a shorter run only if these settings are equal.
-        """
+        """The settings of this executor that affect floating-point rounding, such as its batch widths."""
 
     @abc.abstractmethod
     def info(self) -> dict[str, Any]:
@@ -299,7 +265,7 @@ class Executor(abc.ABC):
         return _by_replica(self.states(model_state_of, layout.model_state_bank), layout.replicas)
 
 
-def _by_replica(tree: Any, replicas: int) -> Any:
+def _by_replica(tree: PyTree, replicas: int) -> Any:
     return jax.tree.map(lambda leaf: leaf.reshape(replicas, len(leaf) // replicas, *leaf.shape[1:]), tree)
 
 
@@ -325,33 +291,28 @@ def other_states() -> InvalidInput:
 def cut_into_pieces(
     window: Window, rows: np.ndarray, segments: Sequence[int], capacity: int, group_capacity: int
 ) -> list[Piece]:
-    """Divide consecutive events into steps that are small enough for one call of ``Executor.advance``.
+    """Divide a window into steps of at most ``capacity`` rows and ``group_capacity`` sections.
 
-    The events have already been grouped into batches of independent events. Consecutive batches form a section, which ends with
-    collective operations such as an all-reduce. A step ends at the next evaluation of the metrics, or earlier if it is full.
-
-    Args:
-        window: The events to divide, with the positions at which metrics are evaluated.
-        rows: The index of the first batch of each section, followed by the total number of batches.
-        segments: The section indices at which steps must be cut: the start, each evaluation of the metrics, and the end.
-        capacity: The largest number of batches in one step.
-        group_capacity: The largest number of sections in one step.
-
-    Returns:
-        One tuple ``(first, last, section, end, evaluation)`` per step. The step covers the batches ``range(first, last)`` and the
-        sections ``range(section, end)``. ``evaluation`` is the index of the evaluation that follows it, or -1 if none does.
+    ``rows`` has the first row of each section, and then the number of rows. ``segments`` has the sections at the start, at
+    each evaluation and at the end.
     """
-    pieces, records = [], len(window.barriers)
+    pieces = []
+    records = len(window.barriers)
     for segment, (section, end) in enumerate(itertools.pairwise(segments)):
-        barrier, row = window.first_barrier + segment if segment < records else -1, int(rows[section])
+        barrier = window.first_barrier + segment if segment < records else -1
+        row = int(rows[section])
         while True:
             # A step has as many whole sections as fit. A section that does not fit is cut between its rows.
-            whole = int(np.searchsorted(rows, row + capacity, side="right")) - 1
-            upto = min(whole, section + group_capacity, end)
-            if upto >= end:
-                pieces.append((row, int(rows[end]), section, end, barrier))
+            fitting_section = int(np.searchsorted(rows, row + capacity, side="right")) - 1
+            reached_section = min(fitting_section, section + group_capacity, end)
+            if reached_section >= end:
+                pieces.append(Piece(row, int(rows[end]), section, end, barrier))
                 break
-            stop = int(rows[upto]) if upto > section else row + capacity
-            pieces.append((row, stop, section, max(upto, section), -1))
-            row, section = stop, max(upto, section)
-    return [piece for piece in pieces if piece[1] > piece[0] or piece[3] > piece[2] or piece[4] >= 0]
+            if reached_section > section:
+                piece = Piece(row, int(rows[reached_section]), section, reached_section)
+            else:
+                piece = Piece(row, row + capacity, section, section)
+            pieces.append(piece)
+            row = piece.end_row
+            section = piece.end_section
+    return [piece for piece in pieces if piece.has_events or piece.barrier >= 0]

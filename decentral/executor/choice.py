@@ -19,14 +19,7 @@ For such a model, batching saves no time, and stacking the workers' states costs
 
 
 def choose_executor(requested: str, problems: Sequence[Problem], devices: Devices | None) -> str:
-    """Return the name of the executor that computes a run, which is ``"batched"`` or ``"sequential"``.
-
-    If ``requested`` is ``"auto"``, small models are batched. Large models, and problems that cannot be batched, are computed one
-    event at a time.
-
-    Raises:
-        InvalidInput: The name is unknown, or the batched executor was requested for a run that it cannot execute.
-    """
+    """Return ``"batched"`` or ``"sequential"``. With ``"auto"``, small models are batched if possible."""
     reason = _needs_sequential(problems, devices)
     if check_choice("executor", requested, EXECUTORS) == "batched" and reason:
         message = (
@@ -35,10 +28,12 @@ def choose_executor(requested: str, problems: Sequence[Problem], devices: Device
         raise Conflict("executor", message, requested)
     if requested != "auto":
         return requested
+    if reason:
+        return "sequential"
     problem = problems[0]
     if problem.workers_per_model > 1:
-        return "sequential" if reason else "batched"
-    is_large = reason or parameters_of(problem) >= LARGE_PARAMETERS or problem.has_costly_gradient
+        return "batched"
+    is_large = parameters_of(problem) >= LARGE_PARAMETERS or problem.has_costly_gradient
     return "sequential" if is_large else "batched"
 
 

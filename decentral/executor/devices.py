@@ -60,12 +60,12 @@ class Devices:
         """
         if ranks.count() > 1:
             return ranks.devices()
-        there = jax.local_devices()
-        if self.count is not None and self.count > len(there):
-            allowed = f"at most {len(there)}, the number of {jax.default_backend()} devices that JAX has"
+        available = jax.local_devices()
+        if self.count is not None and self.count > len(available):
+            allowed = f"at most {len(available)}, the number of {jax.default_backend()} devices that JAX has"
             advice = FORCE if jax.default_backend() == "cpu" else ""
             raise InvalidInput("devices.count", self.count, allowed, advice)
-        return there[: self.count]
+        return available[: self.count]
 
 
 DEVICES = {"blocks": Devices}
@@ -73,13 +73,7 @@ DEVICES = {"blocks": Devices}
 
 
 def as_devices(value: Any) -> Devices | None:
-    """Convert the argument ``devices`` to :class:`Devices`, or return None if it is None.
-
-    The value may be a :class:`Devices`, a dictionary of its arguments, or a number of devices.
-
-    Raises:
-        InvalidInput: The value is none of these.
-    """
+    """Convert a number of devices, or a table of the arguments of :class:`Devices`."""
     if value is None or isinstance(value, Devices):
         return value
     if isinstance(value, Mapping):
@@ -99,14 +93,12 @@ def devices_of_run(devices: Devices | None) -> list[Any]:
 
 
 def free_device_bytes(chosen: Sequence[Any], devices: Devices | None) -> float:
-    """Return the number of bytes that a run may use on each of the JAX devices in ``chosen``.
-
-    This is the free memory of the fullest device, or the user's limit ``devices.memory_gib`` if that is smaller. A CPU reports no
-    free memory, so only the user's limit applies to it.
-    """
+    """Return the free bytes of the fullest device, up to the user's limit. A CPU reports no limit."""
     reports = [device.memory_stats() or {} for device in chosen]
     free = min(report.get("bytes_limit", math.inf) - report.get("bytes_in_use", 0) for report in reports)
-    return free if devices is None or devices.memory_gib is None else min(free, devices.memory_gib * 2**30)
+    if devices is None or devices.memory_gib is None:
+        return free
+    return min(free, devices.memory_gib * 2**30)
 
 
 def fetched(tree: Any) -> Any:

@@ -31,21 +31,15 @@ class EdgeWeights(NamedTuple):
     def of(
         cls, n: int, edges: Sequence[np.ndarray], weights: Sequence[np.ndarray | None], dtype
     ) -> EdgeWeights:
-        """Build the sparse matrix of edge weights from the edge list of each replica (seed).
-
-        Args:
-            n: The number of workers in one replica.
-            edges: The edges of each replica, shape ``(edges, 2)``.
-            weights: The weights of each replica, shape ``(edges,)``, or None if they are all 1.
-            dtype: Floating-point type of the weights.
-        """
+        """Build the matrix from each replica's edges ``(edges, 2)`` and weights, where None means 1."""
         worker = np.concatenate([ends.ravel() + replica * n for replica, ends in enumerate(edges)])
         neighbor = np.concatenate([ends[:, ::-1].ravel() for ends in edges])
         values = [
-            np.broadcast_to(1.0 if own is None else own, len(ends))
-            for ends, own in zip(edges, weights, strict=True)
+            np.broadcast_to(1.0 if of_replica is None else of_replica, len(ends))
+            for ends, of_replica in zip(edges, weights, strict=True)
         ]
-        order, degrees = np.lexsort((neighbor, worker)), np.bincount(worker, minlength=n * len(edges))
+        order = np.lexsort((neighbor, worker))
+        degrees = np.bincount(worker, minlength=n * len(edges))
         strides = 2 ** np.arange(int(degrees.max() - 1).bit_length())[::-1]
         return cls(
             jnp.asarray(np.append(0, np.cumsum(degrees)), jnp.int32),
@@ -60,7 +54,8 @@ class EdgeWeights(NamedTuple):
         The two indices are counted differently. With n workers per seed, ``worker`` runs over all seeds, from 0 to
         ``seeds * n - 1``. ``neighbor`` is counted within the same seed, from 0 to ``n - 1``.
         """
-        position, end = self.first[worker], self.first[worker + 1]
+        position = self.first[worker]
+        end = self.first[worker + 1]
         for stride in self.strides:
             probe = position + stride
             position = jnp.where((probe < end) & (self.neighbor[probe] <= neighbor), probe, position)

@@ -20,16 +20,7 @@ COPIES = 3
 def check_banks(
     states: Mapping[str, int], slots: Mapping[str, int], element_bytes: Mapping[str, int]
 ) -> None:
-    """Check before allocation that a run's states, pending gradients and messages in flight fit into memory.
-
-    Args:
-        states: The number of states of each kind, keyed by names such as ``"worker"`` and ``"server"``.
-        slots: The peak number of gradients, messages or activations in flight, for each kind of buffer.
-        element_bytes: The size in bytes of one state or buffer of each kind.
-
-    Raises:
-        InvalidInput: The machine or its device has too little free memory.
-    """
+    """Check that the given numbers of states and buffers of each bank fit into memory."""
     labels = {bank: f"{count:,} {bank} states" for bank, count in states.items()}
     labels |= {bank: f"{count:,} {bank} buffers in flight" for bank, count in slots.items()}
     parts = {

@@ -72,7 +72,8 @@ def stacked_metrics(of_replicas: Sequence[Mapping[str, Any]]) -> dict[str, np.nd
     """Convert one dictionary of metrics per seed into a dictionary of float64 arrays of shape ``(seeds,)``."""
     names = of_replicas[0].keys()
     for metrics in of_replicas:
-        if differing := metrics.keys() ^ names:
+        differing = metrics.keys() ^ names
+        if differing:
             message = (
                 f"The problems of some seeds have the metric {min(differing)} and others do not, but all need the "
                 "same metrics. Simulate them in separate runs."

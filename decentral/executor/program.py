@@ -22,6 +22,7 @@ from decentral.model.state import (
     WithModelState,
     scaled,
 )
+from decentral.pytrees import PyTree
 from decentral.random_keys import Draw
 from decentral.trace.ops import COPY, Op, Operand
 
@@ -54,16 +55,16 @@ class ExecutionContext(NamedTuple):
     """
 
     algorithm: Any
-    shards: Any
+    shards: PyTree
     shard_of: jax.Array
     replica_of: jax.Array
     keys: jax.Array
     gradient_scale: jax.Array | None = None
-    start: Any = None
+    start: PyTree = None
     feedback_keys: jax.Array | None = None
     exchange_weights: EdgeWeights | None = None
     update_weights: jax.Array | None = None
-    model_state: Any = None
+    model_state: PyTree = None
     gradient: Callable | None = None
 
 
@@ -109,11 +110,7 @@ class Program:
         return op
 
     def algorithm_of(self, context: ExecutionContext, replica, kind: str = "") -> Any:
-        """Return the algorithm with the hyperparameters of one replica (seed), for whole models or stages of one ``kind``.
-
-        If the model has non-trainable state, such as BatchNorm statistics, the algorithm is wrapped so that it carries that state
-        too.
-        """
+        """Return a replica's algorithm for whole models or one ``kind`` of stage, with any model state."""
         algorithm = context.algorithm
         if self.per_replica:
             algorithm = jax.tree.map(lambda leaf: leaf[replica], algorithm)
@@ -127,39 +124,16 @@ class Program:
     def actor(
         self, context: ExecutionContext, state, worker, elapsed, count, kind: str = "", replica=None
     ) -> Actor:
-        """Create the :class:`Actor` through which an event accesses one worker, server or pipeline stage.
+        """Return the :class:`Actor` of a state, with the data and the random key of ``worker``.
 
-        The actor bundles that participant's state with the algorithm, a random key and a gradient oracle.
-
-        Args:
-            context: The data, the hyperparameters and the random keys of the run.
-            state: The state of the participant.
-            worker: The index of the worker whose data and random key the participant uses.
-            elapsed: The time since the state was last written.
-            count: The number of earlier events of the same type on this state.
-            kind: The type of the pipeline stage, such as ``"block"``, or an empty string for a worker or a server.
-            replica: The index of the seed whose hyperparameters apply. The default is the seed of ``worker``.
+        ``kind`` is that of a pipeline stage. The hyperparameters are those of ``replica``, by default the worker's.
         """
-        algorithm = self.algorithm_of(
-            context, context.replica_of[worker] if replica is None else replica, kind
-        )
+        if replica is None:
+            replica = context.replica_of[worker]
+        algorithm = self.algorithm_of(context, replica, kind)
         if context.update_weights is not None:
             algorithm = algorithm.with_update_weight(context.update_weights[worker])
-        units = context.feedback_keys
-        if units is None:
-            gradient = context.gradient or self.problem.oracle(algorithm.oracle)
-        else:
-            gradient = algorithm.feedback.oracle(self.problem, self.readers)
-
-        def oracle(params, key, number):
-            scale = None if context.gradient_scale is None else context.gradient_scale[worker]
-            dual = algorithm.oracle == "dual"
-            if scale is not None and dual:  # The dual gradient of s * f at y is that of f at y / s.
-                params = jax.tree.map(lambda leaf: leaf / scale.astype(leaf.dtype), params)
-            of_worker = (params, context.shards, context.shard_of[worker], key, number)
-            grad = gradient(*of_worker) if units is None else gradient(*of_worker, units[worker])
-            return grad if scale is None or dual else scaled(grad, scale)
-
+        oracle = self._oracle(context, algorithm, worker)
         number = worker - context.replica_of[worker] * self.n_workers
         start = None
         if context.start is not None:
@@ -171,11 +145,35 @@ class Program:
             return actor
         read = partial(read_batches, self.readers or [self.problem], context.shards, context.shard_of[worker])
         position = number % self.problem.workers_per_model
-        unit_key = None if units is None else units[worker]
+        unit_key = None if context.feedback_keys is None else context.feedback_keys[worker]
         stream = actor.stream(Draw.GRADIENT)
         return actor._replace(
             stage=StagePass(self.problem, kind, position, state, read, stream, count, unit_key)
         )
+
+    def _oracle(self, context: ExecutionContext, algorithm: Any, worker) -> Callable:
+        """Return ``oracle(params, key, count)`` for a worker's data, scale and feedback matrix."""
+        if context.feedback_keys is None:
+            gradient = context.gradient or self.problem.oracle(algorithm.oracle)
+        else:
+            gradient = algorithm.feedback.oracle(self.problem, self.readers)
+
+        def unscaled(params, key, count):
+            arguments = (params, context.shards, context.shard_of[worker], key, count)
+            if context.feedback_keys is None:
+                return gradient(*arguments)
+            return gradient(*arguments, context.feedback_keys[worker])
+
+        def oracle(params, key, count):
+            if context.gradient_scale is None:
+                return unscaled(params, key, count)
+            scale = context.gradient_scale[worker]
+            if algorithm.oracle == "dual":  # The dual gradient of s * f at y is that of f at y / s.
+                params = jax.tree.map(lambda leaf: leaf / scale.astype(leaf.dtype), params)
+                return unscaled(params, key, count)
+            return scaled(unscaled(params, key, count), scale)
+
+        return oracle
 
     def apply(
         self,
@@ -187,22 +185,9 @@ class Program:
         elapsed,
         count,
     ) -> tuple:
-        """Compute the effect of one event, such as a gradient step or an exchange between two workers.
+        """Compute one event, and return each operand's new value, or None if it is not written.
 
-        The workers, servers and stored messages on which the event acts are its *operands*. The last four arguments have one item
-        per operand.
-
-        Args:
-            op: The type of the event.
-            shapes: The shapes and dtypes in which each kind of operand is stored. The results are cast to these dtypes.
-            context: The data, the hyperparameters and the random keys of the run.
-            states: The current value of each operand.
-            operands: The index of each operand, such as the number of the worker.
-            elapsed: The time since each operand was last updated.
-            count: The number of earlier events of this type on each operand.
-
-        Returns:
-            A tuple with the new value of each operand, or None for an operand that the event does not write.
+        The last four arguments have one item per operand. Results are cast to the dtypes of their bank in ``shapes``.
         """
         arguments = []
         for k, (operand, state) in enumerate(zip(op.operands, states, strict=True)):
@@ -219,10 +204,7 @@ class Program:
         )
 
     def active(self) -> list[Op]:
-        """Return the event types that are executed in batches and occur in the trace, in the order of ``ops``.
-
-        All-reduces and mixing steps are executed separately, so they are left out.
-        """
+        """Return the ops that occur in the trace, except for group ops."""
         return [self.as_executed(op) for op in self.ops if op.name in self.occurs and not op.is_group]
 
     def active_groups(self) -> list[Op]:
@@ -231,14 +213,9 @@ class Program:
 
 
 def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm, bool]:
-    """Combine the algorithms of all seeds into one pytree.
-
-    Returns:
-        The pytree, and whether the hyperparameters differ between the seeds. If they differ, every leaf has a leading seed axis.
-    """
-    flat = [jax.tree.flatten(algorithm) for algorithm in algorithms]
-    leaves, structure = flat[0]
-    for _, other in flat:
+    """Return one pytree for all seeds, and whether they differ so that its leaves have a seed axis."""
+    structure = jax.tree.structure(algorithms[0])
+    for other in map(jax.tree.structure, algorithms):
         if other != structure:
             message = (
                 f"The algorithms of all seeds need the same class and static fields, but {other} differs from {structure}. "
@@ -246,10 +223,10 @@ def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm,
             )
             raise Conflict("algorithm", message, other)
     # A scalar is broadcast if another replica has an array in its place, such as one step size per edge.
-    columns = [
-        np.stack(np.broadcast_arrays(*(np.asarray(one[k], dtype) for one, _ in flat)))
-        for k in range(len(leaves))
-    ]
+    columns = []
+    for values in zip(*map(jax.tree.leaves, algorithms), strict=True):
+        arrays = [np.asarray(value, dtype) for value in values]
+        columns.append(np.stack(np.broadcast_arrays(*arrays)))
     varies = any((column != column[:1]).any() for column in columns)
-    chosen = [jnp.asarray(column if varies else column[0]) for column in columns]
-    return jax.tree.unflatten(structure, chosen), varies
+    leaves = [jnp.asarray(column if varies else column[0]) for column in columns]
+    return jax.tree.unflatten(structure, leaves), varies

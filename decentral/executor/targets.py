@@ -11,17 +11,18 @@ import numpy as np
 
 from decentral.cluster import Purpose, uniforms
 from decentral.problem import Problem
+from decentral.pytrees import PyTree
 from decentral.trace.trace import Trace
 
 
 class Targets(NamedTuple):
     """The reference values that metrics need: held-out samples, the workers to evaluate, and the optima if they are known."""
 
-    validation: Any
+    validation: PyTree
     recorded: Any
-    optimum: Any
+    optimum: PyTree
     optimal_value: Any
-    weighted_optimum: Any
+    weighted_optimum: PyTree
     members: Any = None
 
     def among(self, members: np.ndarray | None) -> Targets:
@@ -46,44 +47,32 @@ def targets_of(
     workers: int,
     rates: np.ndarray | None,
 ) -> Targets:
-    """Collect the data that the metrics need besides the models, such as the optimum and the held-out samples.
+    """Collect the reference values, and draw up to ``workers`` of each seed's ``models`` to evaluate.
 
-    This function also draws the random subset of workers whose models are evaluated individually.
-
-    Args:
-        problems: The problem of each seed.
-        trace: The events of the run. Only its seeds are used, to draw the subset.
-        per_problem: Whether the seeds have different problems.
-        models: The number of models per seed.
-        workers: The largest number of workers in the subset.
-        rates: Each worker's gradient rate relative to the mean, or None. If rates are given, the result also includes the optimum
-            of the objective in which each worker's loss is weighted by its rate.
+    If relative gradient ``rates`` are given, they define the weighted optimum.
     """
     dtype = problems[0].dtype
-    chosen = []
+    recorded = []
     for replica in trace.replicas:
         draws = uniforms(replica.seed or 0, int(Purpose.RECORDED_WORKERS), (0, 0), 0, models)
-        chosen.append(np.sort(np.argsort(draws)[:workers]))
+        recorded.append(np.sort(np.argsort(draws)[:workers]))
 
     def stacked(items: Sequence[Any], per_seed: bool = per_problem, dtype: Any = dtype) -> Any:
-        """Convert a list with one pytree per seed to JAX arrays with a leading seed axis.
-
-        If ``per_seed`` is false, only the first pytree is converted, without that axis. If any item is None, None is returned.
-        """
+        """Stack one pytree per seed, or take the first unless ``per_seed``. Any None gives None."""
         if any(item is None for item in items):
             return None
         cast = [jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), item) for item in items]
         return jax.tree.map(lambda *leaves: jnp.stack(leaves), *cast) if per_seed else cast[0]
 
-    own = problems if per_problem else problems[:1]
-    weighted = None
+    distinct = problems if per_problem else problems[:1]
+    weighted_optimum = None
     if rates is not None:
-        optima = [problem.weighted_optimum(of) for problem, of in zip(problems, rates, strict=True)]
-        weighted = stacked(optima, per_seed=True)
+        optima = [problem.weighted_optimum(of_seed) for problem, of_seed in zip(problems, rates, strict=True)]
+        weighted_optimum = stacked(optima, per_seed=True)
     return Targets(
-        stacked([problem.device_validation for problem in own], dtype=None),
-        jnp.asarray(np.stack(chosen)),
-        stacked([problem.optimum for problem in own]),
-        stacked([problem.optimal_value for problem in own]),
-        weighted,
+        validation=stacked([problem.device_validation for problem in distinct], dtype=None),
+        recorded=jnp.asarray(np.stack(recorded)),
+        optimum=stacked([problem.optimum for problem in distinct]),
+        optimal_value=stacked([problem.optimal_value for problem in distinct]),
+        weighted_optimum=weighted_optimum,
     )

@@ -123,12 +123,12 @@ def cut_at_calls(jaxpr: Jaxpr) -> tuple[Jaxpr, list[Cut]]:
 
     def read_in(part: int, atoms: Iterable[Any]) -> list[Any]:
         """Replace the variables that an earlier part computes with the inputs that carry them."""
-        return [
-            carried[part_of[atom]].setdefault(atom, Var(atom.aval))
-            if isinstance(atom, Var) and part_of.get(atom, part) < part
-            else atom
-            for atom in atoms
-        ]
+        replaced = []
+        for atom in atoms:
+            if isinstance(atom, Var) and part_of.get(atom, part) < part:
+                atom = carried[part_of[atom]].setdefault(atom, Var(atom.aval))
+            replaced.append(atom)
+        return replaced
 
     compiled = []
     for equation in equations:

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 from jax.sharding import SingleDeviceSharding
 
-from decentral.jaxpr.external import cut_at_calls, needed_equations, rewired
+from decentral.jaxpr.external import Cut, cut_at_calls, needed_equations, rewired
 from decentral.jaxpr.fusion import fuse_tensors
 
 QUICK_COMPILATION: dict[str, Any] = {"xla_backend_optimization_level": 0}
@@ -76,28 +76,36 @@ class Kernel:
         closed, self.result_shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
         self.argument_inputs = _ranges(arguments)
         self.result_outputs = _ranges(self.result_shapes)
-        jaxpr, self.cuts = cut_at_calls(fuse_tensors(closed.jaxpr)) if cut else (closed.jaxpr, [])
+        jaxpr = closed.jaxpr
+        self.cuts: list[Cut] = []
+        if cut:
+            jaxpr, self.cuts = cut_at_calls(fuse_tensors(jaxpr))
         self._closed = ClosedJaxpr(jaxpr, closed.consts)
         self.input_shapes = shapes_like(self._closed.in_avals)
         self.output_shapes = shapes_like(self._closed.out_avals)
+
         masks = {variable: 1 << k for k, variable in enumerate(jaxpr.invars)}
         # Side effects such as jax.debug.print run in every call that computes results, which thus needs their inputs.
         self.effect_inputs = 0
         for equation in jaxpr.eqns:
             mask = union(masks.get(v, 0) for v in equation.invars if not isinstance(v, Literal))
             masks |= dict.fromkeys(equation.outvars, mask)
-            self.effect_inputs |= mask if equation.effects else 0
+            if equation.effects:
+                self.effect_inputs |= mask
+
+        # Literals are not hashable, so each gets a name of its own.
         names: list[Any] = [
             object() if isinstance(variable, Literal) else variable for variable in jaxpr.outvars
         ]
-        inputs, first = {variable: k for k, variable in enumerate(jaxpr.invars)}, {}
+        input_index = {variable: k for k, variable in enumerate(jaxpr.invars)}
+        first_output = {}
         self.dependencies = [masks.get(name, 0) for name in names]
-        self.forwarded = {k: inputs[name] for k, name in enumerate(names) if name in inputs}
-        self.first_equal = [first.setdefault(name, k) for k, name in enumerate(names)]
+        self.forwarded = {k: input_index[name] for k, name in enumerate(names) if name in input_index}
+        self.first_equal = [first_output.setdefault(name, k) for k, name in enumerate(names)]
         self._calls: dict[Any, Call] = {}
 
     def inputs_of(self, outputs: Iterable[int]) -> int:
-        """Return the input arrays of the traced function on which any of the given outputs depends, as a bit mask."""
+        """Return the inputs on which any of the outputs depends, as a bit mask."""
         return union(self.dependencies[output] for output in outputs)
 
     def reads(self, argument: int) -> bool:
@@ -105,31 +113,19 @@ class Kernel:
         return bool(union(self.dependencies) & mask_of(self.argument_inputs[argument]))
 
     def forwards(self, result: int) -> bool:
-        """Return whether one result of the traced function consists only of unchanged input arrays.
-
-        ``result`` is the position of that result in the tuple that the function returns.
-        """
+        """Return whether the result with the given position consists only of unchanged inputs."""
         return all(output in self.forwarded for output in self.result_outputs[result])
 
     def computed(self, outputs: Iterable[int]) -> tuple[int, ...]:
-        """Reduce a list of wanted outputs of a JAX function to those that require a computation.
-
-        An output that is just an unchanged input is dropped. If the function returns the same array several times, only its first
-        occurrence is kept. Both ``outputs`` and the sorted result are indices into the flattened return value of the function.
-        """
+        """Return the outputs that need a computation, without unchanged inputs and duplicates."""
         return tuple(sorted({self.first_equal[output] for output in outputs if output not in self.forwarded}))
 
     def call(
         self, outputs: tuple[int, ...], donors: Sequence[tuple[int, int]] = (), *, effects: bool = True
     ) -> Call:
-        """Return a version of this JAX function that computes only some of its output arrays. The result is cached.
+        """Return the cached call that computes some outputs, which must come from :meth:`computed`.
 
-        Args:
-            outputs: The wanted arrays, as indices into the flattened return value. They must come from :meth:`computed`, which
-                removes duplicates and unchanged inputs.
-            donors: The inputs whose memory may be overwritten (buffer donation), as pairs ``(output index, input index)``. A pair
-                is ignored if its output is not wanted or its input is not needed.
-            effects: Whether the side effects run too.
+        ``donors`` has pairs ``(output, input)`` in which the output may overwrite the input. ``effects`` runs the side effects.
         """
         key = outputs, tuple(donors), effects
         if key not in self._calls:

@@ -63,11 +63,7 @@ class Packing:
 
         Parts that may change separately never share a buffer, so that workers can share the unchanged ones.
         These parts are the subtrees that are shaped like the parameters, and the fields of tuples and
-        dataclasses outside them.
-
-        Args:
-            tree: A state, a gradient or a message.
-            params: The model's parameters or their shapes. With None, every tensor is a buffer of its own.
+        dataclasses outside them. Without ``params``, every tensor is a buffer of its own.
         """
         leaves, structure = jax.tree.flatten(tree)
         counts = [1] * len(leaves) if params is None else _part_lengths(structure, jax.tree.structure(params))

@@ -6,8 +6,6 @@ models would silently give a wrong result.
 
 from __future__ import annotations
 
-from typing import Any
-
 import jax
 
 from decentral import ranks
@@ -24,7 +22,7 @@ _SAME_MACHINES = (
 
 
 def require_same_on_ranks(setup: Setup) -> None:
-    """Compare the inputs of a run between all ranks, and raise the same ``Conflict`` on each of them if they differ."""
+    """Raise the same ``Conflict`` on every rank if their inputs differ."""
     if ranks.count() == 1:
         return
     assert setup.events is not None
@@ -69,12 +67,13 @@ def _require_same_problems(setup: Setup) -> None:
     raise difference
 
 
-def _require_same(subject: str, value: Any, advice: str) -> None:
-    if difference := _difference(subject, value, advice):
+def _require_same(subject: str, value: object, advice: str) -> None:
+    difference = _difference(subject, value, advice)
+    if difference:
         raise difference
 
 
-def _difference(subject: str, value: Any, advice: str) -> Conflict | None:
+def _difference(subject: str, value: object, advice: str) -> Conflict | None:
     """Return an error that names the first rank whose JSON value differs from that of rank 0, if there is one."""
     values = ranks.all_gather(value, "the start of a simulation")
     for rank, other in enumerate(values):

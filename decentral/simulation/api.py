@@ -20,9 +20,7 @@ from decentral.simulation.events import require_gradients, with_events
 from decentral.simulation.extension import continue_from, extended
 from decentral.simulation.misleading_runs import warn_of_missing_weights
 from decentral.simulation.setup import Setup, replay_setup, user_setup
-from decentral.simulation.shapes import (
-    flows,
-)
+from decentral.simulation.shapes import flows
 from decentral.simulation.simulation import Simulation
 from decentral.topology import Topology
 from decentral.trace.trace import Trace
@@ -113,9 +111,21 @@ def simulate(
         True
     """
     setup = user_setup(
-        problem, topology, algorithm, protocol, cluster=cluster, stop=stop, record=record, initial=initial, seeds=seeds,
-        constants=constants, name=name, devices=devices, executor=executor, may_stream=devices is None,
-    )  # fmt: skip
+        problem,
+        topology,
+        algorithm,
+        protocol,
+        cluster=cluster,
+        stop=stop,
+        record=record,
+        initial=initial,
+        seeds=seeds,
+        constants=constants,
+        name=name,
+        devices=devices,
+        executor=executor,
+        may_stream=devices is None,
+    )
     return run_setup(setup, progress=progress, callback=callback, resume_from=resume_from)
 
 
@@ -126,10 +136,7 @@ def run_setup(
     callback: Callback | Sequence[Callback] = (),
     resume_from: Result | None = None,
 ) -> Result:
-    """Generate the events of a run, execute them to the end, and return the result.
-
-    ``setup`` holds the checked inputs of the run. The other arguments are those of :func:`simulate`.
-    """
+    """Generate the events of a run, execute them to the end, and return the result."""
     if resume_from is None:
         simulation = Simulation(with_events([setup])[0])
     else:
@@ -146,20 +153,13 @@ def _finished(
     simulation: Simulation, progress: bool | None, callback: Callback | Sequence[Callback]
 ) -> Result:
     result = run_to_end(simulation, progress=progress, callback=callback)
-    result = result if simulation.record.final == "checkpoint" else without_large_state(result)
+    if simulation.record.final != "checkpoint":
+        result = without_large_state(result)
     return with_target([result], simulation.record)[0]
 
 
 def prepare(*arguments: Any, **options: Any) -> Simulation:
-    """Build the simulation that :func:`simulate` would run, and return it without executing any event.
-
-    All its events are generated and kept in memory, so the caller can execute them step by step or differentiate the run.
-
-    The arguments are those of :func:`simulate`, except ``progress``, ``callback`` and ``resume_from``.
-
-    Raises:
-        InvalidInput: The arguments do not fit together.
-    """
+    """Return the simulation that :func:`simulate` would run, with all its events in memory."""
     return Simulation(with_events([user_setup(*arguments, **options)])[0])
 
 
@@ -219,31 +219,46 @@ def replay(
         (3, 5)
     """
     setup = replay_setup(
-        trace, problem, algorithm, environment=environment, record=record, initial=initial, states=states, executor=executor,
-        name=name, devices=devices,
-    )  # fmt: skip
+        trace,
+        problem,
+        algorithm,
+        environment=environment,
+        record=record,
+        initial=initial,
+        states=states,
+        executor=executor,
+        name=name,
+        devices=devices,
+    )
     simulation = Simulation(setup)
+    has_time_unit = trace.replicas[0].unit_s or not isinstance(environment, Topology | None)
+    if not has_time_unit:
+        _warn_of_missing_time_unit(trace, setup)
+    if not any(environment and environment.cluster for environment in setup.environments):
+        warn_of_missing_weights(trace, setup.algorithms[0])
+    if _unfinished_gradients(trace) or not len(trace):  # A trace that has only communication is valid.
+        require_gradients(trace, [None] * len(trace.replicas))
+    return _finished(simulation, progress, callback)
+
+
+def _warn_of_missing_time_unit(trace: Trace, setup: Setup) -> None:
+    """Warn if the algorithm has a flow, and a gradient takes far more or less than a second."""
     rate = trace.realized_rates()["gradient"]
-    unit_known = trace.replicas[0].unit_s or not isinstance(environment, Topology | None)
-    if (
-        not unit_known
-        and trace.duration_s is not None
-        and rate
-        and not 0.5 <= rate <= 2
-        and flows(simulation.problems[0], simulation.algorithms[0])
-    ):
+    if trace.duration_s is None or not rate or 0.5 <= rate <= 2:
+        return
+    if flows(setup.problems[0], setup.algorithms[0]):
         warnings.warn(
             "This trace stores no time unit, so the algorithm's flow measures time in seconds. The theory's unit is "
             f"the mean time between two gradients, which is {1 / rate:.3g} s here. To set the unit, pass "
             "environment=decentral.Environment(topology).with_time_unit(seconds).",
-            stacklevel=2,
+            stacklevel=3,
         )
-    if not any(each and each.cluster for each in simulation.environments):
-        warn_of_missing_weights(trace, simulation.algorithms[0])
-    in_progress = sum(
-        trace.counts[op.name] * (each.opens - each.closes)
-        for op in trace.ops for each in op.operands if each.bank == "gradient"
-    )  # fmt: skip
-    if in_progress or not len(trace):  # A trace that has only communication is valid.
-        require_gradients(trace, [None] * len(trace.replicas))
-    return _finished(simulation, progress, callback)
+
+
+def _unfinished_gradients(trace: Trace) -> int:
+    return sum(
+        trace.counts[op.name] * (operand.opens - operand.closes)
+        for op in trace.ops
+        for operand in op.operands
+        if operand.bank == "gradient"
+    )

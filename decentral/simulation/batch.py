@@ -20,15 +20,16 @@ Key = TypeVar("Key", bound=Hashable)
 
 
 def kind_of(setup: Setup) -> tuple:
-    """Return a key for grouping runs that can be computed together in one vectorized simulation.
+    """Return a key that must be equal for runs that are computed together.
 
-    Runs can be grouped only if their keys are equal. The key consists of settings that the whole group must share, such as the
-    types of events and the message sizes. It omits the problem and the recording options, which the caller must compare itself.
+    The caller must also compare their problems and recording options.
     """
     # Running large models together would save no time and multiply their memory.
     if setup.executor != "batched":
         return (id(setup),)
-    trace, environments, algorithms = setup.trace, setup.environments, setup.algorithms
+    trace = setup.trace
+    environments = setup.environments
+    algorithms = setup.algorithms
     environment = environments[0]
     unequal = environment.cluster is not None and environment.cluster.unequal
     clock = environment.time_unit_s, unequal, trace.duration_s is None
@@ -62,33 +63,29 @@ def group_by_kind(kinds: Mapping[Key, Any]) -> list[list[Key]]:
 
 
 def together(setups: Sequence[Setup], name: str, shapes: BatchShapes | None = None) -> Simulation:
-    """Return one simulation that computes several runs side by side, each with all its seeds.
-
-    If one seed diverges, the others continue.
-
-    Args:
-        setups: The inputs and events of each run. :func:`kind_of` must return the same key for all of them.
-        name: The name of the simulation.
-        shapes: The array shapes of an earlier simulation, whose compiled code is reused if possible.
-    """
+    """Return one tolerant simulation of runs of the same kind, reusing code compiled for ``shapes``."""
 
     def joined(field: str) -> tuple:
         return tuple(item for setup in setups for item in getattr(setup, field))
 
     batch = dataclasses.replace(
-        setups[0], name=name, events=merge([setup.trace for setup in setups]), events_wall_s=0.0, warnings=(),
-        shapes=shapes, record=dataclasses.replace(setups[0].record, final="none"),
-        **{field: joined(field) for field in ("seeds", "problems", "environments", "algorithms")},
-    )  # fmt: skip
+        setups[0],
+        name=name,
+        events=merge([setup.trace for setup in setups]),
+        events_wall_s=0.0,
+        warnings=(),
+        shapes=shapes,
+        record=dataclasses.replace(setups[0].record, final="none"),
+        seeds=joined("seeds"),
+        problems=joined("problems"),
+        environments=joined("environments"),
+        algorithms=joined("algorithms"),
+    )
     return Simulation(batch, tolerant=True)
 
 
 def outcomes(simulation: Simulation, setups: Sequence[Setup]) -> Iterator[RunOutcome]:
-    """Yield the results of each run in a simulation that computes several runs together.
-
-    ``setups`` has the inputs of these runs, in the order in which they were passed to :func:`together`. Each yielded
-    ``RunOutcome`` gives access to the metrics and models of one run.
-    """
+    """Yield the outcome of each run that was passed to :func:`together`."""
     first = 0
     for setup in setups:
         yield RunOutcome(simulation, first, setup)

@@ -18,19 +18,7 @@ _OTHER_STOP = "Set the stop to a simulated time or a number of gradients instead
 
 
 def resolved_stop(stop: AnyStop, problems: Sequence[Problem], algorithm: Algorithm) -> Stop:
-    """Convert the user's stop condition to one in seconds or gradients, which are the only units that protocols support.
-
-    A budget of samples, epochs or tokens becomes the smallest number of gradients that uses up the budget.
-
-    Args:
-        stop: The stop condition as the user gave it.
-        problems: The problem of each seed.
-        algorithm: The algorithm that computes the gradients.
-
-    Raises:
-        InvalidInput: The budget is in epochs or tokens, but the problem does not define this unit. The error is also raised if
-            the budget corresponds to no single number of gradients, for example because the workers have different batch sizes.
-    """
+    """Convert a budget of data to the smallest number of gradients that uses it up."""
     if isinstance(stop, Stop):
         return stop
     ((unit, amount),) = dataclasses.asdict(stop).items()

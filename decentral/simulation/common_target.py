@@ -19,38 +19,40 @@ LEAST_IMPROVEMENT = 0.25
 
 
 def with_target(results: Sequence[Result], record: Record) -> list[Result]:
-    """Return copies of a run's results that report the time and cost to reach a common target, in ``info["to_target"]``.
-
-    The target is a value of a metric, and is set by ``record.target``. The default is the most demanding value that all results
-    reach on all seeds, apart from those that failed to learn.
-
-    The results are returned unchanged in two cases:
-
-    * No suitable metric was recorded.
-    * No target was set, and the default is meaningless because some seed never improved on its initial value.
-    """
+    """Return the results with ``info["to_target"]``, unless there is no meaningful target."""
     available = [name for name in DECIDING if all(name in result.metrics for result in results)]
-    metric, level = record.target_metric or next(iter(available), None), record.target
-    if metric is None:
+    if not record.target_metric and not available:
         return list(results)
-    side = require_direction(metric, record.target_direction)
+    metric = record.target_metric or available[0]
+    direction = require_direction(metric, record.target_direction)
+    level = record.target
     if level is None:
-        sign = 1 if side == "below" else -1
-        learners = _learners(results, metric, sign)
-        curves = [sign * curve for result in learners for curve in result.metrics[metric]]
-        starts_s = np.concatenate([result.metrics["time_s"][:, 0] for result in learners])
-        best = np.array([np.fmin.reduce(curve) for curve in curves])
-        worst = int(np.argmax(best))
-        if np.isnan(best[worst]) or (starts_s[worst] == 0 and curves[worst][0] == best[worst]):
-            return list(results)
-        level = float(sign * best[worst])
-    target = {"metric": metric, "target": level} | ({"direction": side} if record.target_direction else {})
-    return [
-        dataclasses.replace(
-            result, info=Info(result.info, {("to_target",): partial(_to_target, result, target)})
-        )
-        for result in results
-    ]
+        level = _default_level(results, metric, direction)
+    if level is None:
+        return list(results)
+    target = {"metric": metric, "target": level}
+    if record.target_direction:
+        target["direction"] = direction
+
+    def with_entry(result: Result) -> Result:
+        deferred = {("to_target",): partial(_to_target, result, target)}
+        return dataclasses.replace(result, info=Info(result.info, deferred))
+
+    return [with_entry(result) for result in results]
+
+
+def _default_level(results: Sequence[Result], metric: str, direction: str) -> float | None:
+    """Return the best value that all learners reach in all seeds, or None if one never improved."""
+    sign = 1 if direction == "below" else -1
+    learners = _learners(results, metric, sign)
+    curves = [sign * curve for result in learners for curve in result.metrics[metric]]
+    starts_s = np.concatenate([result.metrics["time_s"][:, 0] for result in learners])
+    minima = np.array([np.fmin.reduce(curve) for curve in curves])
+    worst = int(np.argmax(minima))
+    never_improved = starts_s[worst] == 0 and curves[worst][0] == minima[worst]
+    if np.isnan(minima[worst]) or never_improved:
+        return None
+    return float(sign * minima[worst])
 
 
 def _learners(results: Sequence[Result], metric: str, sign: int) -> Sequence[Result]:
@@ -70,7 +72,5 @@ def _learners(results: Sequence[Result], metric: str, sign: int) -> Sequence[Res
 
 def _to_target(result: Result, target: dict[str, Any]) -> dict[str, Any]:
     axes = [axis for axis in AXES if axis in result.metrics]
-    return {
-        "to_target": target
-        | {axis: time_to_target_summary(result.time_to_target(**target, axis=axis)) for axis in axes}
-    }
+    summaries = {axis: time_to_target_summary(result.time_to_target(**target, axis=axis)) for axis in axes}
+    return {"to_target": target | summaries}

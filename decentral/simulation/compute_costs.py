@@ -33,9 +33,8 @@ def with_sketches(
     if message_rate == 0:
         return costs
     devices = [unit.hardware for unit in cluster.optical_units]
-    inputs = int(
-        min(parameters, *(min(opu.max_inputs, opu.max_outputs // sketch.fraction) for opu in devices))
-    )
+    largest_block = min(min(opu.max_inputs, opu.max_outputs // sketch.fraction) for opu in devices)
+    inputs = int(min(parameters, largest_block))
     every = max(round(1 / message_rate), 1)
     blocks = math.ceil(round(math.ceil(parameters / inputs) * message_rate * every, 6))
     task = RandomProjection(inputs, sketch.kept(inputs), blocks, "anchor", bits=PRECISION, signed=True)
@@ -60,19 +59,9 @@ def with_compute_costs(
     costs: StepCosts,
     cluster: Cluster | None,
 ) -> tuple[StepCosts, Cluster | None]:
-    """Adjust explicit compute times for an algorithm whose steps are cheaper or more expensive than usual.
+    """Adjust explicit compute times, which assume backpropagation and an ordinary optimizer.
 
-    A cluster's compute time assumes backpropagation and an ordinary optimizer. There are two adjustments:
-
-    * Direct feedback alignment skips the activation gradients, so a gradient takes two thirds of the time. Its random projections
-      may run on optical processing units (OPUs).
-    * A learned optimizer adds the time of its step. This time is added to each gradient if every worker steps its own model, and
-      to each synchronization if the optimizer updates a global model.
-
-    Nothing is adjusted for a recorded trace, or for ideal Poisson clocks without a cluster.
-
-    Returns:
-        Updated versions of the arguments ``costs`` and ``cluster``, which together specify the adjusted times.
+    Feedback alignment takes two thirds of the time, and may wait for OPUs. A learned optimizer adds its step.
     """
     if isinstance(protocol, Recorded):
         return costs, cluster
@@ -81,24 +70,32 @@ def with_compute_costs(
     uses_opus = bool(service and service.task and cluster and cluster.optical_units)
     if cluster is None and isinstance(protocol, Poisson):
         return costs, cluster
-    machines, staged = cluster or Cluster(), bool({"stages", "feedback"} & set(requirements.patterns))
-    # `own` is added to each gradient, or in a pipeline to each backward pass of a stage. `outer` is added at the end of each
-    # synchronization. It covers an outer optimizer and the optimizer of a single global model.
-    own, outer = (_share_of_gradient(cost, problem, machines, staged) for cost in optimizer_costs(algorithm))
-    if {"gradient", "batches"} & set(requirements.patterns):
-        own, outer = 0.0, own * algorithm.optimizer_steps
+    machines = cluster or Cluster()
+    is_pipeline = bool({"stages", "feedback"} & set(requirements.patterns))
+    inner_cost, outer_cost = optimizer_costs(algorithm)
+    # The optimizers' times are in units of one gradient's time.
+    per_gradient = _share_of_gradient(inner_cost, problem, machines, is_pipeline)
+    per_synchronization = _share_of_gradient(outer_cost, problem, machines, is_pipeline)
+    if {"gradient", "batches"} & set(requirements.patterns):  # There is one global model.
+        per_synchronization = per_gradient * algorithm.optimizer_steps
+        per_gradient = 0.0
         if "batches" in requirements.patterns:
-            outer /= topology.n  # Each worker updates one shard. Sharing the per-tensor means costs little.
-    own /= algorithm.events_per_update
-    optimizer_s = outer / machines.gradient_rate(topology.n)
-    costs = dataclasses.replace(costs, optimizer_share=own, optimizer_s=optimizer_s)
+            # Each worker updates one shard. Sharing the per-tensor means costs little.
+            per_synchronization /= topology.n
+    per_gradient /= algorithm.events_per_update
+    optimizer_s = per_synchronization / machines.gradient_rate(topology.n)
+    costs = dataclasses.replace(costs, optimizer_share=per_gradient, optimizer_s=optimizer_s)
     if service is not None and uses_opus:
         check_optical_units(protocol, topology, machines)
-        service = dataclasses.replace(service, after=service.after + own, stages=len(costs.stages) or 1)
+        service = dataclasses.replace(
+            service, after=service.after + per_gradient, stages=len(costs.stages) or 1
+        )
         return dataclasses.replace(costs, service=service), machines
     # The times of pipeline stages are specified separately, and are not adjusted for feedback alignment.
-    share = own + (1.0 if service is None else service.share)
-    return costs, cluster if staged or share == 1.0 else machines.faster(1 / share)
+    share = per_gradient + (1.0 if service is None else service.share)
+    if is_pipeline or share == 1.0:
+        return costs, cluster
+    return costs, machines.faster(1 / share)
 
 
 def needs_opus(protocol: Protocol, algorithm: Algorithm, cluster: Cluster) -> bool:

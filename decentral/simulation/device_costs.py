@@ -17,7 +17,7 @@ from decentral.cost.step.method import OPTIMIZER_BYTES, MethodCosts
 from decentral.cost.step.network import Communicator, communicator
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.cost.step.stragglers import SlowestReplica
-from decentral.cost.step.worker import worker_step
+from decentral.cost.step.worker import WorkerStep, worker_step
 from decentral.cost.workload.models import ProjectionSize, StageWorkload, Transformer, Workload
 from decentral.errors import Conflict, InvalidInput
 from decentral.executor.memory import size_of
@@ -38,10 +38,12 @@ LEARNED_STATE_BYTES = 8
 
 def with_optimizers(algorithm: Algorithm, change: Callable[[str, Optimizer], Optimizer]) -> Algorithm:
     """Apply ``change(name, optimizer)`` to the optimizers of an algorithm, or of the algorithm that it wraps."""
-    if isinstance(inner := getattr(algorithm, "inner", None), Algorithm):
+    inner = getattr(algorithm, "inner", None)
+    if isinstance(inner, Algorithm):
         return dataclasses.replace(algorithm, inner=with_optimizers(inner, change))  # type: ignore[type-var]
     for name in ("optimizer", "outer_optimizer"):
-        if (optimizer := getattr(algorithm, name, None)) is not None:
+        optimizer = getattr(algorithm, name, None)
+        if optimizer is not None:
             algorithm = dataclasses.replace(algorithm, **{name: change(name, as_optimizer(optimizer))})  # type: ignore[type-var]
     return algorithm
 
@@ -54,9 +56,11 @@ def optical_sketch(algorithm: Algorithm) -> Sketch | None:
 
 def for_any_model(algorithm: Algorithm) -> Algorithm:
     """Replace learned optimizers, groups and optical sketches, which restrict the model, without changing message sizes."""
-    if isinstance(inner := getattr(algorithm, "inner", None), Algorithm):
+    inner = getattr(algorithm, "inner", None)
+    if isinstance(inner, Algorithm):
         return dataclasses.replace(algorithm, inner=for_any_model(inner))  # type: ignore[type-var]
-    if sketch := optical_sketch(algorithm):
+    sketch = optical_sketch(algorithm)
+    if sketch:
         digital = dataclasses.replace(sketch, projector="gaussian")
         algorithm = dataclasses.replace(algorithm, compressor=digital)  # type: ignore[type-var]
     adam = Optimizer("adam", learning_rate=0.01)
@@ -66,14 +70,13 @@ def for_any_model(algorithm: Algorithm) -> Algorithm:
 
 
 def optimizer_costs(algorithm: Algorithm) -> tuple[OptimizerCost | None, OptimizerCost | None]:
-    """Return the cost per step of an algorithm's optimizer and of its outer optimizer.
+    """Return the costs of the inner and the outer optimizer, each None unless it is learned."""
 
-    If the algorithm wraps another one, the costs are those of the inner algorithm. A cost is None for an optax optimizer, or if
-    there is no such optimizer.
-    """
-    given = (getattr(innermost(algorithm), name, None) for name in ("optimizer", "outer_optimizer"))
-    own, outer = (None if one is None else as_optimizer(one).cost for one in given)
-    return own, outer
+    def cost_of(name: str) -> OptimizerCost | None:
+        optimizer = getattr(innermost(algorithm), name, None)
+        return None if optimizer is None else as_optimizer(optimizer).cost
+
+    return cost_of("optimizer"), cost_of("outer_optimizer")
 
 
 def with_model_sizes(costs: StepCosts, resolved: Algorithm, parameters: float, bits: float) -> StepCosts:
@@ -87,18 +90,7 @@ def on_devices(
 ) -> tuple[StepCosts, Cluster]:
     """Derive every duration of an algorithm's steps from the cluster's hardware and workload.
 
-    Args:
-        protocol: The protocol of the run.
-        algorithm: The algorithm as the user gave it.
-        resolved: The algorithm with its step sizes, whose state is counted.
-        problem: The problem, which is priced unless the cluster names a model.
-        environment: The environment with the sizes of messages, but without durations.
-
-    Returns:
-        The costs and the cluster that together give the durations.
-
-    Raises:
-        TooLarge: No layout of a worker fits into memory.
+    ``resolved`` is ``algorithm`` with its step sizes. ``environment`` has the message sizes, but no durations yet.
     """
     cluster = environment.cluster_or_default
     costs = environment.costs
@@ -107,18 +99,20 @@ def on_devices(
     job = cluster.workload or Job()
     model = job.model or workload_of(problem)
     if job.model is None:
+        priced_problem = problem
         batch = computed_samples(problem)
     else:
+        priced_problem = None
         devices = math.lcm(*(worker.devices for worker in cluster.hardware))
         batch = job.gradient_batch(devices, workers * algorithm.events_per_update)
 
-    service, projection = _feedback(algorithm, model, batch, None if job.model else problem)
-    own_cost, outer_cost = optimizer_costs(algorithm)
+    service, projection = _feedback(algorithm, model, batch, priced_problem)
+    optimizer_cost, _ = optimizer_costs(algorithm)
     has_global_model = bool({"gradient", "batches"} & set(environment.requirements.patterns))
     method = MethodCosts(
         optimizer_bytes=_optimizer_bytes(job, algorithm, resolved, problem),
         state_shards=workers if getattr(protocol, "shards_state", False) else 1,
-        optimizer=own_cost,
+        optimizer=optimizer_cost,
         optimizer_steps=algorithm.optimizer_steps if has_global_model else 1 / algorithm.events_per_update,
         gradient_share=1.0 if service is None else service.share,
         projection=projection,
@@ -131,58 +125,69 @@ def on_devices(
         if job.model is None and not all(stage.is_reversible for stage in problem.stages.stages[1:-1]):
             method = dataclasses.replace(method, is_reversible=False)
         # Concurrent passes share the devices, so a batch occupies its stage for the sum of their times.
-        compute_times = pipeline.occupancy
+        occupancy = pipeline.occupancy
         if job.model is not None:
             costs = _with_stage_sizes(costs, algorithm, model, batch, job.message_bits or 16)
     else:
         buffers = _message_buffers(protocol, environment)
         method = dataclasses.replace(
             method,
-            state_bytes=STATE_BYTES
-            * _state_copies(_with_plain_sgd(resolved), None if job.model else problem),
+            state_bytes=STATE_BYTES * _state_copies(_with_plain_sgd(resolved), priced_problem),
             buffer_bytes=round(buffers * costs.message_bytes / float(model.trainable_parameters), 3),
         )
-        compute_times = 1.0
+        occupancy = 1.0
 
     step = worker_step(cluster, job, model, batch, method)
-    best = step.estimate
     if stages:
-        costs = dataclasses.replace(costs, stage_scales=_stage_scales(stages, best))
-    learned_s = float(best.parts["optimizer"]) if own_cost else 0.0
+        costs = dataclasses.replace(costs, stage_scales=_stage_scales(stages, step.estimate))
+    learned_s = float(step.estimate.parts["optimizer"]) if optimizer_cost else 0.0
     gradient_s = step.step_s - learned_s
     if has_global_model:
-        costs = dataclasses.replace(costs, optimizer_s=learned_s)
-    else:
-        outer_s = optimizer_step_s(outer_cost, best.step, best.layout, best.machine) if outer_cost else 0.0
+        compute_s = gradient_s
+        costs = dataclasses.replace(costs, optimizer_s=learned_s, replicas=_replicas(step.estimate))
+    elif costs.stages:
+        compute_s = gradient_s
         # A pipeline adds the optimizer's share itself, relative to three forward passes.
-        reference_s = (
-            3 * getattr(protocol, "forward", 1.0) * gradient_s / compute_times if costs.stages else gradient_s
-        )
-        costs = dataclasses.replace(
-            costs, optimizer_share=learned_s / reference_s, optimizer_s=float(outer_s)
-        )
-    compute_s = gradient_s if has_global_model or costs.stages else step.step_s
+        three_passes_s = 3 * getattr(protocol, "forward", 1.0) * gradient_s / occupancy
+        costs = _with_local_optimizer(costs, algorithm, step.estimate, learned_s / three_passes_s)
+    else:
+        compute_s = step.step_s
+        costs = _with_local_optimizer(costs, algorithm, step.estimate, learned_s / gradient_s)
+    costs = _with_passes(costs, step, method, service, compute_s)
+    return costs, _with_compute_time(cluster, job, step, compute_s / occupancy)
+
+
+def _with_local_optimizer(costs: StepCosts, algorithm: Algorithm, best: Estimate, share: float) -> StepCosts:
+    """Add the optimizers' times for workers that each step a model of their own."""
+    _, outer_cost = optimizer_costs(algorithm)
+    outer_s = optimizer_step_s(outer_cost, best.step, best.layout, best.machine) if outer_cost else 0.0
+    return dataclasses.replace(
+        costs, optimizer_share=share, optimizer_s=float(outer_s), replicas=Communicator()
+    )
+
+
+def _with_passes(
+    costs: StepCosts, step: WorkerStep, method: MethodCosts, service: Service | None, compute_s: float
+) -> StepCosts:
+    """Add a worker's step, with the shares of ``compute_s`` before an OPU request and in the backward pass."""
+    best = step.estimate
+    stages = len(costs.stages) or 1
     if service is not None and service.task is not None:
         forward_s = sum(float(best.parts[name]) for name in PASSES) * service.before / service.share
         before = forward_s / compute_s
-        costs = dataclasses.replace(
-            costs, service=Service(service.task, before, 1 - before, stages=len(costs.stages) or 1)
-        )
+        costs = dataclasses.replace(costs, service=Service(service.task, before, 1 - before, stages=stages))
     # Only the backward pass, which is two thirds of backpropagation, is shorter in feedback alignment.
     backward_s = float(best.step.window_s) * method.stage_flops_share * (3 * method.gradient_share - 1) / 2
-    costs = dataclasses.replace(
-        costs,
-        backward_share=min(backward_s / compute_s, 1.0),
-        worker_step=dataclasses.replace(
-            step, stages=len(costs.stages) or 1, uses_opus=costs.service is not None
-        ),
-        replicas=_replicas(best) if has_global_model else Communicator(),
-    )
-    compute = cluster.compute.with_mean(compute_s / compute_times)
-    if job.has_stragglers and best.layout.dp > 1 and isinstance(compute, IndependentTimes):
-        compute = SlowestReplica(compute, best.layout.dp)
-    cluster = dataclasses.replace(cluster, compute=compute)
-    return costs, cluster.with_relative_speeds(1 / step.steps_s)
+    step = dataclasses.replace(step, stages=stages, uses_opus=costs.service is not None)
+    return dataclasses.replace(costs, backward_share=min(backward_s / compute_s, 1.0), worker_step=step)
+
+
+def _with_compute_time(cluster: Cluster, job: Job, step: WorkerStep, mean_s: float) -> Cluster:
+    compute = cluster.compute.with_mean(mean_s)
+    replicas = step.estimate.layout.dp
+    if job.has_stragglers and replicas > 1 and isinstance(compute, IndependentTimes):
+        compute = SlowestReplica(compute, replicas)
+    return dataclasses.replace(cluster, compute=compute).with_relative_speeds(1 / step.steps_s)
 
 
 def _replicas(best: Estimate) -> Communicator:
@@ -292,7 +297,9 @@ def _as_stage(
         is_reversible=recomputes and _rebuilds_inputs(algorithm),
         state_bytes=2.0 * math.ceil(in_flight / algorithm.events_per_update) if keeps_weights else 0.0,
     )
-    fixed = dict(job.parallelism) | {"pp": 1} | ({"recompute": "full"} if recomputes else {})
+    fixed = dict(job.parallelism) | {"pp": 1}
+    if recomputes:
+        fixed["recompute"] = "full"
     return method, dataclasses.replace(job, parallelism=tuple(fixed.items()))
 
 

@@ -15,6 +15,7 @@ from decentral.algorithm.base import innermost
 from decentral.cluster import Cluster, Faults
 from decentral.errors import RunFailed
 from decentral.protocol import Environment
+from decentral.pytrees import PyTree
 from decentral.results.result import Result
 
 GROWTH = 1e3
@@ -47,7 +48,11 @@ class Diverged(RunFailed):
         self, message: str, event: int, time_s: float, worker: int, seed: int | None, result: Result
     ) -> None:
         super().__init__(message)
-        self.event, self.time_s, self.worker, self.seed, self.result = event, time_s, worker, seed, result
+        self.event = event
+        self.time_s = time_s
+        self.worker = worker
+        self.seed = seed
+        self.result = result
 
     def __getstate__(self) -> dict[str, Any]:
         # The session holds the problem, whose functions are often closures and cannot be pickled.
@@ -55,13 +60,7 @@ class Diverged(RunFailed):
 
 
 def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -> str:
-    """Return sentences that name the likely cause of a divergence and what to change.
-
-    Args:
-        algorithm: The algorithm that diverged.
-        environment: The run's rates and cluster, if they are known.
-        holder: The kind of node that stores the model: ``"worker"``, ``"server"`` or ``"stage"``.
-    """
+    """Return sentences that name the likely cause of a divergence and what to change."""
     algorithm = innermost(algorithm)  # A wrapper has no step sizes of its own.
     changes = [_smaller_steps(algorithm, environment)]
     if getattr(algorithm, "outer_optimizer", None) is not None:
@@ -112,13 +111,7 @@ def _has_exchange_rate(environment: Environment) -> bool:
 
 
 class Growth(NamedTuple):
-    """A quantity that grew during the run of one seed.
-
-    Attributes:
-        quantity: The name of a metric, or a description of what was measured.
-        initial: The quantity's value at the start of the run.
-        final: The quantity's value at the end.
-    """
+    """A quantity that grew during the run of one seed."""
 
     quantity: str
     initial: float
@@ -126,39 +119,33 @@ class Growth(NamedTuple):
 
 
 def growth(curves: Mapping[str, np.ndarray], progress: np.ndarray, rounding: float) -> Growth | None:
-    """Detect whether the error of one seed has grown by orders of magnitude, even though it is still finite.
+    """Return the first error metric of one seed that ended ``GROWTH`` times above its early values.
 
-    An error metric is reported if its final value is about 1000 times larger than its values early in the run. A temporary
-    overshoot is not reported.
-
-    Args:
-        curves: The values of each metric by its name, of shape ``(points,)``, from the start of the run to its end.
-        progress: The time of each point as a fraction of the run's duration, of shape ``(points,)``.
-        rounding: The machine epsilon of the run. Errors below it are rounding errors.
-
-    Returns:
-        The name, the initial value and the final value of the first such metric, or None if there is none.
+    ``progress`` is each point's share of the run's duration, and ``rounding`` the machine epsilon.
     """
     early = progress <= 0.25
     # An error that starts at zero needs time to reach its normal level.
     early_is_known = progress[early].max(initial=0.0) >= 0.125
     for name in error_metrics(curves) or ["consensus_distance"]:
         values = curves[name]
-        initial, final, level = abs(values[0]), values[-1], np.abs(values[early]).max(initial=0.0)
+        initial = abs(values[0])
+        final = values[-1]
+        early_level = np.abs(values[early]).max(initial=0.0)
         if name == "consensus_distance":
             # It legitimately rises by any factor between two synchronizations, or during a partition.
-            level = max(level, 1.0)
+            early_level = max(early_level, 1.0)
         # The first test compares with the largest magnitude in the first quarter of the run. It does not depend on units, and
         # is not triggered by an error that settles at a noise floor or drifts slowly.
-        kept_growing = early_is_known and level > rounding and final > GROWTH * level
+        kept_growing = early_is_known and early_level > rounding and final > GROWTH * early_level
         # The second test compares with the initial value, or with HUGE if that value is nearly zero. It catches an error that
         # exploded early, and works in a run with few evaluations.
-        if kept_growing or final > (GROWTH * max(initial, 1.0) if initial >= _NEAR_ZERO else HUGE):
+        limit = GROWTH * max(initial, 1.0) if initial >= _NEAR_ZERO else HUGE
+        if kept_growing or final > limit:
             return Growth(name, float(values[0]), float(final))
     return None
 
 
-def worsening(curves: Mapping[str, np.ndarray], optimum: Any) -> Growth | None:
+def worsening(curves: Mapping[str, np.ndarray], optimum: PyTree) -> Growth | None:
     """Return the main error metric of one seed if it ended clearly above its initial value, and otherwise None."""
     name = next((name for name in _WORSE if name in curves), None)
     if name is None:
@@ -177,9 +164,6 @@ def worsening(curves: Mapping[str, np.ndarray], optimum: Any) -> Growth | None:
 
 def error_metrics(metrics: Mapping[str, np.ndarray]) -> list[str]:
     """Return the names of the recorded metrics that measure how far a run is from a solution."""
-    names = (
-        ["distance_to_optimum"]
-        if "distance_to_optimum" in metrics
-        else ["loss", "loss_workers", "validation_loss"]
-    )
-    return [name for name in names if name in metrics]
+    if "distance_to_optimum" in metrics:
+        return ["distance_to_optimum"]
+    return [name for name in ("loss", "loss_workers", "validation_loss") if name in metrics]

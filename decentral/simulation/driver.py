@@ -25,54 +25,53 @@ def run_to_end(
     callback: Callback | Sequence[Callback] = (),
     after_step: Callable[[], None] = lambda: None,
 ) -> Result:
-    """Run a simulation from its current position to its end, and return its result.
+    """Run a simulation from its current position to its end.
 
-    Args:
-        simulation: The simulation, which may have been restored from a checkpoint.
-        progress: Whether to show a progress bar.
-        callback: Functions that receive every new evaluation.
-        after_step: A function that is called after every step (a bounded number of events), for example to write a checkpoint.
-
-    Raises:
-        Diverged: A state became NaN or infinite. A simulation that was created with ``tolerant=True`` continues instead.
-
-    Warns:
-        DivergenceWarning: The error of some seed grew by orders of magnitude. A ``tolerant`` simulation does not warn.
+    Unless the simulation is ``tolerant``, this raises ``Diverged`` and issues the outcome's warning.
     """
-    callbacks, outcome, reported = as_callbacks(callback), RunOutcome(simulation), len(simulation.recorded)
+    callbacks = as_callbacks(callback)
+    outcome = RunOutcome(simulation)
+    reported = len(simulation.recorded)
     # This also detects ranks that have restored different checkpoints.
     ranks.barrier(f"step {simulation.position} of {simulation.name}")
     with watchdog.collective():
         simulation.warm_up()
     layout = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
-    total = simulation.trace.horizon_s
+    total_s = simulation.trace.horizon_s
     with (
         watchdog.collective(Diverged),
-        bar(shown=progress, total=total, desc=simulation.name, mininterval=0.2, bar_format=layout) as shown,
+        bar(
+            shown=progress, total=total_s, desc=simulation.name, mininterval=0.2, bar_format=layout
+        ) as progress_bar,
     ):
         while not simulation.done:
             simulation.step()
             if simulation.has_diverged:
                 raise _divergence_error(simulation)
             if callbacks and len(simulation.recorded) > reported:
-                columns = outcome.metrics(first=reported)
-                for function in callbacks:
-                    # Each callback gets its own arrays, so one that changes them cannot affect the next.
-                    values = {key: column[:, 0].copy() for key, column in columns.items()}
-                    function(Evaluation(simulation.name, reported, simulation.setup.seeds, values))
+                _report(outcome, reported, callbacks)
                 reported += 1
-            shown.update(simulation.reached_s - shown.n)
+            progress_bar.update(simulation.reached_s - progress_bar.n)
             after_step()
     if not simulation.tolerant and outcome.warning:
         warnings.warn(outcome.warning, stacklevel=5)
     return outcome.result()
 
 
+def _report(outcome: RunOutcome, index: int, callbacks: Sequence[Callback]) -> None:
+    """Pass the evaluation with the given index to the callbacks."""
+    columns = outcome.metrics(first=index)
+    for callback in callbacks:
+        # Each callback gets its own arrays, so one that changes them cannot affect the next.
+        values = {name: column[:, 0].copy() for name, column in columns.items()}
+        callback(Evaluation(outcome.run.name, index, outcome.setup.seeds, values))
+
+
 def as_callbacks(callback: Callback | Sequence[Callback] | None) -> list[Callback]:
-    """Return one callback, or a sequence of them, as a list. Raise :class:`InvalidInput` for anything else."""
-    callbacks = (
-        list(callback) if isinstance(callback, list | tuple) else [] if callback is None else [callback]
-    )
+    """Check one callback or a sequence of them, and return a list."""
+    if callback is None:
+        return []
+    callbacks = list(callback) if isinstance(callback, list | tuple) else [callback]
     for function in callbacks:
         if not callable(function) or isinstance(function, type):
             raise InvalidInput(
@@ -82,23 +81,26 @@ def as_callbacks(callback: Callback | Sequence[Callback] | None) -> list[Callbac
 
 
 def _divergence_error(run: Simulation) -> Diverged:
-    """Return the error for a run in which a state is NaN or infinite. It names the worker, the seed and the time interval."""
+    """Return an error that names the worker, the seed and the time of a divergence."""
     sizes = run.executor.magnitudes()
     model = int(np.argmax(np.where(np.repeat(run.bad, run.models), sizes, -1.0)))
-    replica, worker = run.trace.replicas[model // run.models], model % run.models
+    index, worker = divmod(model, run.models)
+    replica = run.trace.replicas[index]
     # A finite state can still overflow its loss, which may be a sum of squares.
     what = "too large for a finite loss" if np.isfinite(sizes[model]) else "NaN or infinite"
     records = len(run.recorded)
-    since_s = run.times_s[model // run.models, records - 1] if records else 0.0
-    at_end = records == len(run.events)
-    time_s = float(replica.horizon_s if at_end else run.times_s[model // run.models, records])
+    since_s = run.times_s[index, records - 1] if records else 0.0
+    if records == len(run.events):  # The divergence followed the last record.
+        time_s = float(replica.horizon_s)
+        event = len(run.trace)
+    else:
+        time_s = float(run.times_s[index, records])
+        event = int(run.events[records])
     owner = {
         "worker": worker_name(replica.labels, worker),
         "server": "the server",
         "stage": f"pipeline {worker}",
     }[run.holder]
-    index = model // run.models
-    event = len(run.trace) if at_end else int(run.events[records])
     message = (
         f"the state of {owner} (seed {replica.seed}) became {what} between {since_s:.6g} and {time_s:.6g} s. "
         + remedy(run.algorithms[index], run.environments[index], run.holder)

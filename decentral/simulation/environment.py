@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import warnings
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.base import name_in_messages
+from decentral.algorithm.sketch import Sketch
 from decentral.cluster import Cluster, Constant, Hardware, Job, device
 from decentral.cluster.cluster import linked
 from decentral.cluster.compute import DeviceTime, MeasuredTime
@@ -18,7 +18,7 @@ from decentral.optimizer.base import bound_to
 from decentral.problem import Problem, quadratic
 from decentral.problem.gradient_timing import measured_gradient_s
 from decentral.problem.workload import parameters_of, stage_workloads
-from decentral.protocol import Environment, Protocol, Recorded, StepCosts
+from decentral.protocol import Environment, Protocol, Recorded, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.overlap import slowdown
 from decentral.simulation.compute_costs import (
@@ -48,11 +48,7 @@ from decentral.trace.ops import StageShape
 
 
 def with_gradient_time(cluster: Cluster | None, problem: Problem) -> Cluster | None:
-    """Resolve a compute model that depends on the problem, by timing a gradient or by giving each worker a device.
-
-    Raises:
-        InvalidInput: The gradient of a pipeline is to be timed on this machine.
-    """
+    """Resolve a compute model that depends on the problem."""
     if cluster is None or not cluster.compute.needs_problem:
         return cluster
     compute = cluster.compute
@@ -80,38 +76,27 @@ def environment_of(
 ) -> Environment:
     """Return the rates, durations and message sizes of an algorithm's run.
 
-    If the cluster names a model, the sizes are those of that model. If it has hardware, the durations are those
-    of the fastest layout of a worker in which the model and the algorithm's state fit.
-
-    Args:
-        protocol: The protocol of the run.
-        topology: The communication graph.
-        algorithm: The algorithm.
-        problem: The problem, or None if the cluster names a model and only the events are needed.
-        cluster: The cluster.
-        stages: The stages of each pipeline if there is no problem. By default, all workers form one pipeline.
-
-    Raises:
-        TooLarge: No layout of a worker fits into memory.
-        InvalidInput: The protocol or the cluster does not support this algorithm.
+    If the cluster names a model, the sizes are that model's, and ``problem`` may be None. ``stages`` is then the length
+    of a pipeline, by default all workers. If the cluster has hardware, the durations are those of a worker's fastest
+    layout that fits into memory, and ``TooLarge`` is raised if none does.
     """
     if problem is not None:
         problem = arranged_for(algorithm, problem, topology, stages)
         cluster = with_gradient_time(cluster, problem)
     job = (cluster and cluster.workload) or Job()
     has_hardware = cluster is not None and bool(cluster.hardware)
-    requirements = algorithm.requirements(Environment(topology))
-    requirements = dataclasses.replace(requirements, algorithm_name=name_in_messages(algorithm))
+    requirements = _requirements(algorithm, Environment(topology))
     is_pipeline = bool({"stages", "feedback"} & set(requirements.patterns))
     if problem is None:
         _check_needs_no_problem(algorithm, job, has_hardware)
         costs = StepCosts(stages=_stage_shapes(stages or topology.n) if is_pipeline else ())
-        sized = _for_stand_in(algorithm)
+        traced_algorithm = _for_stand_in(algorithm)
         problem = _stand_in(topology.n)
     else:
         check_trains_model(problem, algorithm)
         costs = _stage_costs(algorithm, problem, cluster) if is_pipeline else StepCosts()
-        sized = algorithm
+        traced_algorithm = algorithm
+
     if not isinstance(protocol, Recorded):
         # Without a cluster, only the accuracy of optical methods is simulated.
         if cluster is not None and cluster != Cluster() and needs_opus(protocol, algorithm, cluster):
@@ -124,53 +109,75 @@ def environment_of(
     environment = protocol.environment(topology, requirements, cluster, costs)
     # With time-varying graphs or a mixing matrix, the required communication rate follows from those instead of the topology.
     if (environment.worst or environment.schedule) is not None:
-        again = dataclasses.replace(
-            algorithm.requirements(environment), algorithm_name=requirements.algorithm_name
-        )
-        if again != requirements:
-            requirements = again
+        revised = _requirements(algorithm, environment)
+        if revised != requirements:
+            requirements = revised
             environment = protocol.environment(topology, requirements, cluster, costs)
+    environment_for = partial(protocol.environment, topology, requirements)
 
-    if is_pipeline and job.model is not None:
-        if not has_hardware:
-            raise Conflict(
-                "cluster.hardware", "A pipeline can simulate cluster.model only on real devices. Name one."
-            )
-    else:
-        sized = sized.resolve(problem, environment)
-        costs = _with_sizes(environment.costs, sized, problem, job)
+    # The rates determine the step sizes, without which the algorithm cannot be traced for its message sizes.
+    if not is_pipeline or job.model is None:
+        traced_algorithm = traced_algorithm.resolve(problem, environment)
+        costs = _with_sizes(environment.costs, traced_algorithm, problem, job)
+    elif not has_hardware:
+        raise Conflict(
+            "cluster.hardware", "A pipeline can simulate cluster.model only on real devices. Name one."
+        )
     environment = dataclasses.replace(environment, costs=costs)
+
+    # The sizes and durations in turn change the rates.
     if has_hardware:
-        costs, cluster = on_devices(protocol, algorithm, sized, problem, environment)
-    # The links limit the rates of the edge clocks.
-    if has_hardware or (environment.exchanges_overlap and environment.worst is None):
-        # On real devices, these rates are provisional, and the final ones below issue the warnings.
-        with warnings.catch_warnings(action="ignore") if has_hardware else contextlib.nullcontext():
-            environment = protocol.environment(topology, requirements, cluster, costs)
+        costs, cluster = on_devices(protocol, algorithm, traced_algorithm, problem, environment)
+        with warnings.catch_warnings(action="ignore"):  # The final rates below issue the warnings.
+            environment = environment_for(cluster, costs)
+    elif environment.exchanges_overlap and environment.worst is None:  # The links limit the edge clocks.
+        environment = environment_for(cluster, costs)
     if cluster is not None and isinstance(protocol, ClusterProtocol):
-        sketch = optical_sketch(algorithm)
-        if sketch and cluster.optical_units:
-            if algorithm.feedback is not None:
-                raise Conflict(
-                    "algorithm.compressor",
-                    "Optical sketches cannot be timed with feedback alignment. Use another projector.",
-                )
-            parameters = (
-                parameters_of(problem) if job.model is None else float(job.model.trainable_parameters)
-            )
+        sketch = _timed_sketch(algorithm, cluster)
+        if sketch:
+            parameters = _trainable_parameters(job, problem)
             costs = with_sketches(costs, sketch, parameters, protocol.message_rate(environment), cluster)
-            environment = protocol.environment(topology, requirements, cluster, costs)
-        if has_hardware and (background_s := protocol.background_s(environment)):
-            factor = slowdown(background_s, 1 / cluster.gradient_rate(topology.n))
-            cluster = dataclasses.replace(
-                cluster, compute=cluster.compute.with_mean(factor * cluster.compute.mean_s)
-            )
+            environment = environment_for(cluster, costs)
+        if has_hardware:
+            cluster = _slowed_by_overlap(cluster, protocol.background_s(environment), topology.n)
     if has_hardware:
-        environment = protocol.environment(topology, requirements, cluster, costs)
+        environment = environment_for(cluster, costs)
+
     if environment.topology.labels != topology.labels:  # The graph of a schedule has no labels.
-        named = dataclasses.replace(environment.topology, labels=topology.labels)
-        environment = dataclasses.replace(environment, topology=named)
+        labeled = dataclasses.replace(environment.topology, labels=topology.labels)
+        environment = dataclasses.replace(environment, topology=labeled)
     return dataclasses.replace(environment, costs=costs)
+
+
+def _requirements(algorithm: Algorithm, environment: Environment) -> Requirements:
+    return dataclasses.replace(
+        algorithm.requirements(environment), algorithm_name=name_in_messages(algorithm)
+    )
+
+
+def _trainable_parameters(job: Job, problem: Problem) -> float:
+    return parameters_of(problem) if job.model is None else float(job.model.trainable_parameters)
+
+
+def _timed_sketch(algorithm: Algorithm, cluster: Cluster) -> Sketch | None:
+    """Return the algorithm's compressor if it waits for the cluster's optical units."""
+    sketch = optical_sketch(algorithm)
+    if not sketch or not cluster.optical_units:
+        return None
+    if algorithm.feedback is not None:
+        raise Conflict(
+            "algorithm.compressor",
+            "Optical sketches cannot be timed with feedback alignment. Use another projector.",
+        )
+    return sketch
+
+
+def _slowed_by_overlap(cluster: Cluster, background_s: float, n_workers: int) -> Cluster:
+    """Lengthen the gradients, whose devices also communicate in the background."""
+    if not background_s:
+        return cluster
+    factor = slowdown(background_s, 1 / cluster.gradient_rate(n_workers))
+    return dataclasses.replace(cluster, compute=cluster.compute.with_mean(factor * cluster.compute.mean_s))
 
 
 def _with_sizes(costs: StepCosts, resolved: Algorithm, problem: Problem, job: Job) -> StepCosts:
@@ -230,7 +237,8 @@ def _stand_in(n: int) -> Problem:
 
 def _for_stand_in(algorithm: Algorithm) -> Algorithm:
     """Return an algorithm with the same messages that needs neither a neural network nor tuned learning rates."""
-    if isinstance(inner := getattr(algorithm, "inner", None), Algorithm):
+    inner = getattr(algorithm, "inner", None)
+    if isinstance(inner, Algorithm):
         return dataclasses.replace(algorithm, inner=_for_stand_in(inner))  # type: ignore[type-var]
     if algorithm.feedback is not None:
         algorithm = dataclasses.replace(algorithm, feedback=None)  # type: ignore[type-var]
@@ -239,7 +247,8 @@ def _for_stand_in(algorithm: Algorithm) -> Algorithm:
 
 def with_learning_rates(algorithm: Algorithm) -> Algorithm:
     """Fill in missing learning rates with a placeholder, which does not affect the times of events."""
-    if isinstance(inner := getattr(algorithm, "inner", None), Algorithm):
+    inner = getattr(algorithm, "inner", None)
+    if isinstance(inner, Algorithm):
         return dataclasses.replace(algorithm, inner=with_learning_rates(inner))  # type: ignore[type-var]
     if getattr(algorithm, "learning_rate", 0.0) is None:
         algorithm = dataclasses.replace(algorithm, learning_rate=0.01)  # type: ignore[type-var]

@@ -10,12 +10,13 @@ COST_RATIO = 3
 
 
 def evaluation_warning(setup: Setup) -> str | None:
-    """Return a warning message if evaluating a run's metrics would take far longer than its training, and None otherwise.
+    """Return a warning if evaluation would take far longer than training.
 
-    ``setup`` holds the inputs of the run, and must include its events. The two costs are compared by counting samples, not by
-    timing. The warning therefore comes before the run and is the same on every machine.
+    It counts samples instead of timing them, so it is the same on every machine.
     """
-    problem, record, events = setup.problems[0], setup.record, setup.events
+    problem = setup.problems[0]
+    record = setup.record
+    events = setup.events
     if problem.samples_per_evaluation is None or not record.evaluate:
         return None
     assert events is not None
@@ -24,13 +25,13 @@ def evaluation_warning(setup: Setup) -> str | None:
     )
     models = 1 + min(record.evaluated_workers(problem), 1 if has_one_model else problem.n_workers)
     samples = len(setup.seeds) * record.number * models * problem.samples_per_evaluation
-    trained = float(events.gradients_of_workers.sum()) * problem.samples_per_gradient
-    if not 0 < COST_RATIO * PASSES_PER_GRADIENT * trained <= samples:
+    trained_samples = float(events.gradients_of_workers.sum()) * problem.samples_per_gradient
+    if not 0 < COST_RATIO * PASSES_PER_GRADIENT * trained_samples <= samples:
         return None
     if not problem.is_slow_to_evaluate(samples):
         return None
     return (
-        f"evaluation will take about {samples / (PASSES_PER_GRADIENT * trained):,.0f} times as long as training, because "
-        f"{record.number} records evaluate {samples:,} samples in total and the run trains on {trained:,.0f}. Use fewer "
+        f"evaluation will take about {samples / (PASSES_PER_GRADIENT * trained_samples):,.0f} times as long as training, because "
+        f"{record.number} records evaluate {samples:,} samples in total and the run trains on {trained_samples:,.0f}. Use fewer "
         "records, as in Record(count=10), or give the problem a smaller eval_samples."
     )

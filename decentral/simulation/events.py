@@ -6,8 +6,7 @@ import contextlib
 import dataclasses
 import time
 import warnings
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Hashable, Iterator, Sequence
 
 import numpy as np
 
@@ -38,7 +37,7 @@ from decentral.trace.merging import merge
 from decentral.trace.stream import Stream
 from decentral.trace.trace import Replica, Trace
 
-MANY = 10
+MANY_GRADIENTS = 10
 """The expected number of gradients per worker at or above which a run without any gradient is an error."""
 
 
@@ -47,40 +46,22 @@ class NoGradients(Conflict):
 
 
 def with_events(setups: Sequence[Setup]) -> list[Setup]:
-    """Simulate the timing of several runs, which determines when each gradient is computed and each message arrives.
+    """Return the setups with their events. All must have the same seeds and stop.
 
-    Runs with the same protocol and rates share these events, so they are generated only once. The exception is a protocol whose
-    decisions depend on the workers' states. Each such run gets its own events, and will execute them one at a time.
-
-    Args:
-        setups: The inputs of each run. All runs must have the same seeds and stop condition.
-
-    Returns:
-        A copy of each setup with its field ``events`` filled in.
-
-    Raises:
-        InvalidInput: No worker computes a gradient, or metrics are to be recorded after the end of the run.
-
-    Warns:
-        RunWarning: The protocol found saturated links or starved workers, the realized graph mixes poorly, or evaluation
-            would take far longer than training.
+    Runs with the same protocol and rates share their events, unless the protocol observes the workers' states.
     """
-    generated: dict[Any, Setup] = {}
-    found = []
+    generated: dict[Hashable, Setup] = {}
+    completed = []
     for setup in setups:
-        key = setup.name
         # A single setup needs no key, and the settings of a user's protocol may be mutable.
-        if len(setups) > 1:
-            timing = (setup.protocol, *(environment.timing_key for environment in setup.environments))
-            key = timing if _is_hashable(timing) else key
+        key = _timing_key(setup) if len(setups) > 1 else setup.name
         is_first = key not in generated
         source = _generated(setup) if is_first else generated[key]
         if not source.is_observed:
             generated[key] = source
         assert source.events is not None
-        expensive = evaluation_warning(dataclasses.replace(setup, events=source.events))
-        texts = (*source.warnings, expensive, compression_warning(setup), ignored_start_warning(setup))
-        messages = tuple(f"{setup.name}: {text}" for text in texts if text)
+
+        messages = _warning_messages(setup, source)
         for message in messages:
             warnings.warn(message, RunWarning, stacklevel=4)
         algorithms = setup.algorithms
@@ -91,17 +72,40 @@ def with_events(setups: Sequence[Setup]) -> list[Setup]:
             warn_of_other_constants(setup, source.events)
         if isinstance(setup.protocol, Recorded):
             warn_of_missing_weights(setup.protocol.trace, algorithms[0])
-        found.append(
-            dataclasses.replace(
-                source if is_first else setup, algorithms=algorithms, events=source.events, trace_name=source.name,
-                warnings=messages, events_wall_s=source.events_wall_s if is_first else 0.0,
-            )
-        )  # fmt: skip
-    return found
+
+        if is_first:
+            timed = source
+        else:
+            timed = dataclasses.replace(setup, events=source.events, events_wall_s=0.0)
+        completed.append(
+            dataclasses.replace(timed, algorithms=algorithms, trace_name=source.name, warnings=messages)
+        )
+    return completed
+
+
+def _timing_key(setup: Setup) -> Hashable:
+    """Return a key that is equal for runs that can share their events."""
+    key = (setup.protocol, *(environment.timing_key for environment in setup.environments))
+    try:
+        hash(key)
+    except TypeError:
+        return setup.name
+    return key
+
+
+def _warning_messages(setup: Setup, source: Setup) -> tuple[str, ...]:
+    """Return the warnings about a run that uses the events of ``source``."""
+    texts = (
+        *source.warnings,
+        evaluation_warning(dataclasses.replace(setup, events=source.events)),
+        compression_warning(setup),
+        ignored_start_warning(setup),
+    )
+    return tuple(f"{setup.name}: {text}" for text in texts if text)
 
 
 def _generated(setup: Setup) -> Setup:
-    """Generate the events of one run, and return a copy of its setup with the events and any warnings about them."""
+    """Return a setup with its own events and the warnings about them."""
     began = time.perf_counter()
     with _collected_warnings() as messages:
         try:
@@ -113,9 +117,8 @@ def _generated(setup: Setup) -> Setup:
             events = setup.trace
     if np.isinf(setup.diverged_s).all():
         # A run that is long enough for the first warning needs its causes, and not a later stop.
-        message = mixing_warning(events, setup.environments, setup.protocol) or no_communication_warning(
-            events
-        )
+        message = mixing_warning(events, setup.environments, setup.protocol)
+        message = message or no_communication_warning(events)
         if message:
             messages.append(message)
     wall_s = time.perf_counter() - began
@@ -124,11 +127,7 @@ def _generated(setup: Setup) -> Setup:
 
 
 def _with_observed_events(setup: Setup) -> Setup:
-    """Return a copy of ``setup`` with the run's events, for a protocol whose decisions depend on the workers' states.
-
-    Normally the timing of all events is simulated before any training. Here that is impossible, so the models are trained while
-    the events are generated.
-    """
+    """Generate the events while training, for a protocol that observes the workers' states."""
     if ranks.count() > 1:
         message = (
             f"{setup.name} cannot run on {ranks.count()} ranks, because its protocol {type(setup.protocol).__name__} observes "
@@ -146,29 +145,36 @@ def _with_observed_events(setup: Setup) -> Setup:
 
 
 def _events_of(setup: Setup) -> Trace | Stream:
-    """Generate the events of all seeds of a run, and return them as one trace that is held in memory.
-
-    If the run is long and need not keep its events, a stream is returned instead, which generates them part by part.
-    """
-    protocol, stop, record, environments = setup.protocol, setup.stop, setup.record, setup.environments
-    replicas = list(zip(environments, setup.seeds, strict=True))
+    """Generate the events of all seeds, as a stream if they are many and need not be kept."""
+    environment = setup.environments[0]
     assert setup.size is not None
-    is_long = setup.size.events > windows.window_events(environments[0].topology.n * len(replicas))
-    if not (is_long and setup.may_stream and can_stream(protocol, record, environments[0])):
-        whole = merge([_timeline(protocol, environment, stop, seed) for environment, seed in replicas])
-        # The number of gradients in a recorded trace does not follow from any rate.
-        require_gradients(whole, [None] * len(replicas) if isinstance(protocol, Recorded) else environments)
-        return whole
-    sources = [protocol.stream(environment, stop, seed) for environment, seed in replicas]
-    marked = tuple(
-        environment.marked(Replica(seed, source.horizon_s))
-        for source, (environment, seed) in zip(sources, replicas, strict=True)
-    )
-    with naming(environments[0].topology.labels):
-        stream = Stream(sources, marked, record.marks, unequal_samples(setup.problems))
+    is_long = setup.size.events > windows.window_events(environment.topology.n * len(setup.seeds))
+    if is_long and setup.may_stream and can_stream(setup.protocol, setup.record, environment):
+        events = _stream_of(setup)
+    else:
+        replicas = zip(setup.environments, setup.seeds, strict=True)
+        events = merge(
+            [_timeline(setup.protocol, environment, setup.stop, seed) for environment, seed in replicas]
+        )
+    if isinstance(setup.protocol, Recorded):  # Its number of gradients does not follow from any rate.
+        require_gradients(events, [None] * len(setup.seeds))
+    else:
+        require_gradients(events, setup.environments)
+    return events
+
+
+def _stream_of(setup: Setup) -> Stream:
+    sources = []
+    replicas = []
+    for environment, seed in zip(setup.environments, setup.seeds, strict=True):
+        source = setup.protocol.stream(environment, setup.stop, seed)
+        sources.append(source)
+        replicas.append(environment.marked(Replica(seed, source.horizon_s)))
+    record = setup.record
+    with naming(setup.environments[0].topology.labels):
+        stream = Stream(sources, tuple(replicas), record.marks, unequal_samples(setup.problems))
     if record.events is not None and record.events[-1] > len(stream):
         raise record.beyond(len(stream))
-    require_gradients(stream, environments)
     return stream
 
 
@@ -182,25 +188,15 @@ def _marked(trace: Trace, environment: Environment) -> Trace:
 
 
 def require_gradients(trace: Trace | Stream, environments: Sequence[Environment | None]) -> None:
-    """Check that every seed of a run computes at least one gradient, because otherwise nothing is learned.
-
-    A seed without gradients causes a warning if the run may simply be too short, and an error if it is long enough.
-
-    Args:
-        trace: The events of all seeds.
-        environments: The expected rates of each seed, or None for a seed whose rates are unknown. A seed with an expected
-            gradient rate of zero is not meant to compute gradients, and is not reported.
-
-    Raises:
-        InvalidInput: A seed has no gradient, although at least ``MANY`` (10) per worker were expected.
-    """
+    """Warn of a seed without gradients, or raise ``NoGradients`` if many were expected."""
     computed = trace.gradients_of_workers.reshape(len(environments), -1).sum(1)
     for replica, environment, count in zip(trace.replicas, environments, computed.tolist(), strict=True):
-        if count or (environment is not None and not environment.gradients_per_s and len(trace)):
+        only_gossips = environment is not None and not environment.gradients_per_s and len(trace) > 0
+        if count or only_gossips:
             continue
         finding = f"No worker computed a gradient in {replica.horizon_s:.3g} s"
         expected = 0.0 if environment is None else environment.gradients_per_s * replica.horizon_s
-        if expected >= MANY:
+        if expected >= MANY_GRADIENTS:
             advice = "If you wrote the protocol, check that its workers call ctx.compute()."
             if environment is not None and environment.cluster_or_default.faults.outage:
                 advice = f"Check the outages in cluster.faults (down, crash_every_s, down_s). {advice}"
@@ -215,14 +211,14 @@ def require_gradients(trace: Trace | Stream, environments: Sequence[Environment 
 
 @contextlib.contextmanager
 def _collected_warnings() -> Iterator[list[str]]:
-    """Collect the messages of the ``UserWarning`` warnings in a block, instead of showing them.
+    """Collect a block's user warnings, keeping the first of those that differ only in numbers.
 
-    If several messages differ only in their numbers, only the first is kept.
-
-    Warnings of other categories are shown as usual. If the block raises an exception, all warnings are shown, because they may
-    explain the error.
+    If the block fails, they are shown instead, because they may explain the error.
     """
-    messages, caught, kinds, failed = [], [], set(), True
+    messages = []
+    caught = []
+    kinds = set()
+    failed = True
     try:
         with warnings.catch_warnings(record=True, action="always") as caught:
             yield messages
@@ -231,14 +227,8 @@ def _collected_warnings() -> Iterator[list[str]]:
         for warning in caught:
             if failed or not issubclass(warning.category, UserWarning):
                 warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
-            elif (kind := without_numbers(str(warning.message))) not in kinds:
+                continue
+            kind = without_numbers(str(warning.message))
+            if kind not in kinds:
                 kinds.add(kind)
                 messages.append(str(warning.message))
-
-
-def _is_hashable(value: Any) -> bool:
-    try:
-        hash(value)
-    except TypeError:
-        return False
-    return True

@@ -8,7 +8,6 @@ Otherwise the longer run is computed from its beginning, so the result never dep
 from __future__ import annotations
 
 import dataclasses
-import math
 import warnings
 from collections.abc import Mapping
 from typing import Any
@@ -43,7 +42,7 @@ class ExtendedRecord(Record):
     earlier_stops: tuple[tuple[int, int], ...] = ()
 
     def schedule(self, trace: Trace | Stream) -> tuple[np.ndarray, np.ndarray]:
-        """Return the time of each evaluation of the metrics and the number of events before it, as ``Record.schedule`` does."""
+        """Return the time of each evaluation and the number of events before it."""
         times_s, events = super().schedule(trace)
         if isinstance(trace, Trace) and trace.one_horizon and self.events is None:
             # A stop by gradients ends a run before other events of the same instant, and so does its last record.
@@ -55,38 +54,36 @@ class ExtendedRecord(Record):
         return times_s, events
 
     def marks(self, horizons_s: np.ndarray, one_horizon: bool) -> Marks:
-        """Return the times at which a run that extends a shorter one evaluates its metrics.
-
-        They are the times of the shorter run, followed by new ones up to the end. ``horizons_s`` has the end time of each seed.
-        An :class:`InvalidInput` is raised if this run does not end later than the shorter one.
-        """
-        earlier, horizon_s = np.array(self.earlier_times_s), float(horizons_s.min())
+        """Return the evaluation times of the shorter run, followed by new ones up to the end."""
+        earlier = np.array(self.earlier_times_s)
+        horizon_s = float(horizons_s.min())
         if not one_horizon or self.events is not None:
             return self.uninterrupted_marks(horizons_s, one_horizon)
         if horizon_s <= earlier[-1]:
             message = f"The new stop is at {horizon_s:g} s, but {earlier[-1]:g} s were already simulated. Choose a later stop."
             raise Conflict("stop", message)
-        ends = np.array([earlier[-2] if len(earlier) > 1 else 0.0, earlier[-1], horizon_s])
-        is_log = self.spacing == "log" and ends[0] > 0
-        interval, rest = np.diff(np.log(ends) if is_log else ends)
-        count = min(max(1, round(rest / interval)) if interval else math.inf, MOST_NEW_RECORDS * self.count)
-        later = (np.geomspace if is_log else np.linspace)(earlier[-1], horizon_s, int(count) + 1)[1:]
-        times_s = np.concatenate([earlier, later])
+        times_s = np.concatenate([earlier, self._later_times_s(earlier, horizon_s)])
         return Marks(np.broadcast_to(times_s, (len(horizons_s), len(times_s))), times_s, "time")
+
+    def _later_times_s(self, earlier: np.ndarray, horizon_s: float) -> np.ndarray:
+        """Continue the earlier times up to the horizon, at about their last interval."""
+        previous_s = earlier[-2] if len(earlier) > 1 else 0.0
+        ends = np.array([previous_s, earlier[-1], horizon_s])
+        spaced = np.linspace
+        if self.spacing == "log" and previous_s > 0:
+            ends = np.log(ends)
+            spaced = np.geomspace
+        interval, remaining = np.diff(ends)
+        count = MOST_NEW_RECORDS * self.count
+        if interval:
+            count = min(max(1, round(remaining / interval)), count)
+        return spaced(earlier[-1], horizon_s, int(count) + 1)[1:]
 
 
 def extended(setup: Setup, earlier_times_s: ArrayLike, earlier: Mapping[str, Any]) -> Setup:
-    """Prepare the continuation of a finished run, so that the metrics keep their earlier evaluation times.
+    """Return a setup that keeps a finished run's evaluation times, if its seeds share them.
 
-    Args:
-        setup: The inputs of the run with its new, later stop. Its events must not have been generated yet.
-        earlier_times_s: The times at which the finished run evaluated its metrics, of shape ``(seeds, evaluations)``.
-        earlier: Details of the finished run, as in ``Result.info``. Two optional entries are read. ``"events"`` is the number of
-            events, and ``"earlier_stops"`` lists the previous stops of a run that was already continued.
-
-    Returns:
-        A copy of ``setup`` with adjusted recording options. If the seeds had different evaluation times, these cannot be kept,
-        and ``setup`` is returned unchanged.
+    ``earlier_times_s`` has the shape ``(seeds, evaluations)``, and ``earlier`` is that run's ``Result.info``.
     """
     times_s = np.asarray(earlier_times_s, float)
     if not times_s.size or (times_s != times_s[:1]).any():
@@ -104,28 +101,18 @@ def extended(setup: Setup, earlier_times_s: ArrayLike, earlier: Mapping[str, Any
 
 
 def continue_from(simulation: Simulation, checkpoint: Mapping[str, np.ndarray] | None) -> None:
-    """Load the final state of a shorter run into a longer simulation, so that only the remaining events are executed.
-
-    The state is loaded only if continuing from it gives exactly the same result as computing the longer run from its beginning.
-    Otherwise the simulation is left at its beginning, with a warning.
-
-    Args:
-        simulation: The longer run, before its first step.
-        checkpoint: The checkpoint that holds the final state of the shorter run, or None if that run kept no checkpoint.
-
-    Warns:
-        RestartWarning: The final state of the shorter run cannot be used.
-    """
+    """Load a shorter run's final state if that changes no result, and otherwise warn."""
     if checkpoint is None:
         reason = "its final state was not kept"
     elif not simulation.trace.one_horizon:
         reason = "its seeds stop at different times"
     elif simulation.record.states:
         reason = "the states at its records are needed"
-    elif differs := simulation.continue_after(checkpoint):
-        reason = f"the two runs differ in {differs}"
     else:
-        return
+        difference = simulation.continue_after(checkpoint)
+        if not difference:
+            return
+        reason = f"the two runs differ in {difference}"
     warnings.warn(
         f"{simulation.name}: the shorter run cannot be continued exactly, because {reason}. It is computed again from the "
         "beginning, which takes longer and gives the result of an uninterrupted run.",

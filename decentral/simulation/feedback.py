@@ -14,29 +14,27 @@ from decentral.trace.trace import Trace
 
 
 def feedback_keys(trace: Trace, algorithm: Algorithm, keys: jax.Array) -> jax.Array | None:
-    """Return the random key that generates each worker's feedback matrix for direct feedback alignment.
+    """Return the key of each worker's feedback matrix, or None for backpropagation.
 
-    Depending on the algorithm, the workers of a seed share one matrix, or each has its own. If the run uses optical processing
-    units (OPUs), each worker instead uses the matrix of the OPU that serves it.
-
-    The result is None if the algorithm uses backpropagation.
+    A matrix belongs to a seed, to a worker, or to the optical unit that serves the worker.
     """
     feedback = algorithm.feedback
     if feedback is None:
         return None
-    requested = [code for code, op in enumerate(trace.ops) if op.name == REQUEST.name]
-    if feedback.units == "private" and not requested:
+    request_codes = [code for code, op in enumerate(trace.ops) if op.name == REQUEST.name]
+    if feedback.units == "private" and not request_codes:
         return jax.vmap(lambda key: jax.random.fold_in(key, int(Draw.FEEDBACK)))(keys)
-    units = [
+    seed_keys = [
         jax.random.fold_in(jax.random.key(replica.seed or 0), int(Draw.FEEDBACK))
         for replica in trace.replicas
     ]
-    shared = jnp.repeat(jnp.stack(units), trace.n_workers)
-    unit = np.zeros(trace.total_workers, np.uint32)  # The first OPU has the shared matrix.
-    if requested:
-        requests = trace.operands[np.isin(trace.op, requested)]
-        unit[requests[:, 0]] = requests[:, 1]
+    shared_keys = jnp.repeat(jnp.stack(seed_keys), trace.n_workers)
+    unit_of_worker = np.zeros(trace.total_workers, np.uint32)  # The first OPU has the shared matrix.
+    if request_codes:
+        requests = trace.operands[np.isin(trace.op, request_codes)]
+        unit_of_worker[requests[:, 0]] = requests[:, 1]
         if trace.has_stages:  # The last stage of a pipeline requests the projections of all its stages.
             stages = pipeline_length(trace)
-            unit = np.repeat(unit[stages - 1 :: stages], stages)
-    return jnp.where(jnp.asarray(unit == 0), shared, jax.vmap(jax.random.fold_in)(shared, jnp.asarray(unit)))
+            unit_of_worker = np.repeat(unit_of_worker[stages - 1 :: stages], stages)
+    unit_keys = jax.vmap(jax.random.fold_in)(shared_keys, jnp.asarray(unit_of_worker))
+    return jnp.where(jnp.asarray(unit_of_worker == 0), shared_keys, unit_keys)

@@ -17,6 +17,7 @@ import optax
 from decentral.arrays import unwrap_keys
 from decentral.optimizer.torch_groups import TorchGroups
 from decentral.problem import Problem
+from decentral.pytrees import PyTree
 from decentral.trace.trace import ColumnHash, Trace
 
 _ADDRESS = re.compile(r"0x[0-9a-f]+")
@@ -41,27 +42,22 @@ class Fingerprint(NamedTuple):
 
     past: ColumnHash
     events: Trace
-    batching: Any
+    batching: object
     problems: Sequence[Problem]
-    algorithms: Any
-    weights: Any
-    metrics: Any
+    algorithms: PyTree
+    weights: PyTree
+    metrics: tuple
 
     def arrays(self) -> dict[str, np.ndarray]:
-        """Return a hash of each input of the run, such as its problems, as named arrays to store in a checkpoint."""
+        """Return the hashes as named arrays for a checkpoint."""
         return {f"fingerprint_{k}": np.array(digest) for k, digest in enumerate(self._digests().values())}
 
     def difference(self, arrays: Mapping[str, np.ndarray]) -> str:
-        """Compare the inputs of this run with those of an earlier run, whose hashes :meth:`arrays` stored in a checkpoint.
-
-        Returns:
-            A phrase for a warning that names the first input in which the two runs differ, such as ``"their problem"``. It is
-            empty if all hashes are equal.
-        """
-        parts = enumerate(self._digests().items())
-        return next(
-            (part for k, (part, digest) in parts if str(arrays.get(f"fingerprint_{k}")) != digest), ""
-        )
+        """Name the first input whose hash differs from a checkpoint's, or return ``""``."""
+        for index, (description, digest) in enumerate(self._digests().items()):
+            if str(arrays.get(f"fingerprint_{index}")) != digest:
+                return description
+        return ""
 
     def _digests(self) -> dict[str, str]:
         events = self.past.copy()
@@ -84,7 +80,7 @@ def problem_hash(problems: Sequence[Problem]) -> str:
     return hashlib.sha256("".join(digests).encode()).hexdigest()
 
 
-def tree_hash(tree: Any) -> str:
+def tree_hash(tree: PyTree) -> str:
     """Hash the structure and the leaves of a pytree, including the code of the functions and user classes in it."""
     leaves, structure = jax.tree.flatten(unwrap_keys(tree))
     digest = hashlib.sha256(b"".join(_contents(structure)))
@@ -119,8 +115,10 @@ def _contents(value: Any, parents: tuple[Any, ...] = ()) -> Iterator[bytes]:
     elif isinstance(value, partial):
         parts = value.func, value.args, value.keywords
     elif isinstance(value, type):
-        own = [cls for cls in value.__mro__ if cls.__module__.partition(".")[0] != "decentral"]
-        methods = [item for cls in own for name, item in vars(cls).items() if not name.startswith("__")]
+        user_classes = [cls for cls in value.__mro__ if cls.__module__.partition(".")[0] != "decentral"]
+        methods = [
+            item for cls in user_classes for name, item in vars(cls).items() if not name.startswith("__")
+        ]
         parts = value.__qualname__, [item for item in methods if isinstance(item, FunctionType)]
     elif isinstance(value, list | tuple | dict):
         parts = value.items() if isinstance(value, dict) else value

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import warnings
 from collections.abc import Sequence
+from typing import Any
 
 from decentral.errors import Conflict
 from decentral.protocol import Environment
@@ -14,6 +15,7 @@ from decentral.topology import Topology
 from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
 
+GRAPH_CONSTANTS = ("chi_1", "realized_chi_1", "chi_2", "realized_chi_2")
 MOST_WORKERS_FOR_CHI = 1000
 """The largest number of workers for which a run computes and reports the graph constants chi_1 and chi_2.
 
@@ -21,17 +23,13 @@ On larger graphs, this takes longer than a small run. ``decentral topology`` pri
 """
 RATES_WARNING = 0.2
 """The relative difference between a realized and an assumed graph constant above which a warning is issued."""
-ENOUGH = 100
+ENOUGH_EXCHANGES = 100
 """The number of exchanges per edge above which realized graph constants are reliable enough to compare with assumed ones."""
 
 
 def realized_environments(trace: Trace | Stream, environments: Sequence[Environment]) -> list[Environment]:
-    """Return each seed's environment with its assumed exchange rates replaced by those measured in the events of ``trace``.
-
-    Raises:
-        InvalidInput: The trace has too few pairwise exchanges to determine the rates.
-    """
-    found = []
+    """Return each seed's environment with the exchange rates that occurred in the trace."""
+    of_seeds = []
     for index, environment in enumerate(environments):
         realized = trace.realized_topology(environment.time_unit_s, index)
         if realized is None:
@@ -41,15 +39,12 @@ def realized_environments(trace: Trace | Stream, environments: Sequence[Environm
             )
             raise Conflict("constants", message, "realized")
         nominal = None if environment.exchanges_overlap is None else environment.undirected
-        found.append(dataclasses.replace(environment, topology=realized, nominal_topology=nominal))
-    return found
+        of_seeds.append(dataclasses.replace(environment, topology=realized, nominal_topology=nominal))
+    return of_seeds
 
 
 def has_graph_constants(environment: Environment | None) -> bool:
-    """Return whether a run's graph constants chi_1 and chi_2, which measure its connectivity, should be reported.
-
-    They are defined for undirected graphs with more than one worker, and take too long to compute for very large graphs.
-    """
+    """Return whether the graph is undirected, has edges, and is small enough to analyze."""
     return (
         environment is not None
         and isinstance(environment.topology, Topology)
@@ -58,24 +53,21 @@ def has_graph_constants(environment: Environment | None) -> bool:
 
 
 def warn_of_other_constants(setup: Setup, events: Trace | Stream) -> None:
-    """Warn if the default step sizes assume a better or worse connected communication graph than the run really had.
-
-    Connectivity is measured by the graph constants chi_1 and chi_2. The values that the step sizes assume are compared with the
-    values computed from the exchanges that occurred in the first seed.
-    """
+    """Warn if the default step sizes assume other constants than the first seed realized."""
     environment = setup.environments[0]
     # On a time-varying graph the step sizes assume the worst graph, not the average one.
     if not has_graph_constants(environment) or environment.worst is not None:
         return
-    if events.realized_rates()["exchange"] * events.horizon_s < ENOUGH:  # Even a tree has too few.
+    if events.realized_rates()["exchange"] * events.horizon_s < ENOUGH_EXCHANGES:  # Even a tree has too few.
         return
     if hyperparameters([setup.given]) == hyperparameters(setup.algorithms[:1]):
         return
     realized = events.realized_topology(environment.time_unit_s, 0)
-    if realized is None or realized.total_rate * events.horizon_s < ENOUGH * len(realized.edges):
+    if realized is None or realized.total_rate * events.horizon_s < ENOUGH_EXCHANGES * len(realized.edges):
         return
     for constant in ("chi_1", "chi_2"):
-        assumed, happened = getattr(environment, constant), getattr(realized, constant)
+        assumed = getattr(environment, constant)
+        happened = getattr(realized, constant)
         # Step sizes on a cluster already account for the expected losses and waits.
         expected = getattr(environment.delayed.expected_topology, constant)
         if min(abs(happened / assumed - 1), abs(happened / expected - 1)) > RATES_WARNING:
@@ -84,3 +76,16 @@ def warn_of_other_constants(setup: Setup, events: Trace | Stream) -> None:
                 f'{assumed:.3g}. To derive them from the realized value, set constants="realized".',
                 stacklevel=5,
             )
+
+
+def graph_constants(trace: Trace | Stream, environments: Sequence[Environment]) -> dict[str, Any]:
+    """Return the entries ``GRAPH_CONSTANTS`` of ``Result.info``, each with one value per seed."""
+    graphs = [
+        trace.realized_topology(environment.time_unit_s, index)
+        for index, environment in enumerate(environments)
+    ]
+    constants = {}
+    for name in ("chi_1", "chi_2"):
+        constants[name] = [getattr(environment, name) for environment in environments]
+        constants[f"realized_{name}"] = [None if graph is None else getattr(graph, name) for graph in graphs]
+    return constants

@@ -25,50 +25,64 @@ from decentral.simulation.shapes import check_trains_model
 def resolve_all(
     algorithms: Sequence[Algorithm], problems: Sequence[Problem], environments: Sequence[Environment | None]
 ) -> tuple[Algorithm, ...]:
-    """Return the algorithm of each seed with its unset step sizes derived from that seed's problem and rates.
-
-    Seeds that have the same algorithm, problem and environment objects share one derivation.
-    """
-    replicas = [
-        (tuple(map(id, parts)), parts) for parts in zip(algorithms, problems, environments, strict=True)
-    ]
-    found = {key: resolved(*parts) for key, parts in dict(replicas).items()}
-    return tuple(found[key] for key, _ in replicas)
+    """Derive each seed's step sizes, only once for seeds that have the same inputs."""
+    by_identity: dict[tuple[int, int, int], Algorithm] = {}
+    of_seeds = []
+    for algorithm, problem, environment in zip(algorithms, problems, environments, strict=True):
+        key = id(algorithm), id(problem), id(environment)
+        if key not in by_identity:
+            by_identity[key] = resolved(algorithm, problem, environment)
+        of_seeds.append(by_identity[key])
+    return tuple(of_seeds)
 
 
 def hyperparameters(algorithms: Sequence[Algorithm]) -> dict[str, Any]:
-    """Return the hyperparameters that have the same value in all given algorithms, as a dictionary for a TOML file."""
-    kinds = {made: kind for kind, made in (ALGORITHMS | DETECTORS).items()}
+    """Return the hyperparameters on which all the algorithms agree, as a TOML table."""
+    first, *others = map(_plain_fields, algorithms)
+    return {
+        name: value
+        for name, value in first.items()
+        if value is not None and all(other.get(name) == value for other in others)
+    }
 
-    def plain(value: Any) -> Any:
-        if isinstance(value, Algorithm):
-            value = {"kind": kinds.get(type(value), type(value).__name__), **hyperparameters([value])}
-        elif isinstance(value, Newma):
-            value = {"kind": kinds.get(type(value), type(value).__name__), **dataclasses.asdict(value)}
-        elif isinstance(value, Features | Direction):
-            value = dataclasses.asdict(value)
-        elif isinstance(value, Optimizer | Compressor | Feedback):
-            value = value.as_dict()
-        return {k: v for k, v in value.items() if v is not None} if isinstance(value, dict) else value
 
-    found = []
-    for algorithm in algorithms:
-        values = {field.name: getattr(algorithm, field.name) for field in dataclasses.fields(algorithm)}  # type: ignore[arg-type]
+def _plain_fields(algorithm: Algorithm) -> dict[str, Any]:
+    table = {}
+    for field in dataclasses.fields(algorithm):  # type: ignore[arg-type]
+        value = getattr(algorithm, field.name)
         # Arrays, such as a step size per edge, are derived from the other values again.
-        found.append({k: plain(v) for k, v in values.items() if not isinstance(v, np.ndarray | jax.Array)})
-    first, *others = found
-    return {k: v for k, v in first.items() if v is not None and all(other.get(k) == v for other in others)}
+        if not isinstance(value, np.ndarray | jax.Array):
+            table[field.name] = _plain(value)
+    return table
+
+
+def _plain(value: Any) -> Any:
+    """Convert a part of an algorithm to a table without None, and leave other values as they are."""
+    if isinstance(value, Algorithm):
+        value = {"kind": _kind(value), **hyperparameters([value])}
+    elif isinstance(value, Newma):
+        value = {"kind": _kind(value), **dataclasses.asdict(value)}
+    elif isinstance(value, Features | Direction):
+        value = dataclasses.asdict(value)
+    elif isinstance(value, Optimizer | Compressor | Feedback):
+        value = value.as_dict()
+    if isinstance(value, dict):
+        return {name: item for name, item in value.items() if item is not None}
+    return value
+
+
+def _kind(value: Algorithm | Newma) -> str:
+    kinds = {cls: kind for kind, cls in (ALGORITHMS | DETECTORS).items()}
+    return kinds.get(type(value), type(value).__name__)
 
 
 def resolved(algorithm: Algorithm, problem: Problem, environment: Environment | None) -> Algorithm:
-    """Check that an algorithm can train a problem, and return a copy of the algorithm with all its step sizes set.
-
-    Unset step sizes are derived from the problem and from the gradient and communication rates in ``environment``.
-    """
+    """Check that an algorithm can train a problem, and derive its unset step sizes."""
     if not isinstance(algorithm, Algorithm):
         raise InvalidInput("algorithm", algorithm, "an instance of decentral.Algorithm")
     check_trains_model(problem, algorithm)
     if algorithm.feedback is not None:
         algorithm = dataclasses.replace(algorithm, feedback=as_feedback(algorithm.feedback))
         check_feedback(algorithm.feedback, algorithm.oracle, name_in_messages(algorithm), problem)
-    return with_layouts(bound_to(algorithm.resolve(problem, environment), problem), problem)
+    algorithm = algorithm.resolve(problem, environment)
+    return with_layouts(bound_to(algorithm, problem), problem)

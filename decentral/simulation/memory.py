@@ -32,21 +32,19 @@ class Size(NamedTuple):
 
 
 def can_stream(protocol: Protocol, record: Record, environment: Environment) -> bool:
-    """Return whether a run can generate and execute its events part by part, without ever holding all of them in memory."""
+    """Return whether a run can do without holding all its events in memory."""
     # The utilization of optical units is computed from the whole trace.
     return not record.trace and environment.costs.service is None and hasattr(protocol, "stream")
 
 
 def expected_events(protocol: Protocol, stop: Stop, environment: Environment, n: int) -> float:
-    """Return the expected number of events in the run of one seed with ``n`` workers, for the memory estimate.
-
-    An event that combines several gradients, such as an all-reduce, is counted once per gradient.
-    """
+    """Return the expected events of one seed, counting an all-reduce once per gradient."""
     if isinstance(protocol, Recorded):
         return float(len(protocol.trace))
     rate = n * environment.gradients_per_s
     if not rate:  # The workers only gossip.
-        return n * environment.exchanges_per_s / 2 * (stop.time_s if isinstance(stop, StopAtTime) else 0.0)
+        duration_s = stop.time_s if isinstance(stop, StopAtTime) else 0.0
+        return n * environment.exchanges_per_s / 2 * duration_s
     gradients = rate * stop.time_s if isinstance(stop, StopAtTime) else stop.gradients
     return gradients * max(1.0, protocol.events_per_gradient(environment))
 
@@ -65,63 +63,42 @@ def check_memory(
     data_sets: int = 1,
     is_batched: bool = True,
 ) -> Size:
-    """Check that a run fits into memory, before its events are generated and its state is allocated.
+    """Check that a run fits into memory before its events exist, and return its expected size.
 
-    The estimate omits the gradients and messages in flight, because their number is known only once the events exist. They are
-    checked later by :func:`check_banks`.
-
-    Args:
-        protocol: The protocol of the run.
-        stop: The run's stop condition.
-        record: The run's recording options.
-        environment: The gradient and communication rates of the first seed.
-        replicas: The number of seeds.
-        may_stream: Whether the events may be generated part by part, because the caller does not need all of them at once.
-        n: The number of workers per seed. The default is the number in ``environment``.
-        problem: The problem of the first seed. Without it, states and data are not counted.
-        algorithm: The algorithm with resolved step sizes.
-        data_sets: The number of different problems among the seeds.
-        is_batched: Whether the run uses the batched executor. If False, the workers' states are not checked here, because the
-            sequential executor checks them itself.
-
-    Returns:
-        The expected number of events and bytes.
-
-    Raises:
-        InvalidInput: The machine has too little free memory, or there are more workers or events than can be indexed.
+    ``n`` overrides the workers per seed, and ``data_sets`` is the number of different problems. States and data count only
+    if ``problem`` and a resolved ``algorithm`` are given. The executors later check the data in flight, and the sequential
+    one also its states.
     """
     n = environment.topology.n if n is None else n
-    workers, records = n * replicas, record.number
+    workers = n * replicas
+    records = record.number
     events = replicas * expected_events(protocol, stop, environment, n)
     is_streamed = may_stream and can_stream(protocol, record, environment)
-    held = min(events, window_events(workers)) if is_streamed else events
+    held_events = min(events, window_events(workers)) if is_streamed else events
     parts = {
         f"a graph of {n:,} workers": BYTES_PER_WORKER * n,
-        f"{events:.3g} events": BYTES_PER_EVENT * held,
+        f"{events:.3g} events": BYTES_PER_EVENT * held_events,
         f"{records:,} records": records * (BYTES_PER_RECORD + 8.0 * workers),
     }
-    unchecked = 0.0
+    sequential_bytes = 0.0
     device_bytes = 0.0
     if problem is not None and algorithm is not None:
         params = jax.eval_shape(problem.initial, jax.random.key(0))
-        states = (
-            workers
-            * size_of(jax.eval_shape(algorithm.init, params, jax.random.key(0)))
-            / problem.workers_per_model
-        )
+        state = jax.eval_shape(algorithm.init, params, jax.random.key(0))
+        state_bytes = workers * size_of(state) / problem.workers_per_model
         if is_batched:
-            device_bytes = COPIES * states
+            device_bytes = COPIES * state_bytes
             parts[f"the state of {workers:,} workers"] = device_bytes
         else:
             is_one_model = {"gradient", "batches"} & set(environment.requirements.patterns)
-            unchecked = states / (n if is_one_model else 1) + COPIES * size_of(params)
+            sequential_bytes = state_bytes / (n if is_one_model else 1) + COPIES * size_of(params)
         # The problem's own arrays, and the run's.
         parts["data"] = 2 * data_sets * size_of(problem.shards)
     advice = (
         "Use fewer workers, seeds or events (an earlier stop), or smaller parameters. "
         "With record.trace = false, events are not kept."
     )
-    needed = require_memory(parts, advice)
+    checked_bytes = require_memory(parts, advice)
     if device_bytes:
         require_device_memory(device_bytes)
     check_integer("topology.n * seeds", workers, maximum=MOST_EVENTS)
@@ -131,4 +108,4 @@ def check_memory(
             "fewer workers or lower rates."
         )
         raise Conflict("stop", message)
-    return Size(events, needed + unchecked)
+    return Size(events, checked_bytes + sequential_bytes)

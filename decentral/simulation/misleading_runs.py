@@ -23,7 +23,7 @@ _DELIVERIES = (
 
 
 def no_communication_warning(events: Trace | Stream) -> str | None:
-    """Return a warning if the workers of some seed computed gradients, but the run ended before any message was applied."""
+    """Return a warning if some seed trained, but ended before any message was applied."""
     if events.n_workers == 1 or events.has_stages or not events.gradients_of_workers.any():
         return None
     seeds = len(events.replicas)
@@ -76,11 +76,7 @@ def _has_warm_start(setup: Setup) -> bool:
 
 
 def warn_of_missing_weights(trace: Trace, algorithm: Algorithm) -> None:
-    """Warn if a trace is replayed without the per-edge and per-worker weights that the algorithm's step sizes need.
-
-    An algorithm with ``step_sizes="cluster"`` uses such weights to compensate for delays and unequal speeds. The weights are
-    computed from the cluster and the rates of the original run, which a trace does not store.
-    """
+    """Warn if ``step_sizes="cluster"`` needs weights that a replayed trace does not store."""
     has_own_unit = trace.duration_s is not None and getattr(algorithm, "time_unit", 1.0) != 1.0
     if algorithm.step_sizes == "cluster" and (has_own_unit or _overlaps(trace)):
         warnings.warn(
@@ -103,12 +99,14 @@ def _overlaps(trace: Trace) -> bool:
     if not len(ended):
         return False
     event = np.concatenate([started, started, offered, ended])
-    worker = trace.operands[
-        event, np.repeat([0, 1, 0], [len(started), len(started), len(offered) + len(ended)])
-    ]
+    # An exchange starts at both of its workers at once, and ends at each of them separately.
+    position = np.repeat([0, 1, 0], [len(started), len(started), len(offered) + len(ended)])
+    worker = trace.operands[event, position]
     order = np.lexsort((event, worker))
-    worker, change = worker[order], np.where(order < len(event) - len(ended), 1, -1)
+    worker = worker[order]
+    change = np.where(order < len(event) - len(ended), 1, -1)
     total = np.cumsum(change)
-    in_flight = total - (total - change)[np.searchsorted(worker, worker)]
+    of_earlier_workers = (total - change)[np.searchsorted(worker, worker)]
+    in_flight = total - of_earlier_workers
     # In a live run, the next exchange of a rendezvous can overtake the cancellation of the previous one.
     return bool(in_flight.max() > (2 if len(offered) else 1))

@@ -13,6 +13,7 @@ import optax.contrib
 from decentral.algorithm import Algorithm, DiLoCo
 from decentral.algorithm.base import innermost
 from decentral.model.base import Model
+from decentral.model.state import ModelStateRule
 from decentral.optimizer.base import Optimizer
 from decentral.optimizer.iterates import nodes_of
 from decentral.optimizer.torch_groups import TorchGroups
@@ -35,10 +36,17 @@ def model_warnings(
     rule = model_state_rule(problem)
     if model is None or rule is None:
         return []
+    return _statistics_warnings(model, rule, events, elements) + _optimizer_warnings(model, rule, algorithm)
+
+
+def _statistics_warnings(
+    model: Model, rule: ModelStateRule, events: Trace | Stream, elements: Mapping[str, Any]
+) -> list[str]:
     messages = []
     leaves = jax.tree.leaves(model.initial_state())
     statistics = [index for index, leaf in enumerate(leaves) if jnp.issubdtype(leaf.dtype, jnp.floating)]
-    if any(map(rule.shares, statistics)) and (pace := _pace_of_statistics(events)) < _LEAST_PACE:
+    pace = _pace_of_statistics(events) if any(map(rule.shares, statistics)) else 1.0
+    if pace < _LEAST_PACE:
         messages.append(
             f"running statistics advanced at about {pace:.0%} of their normal pace, because one-sided messages averaged "
             "them with stale ones. To keep them out of messages, give the problem model_state='local' and local=[]."
@@ -51,7 +59,11 @@ def model_warnings(
             "collected, which biases the metrics. Recompute the exported model's statistics with forward passes in "
             "training mode, or use LayerNorm or GroupNorm."
         )
+    return messages
 
+
+def _optimizer_warnings(model: Model, rule: ModelStateRule, algorithm: Algorithm) -> list[str]:
+    messages = []
     algorithm = innermost(algorithm)
     optimizer = getattr(algorithm, "optimizer", None)
     if not isinstance(optimizer, Optimizer):
@@ -64,19 +76,23 @@ def model_warnings(
         )
     if not isinstance(optimizer.kind, TorchGroups):
         return messages
-    if names := _stepped_without_gradient(optimizer.kind, model):
+    unused = _stepped_without_gradient(optimizer.kind, model)
+    if unused:
         messages.append(
-            f"weight decay or momentum acted on parameters that a batch did not use, such as {min(names)}, whereas "
+            f"weight decay or momentum acted on parameters that a batch did not use, such as {min(unused)}, whereas "
             "torch.optim skips them. Freeze parameters that are never used with requires_grad_(False)."
         )
     shapes = jax.eval_shape(model.initial_params, jax.random.key(0))
     shared = rule.local_parameters.shared(shapes) if rule.local_parameters else shapes
     grouped = {member.name for member in optimizer.kind.members}
     ungrouped = {name for name, shape in shared.items() if shape is not None and name not in grouped}
-    if ungrouped and (names := ungrouped & _moved_by_communication(algorithm, shapes)):
+    if not ungrouped:
+        return messages
+    moved = ungrouped & _moved_by_communication(algorithm, shapes)
+    if moved:
         messages.append(
             "compression or the outer optimizer can change parameters that are in no group of the torch.optim optimizer, "
-            f"such as {min(names)}. Freeze them with requires_grad_(False) before you call from_torch."
+            f"such as {min(moved)}. Freeze them with requires_grad_(False) before you call from_torch."
         )
     return messages
 

@@ -22,6 +22,7 @@ from decentral.executor.sequential.workspace import scalars
 from decentral.jaxpr.kernel import shapes_like
 from decentral.protocol import Context, Node, NodeProtocol, Stop, StopAtGradients, StopAtTime
 from decentral.protocol.observer import EndOfEvents
+from decentral.pytrees import PyTree
 from decentral.results.record import Record
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
@@ -50,9 +51,9 @@ class WorkerView(NamedTuple):
             parameters.
     """
 
-    params: Any
-    state: Any
-    snapshot: Any
+    params: PyTree
+    state: PyTree
+    snapshot: PyTree
 
     @property
     def drift(self) -> jax.Array:
@@ -65,17 +66,14 @@ class WorkerView(NamedTuple):
 
 
 def observed_traces(setup: Setup) -> tuple[list[Trace], tuple[float, ...]]:
-    """Generate the events of each seed while executing them, for a protocol whose timing depends on the workers' states.
+    """Execute each seed's events while generating them.
 
-    Returns:
-        Two sequences with one item per seed: its events, and the time in seconds at which a state diverged. The events end at
-        that time, which is infinite if no state diverged.
-
-    Raises:
-        InvalidInput: An option, such as ``executor="batched"``, requires all events to be known in advance.
+    The result has each seed's trace, and the time at which a divergence ended it, or infinity.
     """
     _check_observable(setup)
-    routines, traces, diverged_s = {}, [], []
+    routines = {}
+    traces = []
+    diverged_s = []
     for index in range(len(setup.seeds)):
         observer = _SeedObserver(setup, index, routines)
         traces.append(observer.timeline())
@@ -109,30 +107,19 @@ class _StopUnreachableError(Exception):
 
 
 class _SeedObserver:
-    """An object that lets a protocol read the workers' states while it is still generating the events of one seed.
+    """The ``Observer`` of one seed, which executes the events so far to answer a query.
 
-    Whenever the protocol asks about a state, this object executes the events generated so far, and answers from the resulting
-    states. It implements :class:`~decentral.protocol.observer.Observer`.
-
-    If the run stops after a number of gradients, its duration is unknown, and the protocol may be restarted with longer and
-    longer durations. The answers are cached, so that no event is executed twice.
-
-    Args:
-        setup: The inputs of the run.
-        index: The position of the seed in the run.
-        routines: A cache, shared by all seeds, of the JAX functions that the protocol evaluates on the states.
-
-    Attributes:
-        diverged_s: The time at which an observed state was found to have diverged, or infinity.
+    A protocol that stops by gradients may be restarted with longer durations, so answers are cached. All seeds share the
+    cache ``routines``.
     """
 
     def __init__(self, setup: Setup, index: int, routines: dict[Hashable, _Routines]) -> None:
-        own = {
+        of_seed = {
             field: getattr(setup, field)[index : index + 1]
             for field in ("seeds", "problems", "environments", "algorithms")
         }
         self._setup = dataclasses.replace(
-            setup, executor="sequential", record=Record(count=1, evaluate=False), **own
+            setup, executor="sequential", record=Record(count=1, evaluate=False), **of_seed
         )
         self._last_record_s = max(setup.record.times_s or [0.0])
         self._stop: Stop = setup.stop
@@ -164,16 +151,20 @@ class _SeedObserver:
         if self.diverged_s < math.inf and isinstance(self._stop, StopAtGradients):
             raise _StopUnreachableError
         self._queries = 0
-        if self._is_started:
-            return
-        (seed,), (environment,) = self._setup.seeds, self._setup.environments
+        if not self._is_started:
+            self._start_executor(empty)
+
+    def _start_executor(self, empty: Trace) -> None:
+        seed = self._setup.seeds[0]
+        environment = self._setup.environments[0]
         empty = dataclasses.replace(empty, replicas=(environment.marked(Replica(seed, 1.0)),))
         # Resets need a copy of the initial states, which other runs should not pay for.
         resets = environment.cluster_or_default.faults.on_return == "reset"
         expected = [op for op in empty.ops if resets or op != RESET]
         executor = Simulation(dataclasses.replace(self._setup, events=empty), later_ops=expected).executor
         assert isinstance(executor, SequentialExecutor)
-        self._layout, self._is_started = executor.layout, True
+        self._layout = executor.layout
+        self._is_started = True
         self._interpreter: EventInterpreter = executor.interpreter
         self._has_worker_states = self._layout.served or self._layout.holder == "worker"
         leaves, structure = jax.tree.flatten(
@@ -225,22 +216,18 @@ class _SeedObserver:
             )
 
     def _query(self, events: Trace, time_s: float, worker: int | None, evaluate: Callable[[], Any]) -> Any:
-        """Bring the workers' states up to date, and return ``evaluate()``, which reads them on behalf of the protocol.
-
-        ``events`` are the events that were generated since the previous query. ``time_s`` and ``worker`` identify this query.
-
-        If the protocol has been restarted to simulate a longer duration, it repeats its earlier queries. These are answered from
-        a cache, without executing any event.
-        """
-        query, number = (len(events), time_s, worker), self._queries
+        """Execute the events since the previous query and return ``evaluate()``, unless it is cached."""
+        query = (len(events), time_s, worker)
+        number = self._queries
         self._queries += 1
         if number < len(self._observations):
-            if self._observations[number][0] != query:
+            earlier_query, answer = self._observations[number]
+            if earlier_query != query:
                 raise ProtocolError(
                     "The protocol behaved differently when it was simulated again with the same seed. Draw random numbers "
                     "only from ctx.random, and keep no state in class attributes or global variables."
                 )
-            return self._observations[number][1]
+            return answer
         if isinstance(self._stop, StopAtGradients):
             self._gradients += int(events.gradients_of_events.sum())
             # A query about all workers belongs to the synchronization that completes the round of the last gradient.
@@ -261,19 +248,7 @@ class _SeedObserver:
     def _routine(
         self, variant: Hashable, source: Hashable, function: Callable, others: tuple = ()
     ) -> Routine:
-        """Prepare a function that the protocol wants to evaluate on a worker's state, by tracing it with JAX.
-
-        Traced functions are cached under the pair of keys ``(source, variant)``.
-
-        Args:
-            variant: A key that identifies the values that the function captures and the shapes of its arguments.
-            source: A key that identifies the function's code.
-            function: The function, which is called as ``function(algorithm, state, *others)``.
-            others: Its further arguments, of which only the shapes are used here.
-
-        Returns:
-            The traced function, which :meth:`_run` evaluates.
-        """
+        """Trace ``function(algorithm, state, *others)``, cached by its code and its variant."""
         variants = self._routines.setdefault(source, {})
         if variant not in variants:
             if len(variants) >= MOST_VARIANTS:
@@ -289,27 +264,23 @@ class _SeedObserver:
                 # The algorithm's continuous dynamics advance the state from its last update to the time of the query.
                 state = algorithm.flow(state, elapsed)
                 if program.model_state is not None:
-                    algorithm, state = algorithm.inner, state.algorithm
+                    algorithm = algorithm.inner
+                    state = state.algorithm
                 # With this factor, the squared distance between any two models that pass the test is finite.
                 is_finite = jnp.isfinite(4 * _squared_norm(algorithm.eval_params(state)))
                 return function(algorithm, state, *values), is_finite
 
-            elapsed, state = self._interpreter.scalar_shapes()[1], self._layout.elements["worker"]
+            elapsed = self._interpreter.scalar_shapes()[1]
+            state = self._layout.elements["worker"]
             variants[variant] = Routine(
                 compute, [self._interpreter.context_packing, elapsed, state, *others], {}, self._params
             )
         return variants[variant]
 
     def _run(self, routine: Routine, time_s: float, worker: int, *others: Element) -> Element:
-        """Evaluate a function on a worker's state at the time ``time_s``, on behalf of the protocol.
+        """Evaluate a routine on a worker's state, or raise ``EndOfEvents`` if that has diverged.
 
-        ``routine`` is the function as traced by :meth:`_routine`, and ``others`` are its further arguments.
-
-        Returns:
-            The function's output arrays. They are reference-counted, and the caller must release them to free their memory.
-
-        Raises:
-            EndOfEvents: The worker's state has diverged. This exception stops the protocol.
+        The caller must release the result.
         """
         interpreter = self._interpreter
         elapsed = (time_s - interpreter.clock.written_s["worker"][worker]) / interpreter.clock.unit_s
@@ -336,19 +307,19 @@ class _SeedObserver:
         self._interpreter.store.put((_SNAPSHOT, worker), snapshot)
 
 
-def _observed(function: Callable, algorithm: Any, state: Any, snapshot: Any, arguments: tuple) -> Any:
+def _observed(function: Callable, algorithm: Any, state: PyTree, snapshot: PyTree, arguments: tuple) -> Any:
     return function(WorkerView(algorithm.eval_params(state), state, snapshot), *arguments)
 
 
-def _parameters(algorithm: Any, state: Any) -> Any:
+def _parameters(algorithm: Any, state: PyTree) -> Any:
     return algorithm.eval_params(state)
 
 
-def _will_send(algorithm: Any, state: Any) -> Any:
+def _will_send(algorithm: Any, state: PyTree) -> Any:
     return algorithm.will_send(state)
 
 
-def _squared_norm(tree: Any) -> jax.Array:
+def _squared_norm(tree: PyTree) -> jax.Array:
     return sum((jnp.vdot(leaf, leaf).real for leaf in jax.tree.leaves(tree)), jnp.zeros((), jnp.float32))
 
 

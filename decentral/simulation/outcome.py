@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
+from operator import itemgetter
 from typing import Any
 
 import jax
@@ -19,15 +20,17 @@ from decentral.cluster import DeviceTime, MeasuredTime
 from decentral.cost.step.worker import performance
 from decentral.errors import DivergenceWarning, RunWarning
 from decentral.files import LazyArrays
+from decentral.problem import Problem
 from decentral.protocol import Environment, StepCosts
 from decentral.protocol.defaults import describe_protocol
+from decentral.pytrees import PyTree
 from decentral.results.model import FinalModels
 from decentral.results.result import KEPT_STATE_BYTES, Info, Result, Session
 from decentral.simulation.device_costs import optimizer_costs
 from decentral.simulation.divergence import HUGE, Growth, error_metrics, growth, remedy, worsening
 from decentral.simulation.extension import ExtendedRecord
 from decentral.simulation.fingerprint import Fingerprint, problem_hash
-from decentral.simulation.graph_constants import has_graph_constants
+from decentral.simulation.graph_constants import GRAPH_CONSTANTS, graph_constants, has_graph_constants
 from decentral.simulation.hyperparameters import hyperparameters
 from decentral.simulation.model_warnings import model_warnings
 from decentral.simulation.setup import Setup
@@ -40,39 +43,39 @@ from decentral.trace.trace import Trace
 
 
 class RunOutcome:
-    """A builder of the metrics and the ``Result`` of a simulation, which may be finished or still in progress.
+    """The metrics, warnings and ``Result`` of a simulation, which may still be in progress.
 
-    If the simulation computes several runs together, ``first`` and ``member`` select one of them. The result then looks as if
-    that run had been computed alone, except that wall times and execution statistics cover the whole simulation.
-
-    Args:
-        run: The simulation.
-        first: The position of the selected run's first seed among all seeds of the simulation.
-        member: The inputs of the selected run, or None to select the whole simulation.
+    If the simulation computes several runs, ``member`` selects one, whose seeds begin at the position ``first``. Wall times
+    and execution statistics still cover the whole simulation.
     """
 
     def __init__(self, run: Simulation, first: int = 0, member: Setup | None = None) -> None:
-        self.run, self.setup = run, member or run.setup
-        trace = None if member is None else member.trace
-        self.trace = run.trace if trace is None else trace
-        self.mine = mine = slice(first, first + len(self.trace.replicas))
-        self.problems, self.algorithms = run.problems[mine], run.algorithms[mine]
-        self.environments = run.environments[mine]
-        if trace is None:
-            self.times_s, self.events, self.slots = run.times_s, run.events, run.slots
+        self.run = run
+        self.setup = member or run.setup
+        if member is None:
+            self.trace = run.trace
+            self.times_s = run.times_s
+            self.events = run.events
+            self.slots = run.slots
         else:
-            self.times_s, self.events = run.record.schedule(trace)
-            self.slots = {bank: size for bank, size in assign_slots(trace)[1].items() if bank in run.slots}
+            self.trace = member.trace
+            self.times_s, self.events = run.record.schedule(self.trace)
+            _, slots = assign_slots(self.trace)
+            self.slots = {bank: size for bank, size in slots.items() if bank in run.slots}
+        self._replicas = slice(first, first + len(self.trace.replicas))
+        self.problems = run.problems[self._replicas]
+        self.algorithms = run.algorithms[self._replicas]
+        self.environments = run.environments[self._replicas]
 
     @property
     def bad(self) -> np.ndarray:
         """A boolean mask of shape ``(replicas,)`` of the seeds whose state has become NaN or infinite."""
-        return self.run.bad[self.mine]
+        return self.run.bad[self._replicas]
 
     @property
     def diverged(self) -> np.ndarray:
         """A boolean mask ``(replicas,)`` of the seeds that became NaN or infinite, or whose error grew by orders of magnitude."""
-        return self.bad | np.array([found is not None for found in self._growths])
+        return self.bad | np.array([increase is not None for increase in self._growths])
 
     @cached_property
     def _error_curves(self) -> dict[str, np.ndarray]:
@@ -80,88 +83,90 @@ class RunOutcome:
         run = self.run
         if not run.done or run.has_diverged or not run.recorded:
             return {}
-        points = list(
-            filter(None, [run.unrecorded.get("initial"), *run.recorded, run.unrecorded.get("final")])
-        )
+        points = [run.unrecorded.get("initial"), *run.recorded, run.unrecorded.get("final")]
+        points = [metrics for metrics in points if metrics]
         names = [*error_metrics(points[0]), "consensus_distance"]
-        return {name: np.stack([point[name][self.mine] for point in points], axis=1) for name in names}
+        return {name: np.stack([point[name][self._replicas] for point in points], axis=1) for name in names}
 
     @cached_property
     def _growths(self) -> list[Growth | None]:
-        """A list that shows for each seed whether its error grew by orders of magnitude while staying finite.
-
-        An entry is a ``Growth`` that describes the metric that grew, or None if no metric did. All entries are None until the run
-        has finished.
-        """
+        """Each seed's metric that exploded but stayed finite, or None. It needs a finished run."""
         run = self.run
         curves = self._error_curves
         if not curves:
             return [None] * len(self.trace.replicas)
         before = [0.0] if "initial" in run.unrecorded else []
         after = [1.0] if "final" in run.unrecorded else []
-        found = []
-        for k, replica in enumerate(self.trace.replicas):
-            shares = self.times_s[k] / (replica.horizon_s or 1.0)
+        growths = []
+        for index, replica in enumerate(self.trace.replicas):
+            shares = self.times_s[index] / (replica.horizon_s or 1.0)
             progress = np.concatenate([before, shares, after])
-            own = {name: values[k] for name, values in curves.items()}
-            found.append(growth(own, progress, float(np.finfo(run.dtype).eps)))
+            seed_curves = {name: values[index] for name, values in curves.items()}
+            growths.append(growth(seed_curves, progress, float(np.finfo(run.dtype).eps)))
         if not error_metrics(curves):
             # The consensus distance misses a single model that diverges, and workers that diverge together.
-            sizes = run.executor.magnitudes().reshape(len(run.bad), -1).max(1)[self.mine]
-            for k in np.flatnonzero(sizes > HUGE):
-                found[k] = found[k] or Growth("the largest entry of the state", np.nan, float(sizes[k]))
-        return [None if bad else one for one, bad in zip(found, self.bad, strict=True)]
+            sizes = run.executor.magnitudes().reshape(len(run.bad), -1).max(1)[self._replicas]
+            for index in np.flatnonzero(sizes > HUGE):
+                growths[index] = growths[index] or Growth(
+                    "the largest entry of the state", np.nan, float(sizes[index])
+                )
+        return [None if bad else increase for increase, bad in zip(growths, self.bad, strict=True)]
 
     @cached_property
     def divergence_warning(self) -> str | None:
         """The warning about the seeds whose error grew by orders of magnitude while staying finite, or None."""
-        grown = [(k, found) for k, found in enumerate(self._growths) if found is not None]
+        grown = [(index, increase) for index, increase in enumerate(self._growths) if increase is not None]
         if not grown:
             return None
-        (k, found), replicas = grown[0], self.trace.replicas
-        initial = "" if np.isnan(found.initial) else f" from {found.initial:.2g}"
+        index, increase = grown[0]
+        replicas = self.trace.replicas
+        initial = "" if np.isnan(increase.initial) else f" from {increase.initial:.2g}"
         return (
-            f"{self.run.name}: the run diverged in {len(grown)} of {len(replicas)} seeds. In seed {replicas[k].seed or 0}, "
-            f"{found.quantity} grew{initial} to {found.final:.2g} within {replicas[k].horizon_s:.6g} s. "
-            + remedy(self.algorithms[k], self.environments[k], self.run.holder)
+            f"{self.run.name}: the run diverged in {len(grown)} of {len(replicas)} seeds. In seed {replicas[index].seed or 0}, "
+            f"{increase.quantity} grew{initial} to {increase.final:.2g} within {replicas[index].horizon_s:.6g} s. "
+            + self._remedy(index)
         )
 
     @cached_property
     def warning(self) -> RunWarning | None:
         """The most serious warning about the finished run, or None."""
-        if message := self._overflow_message() or self.divergence_warning:
+        message = self._overflow_message() or self.divergence_warning
+        if message:
             return DivergenceWarning(message)
-        messages = []
-        if message := self._worsening_message() or self._idle_server_message():
-            messages.append(message)
+        message = self._worsening_message() or self._idle_server_message()
+        messages = [message] if message else []
         if self.run.done:
             messages += model_warnings(self.problems[0], self.algorithms[0], self.trace, self.run.elements)
         return RunWarning(f"{self.run.name}: {' Also, '.join(messages)}") if messages else None
+
+    def _remedy(self, index: int) -> str:
+        return remedy(self.algorithms[index], self.environments[index], self.run.holder)
 
     def _overflow_message(self) -> str | None:
         """Return a message if the run went on although a state had become NaN or infinite."""
         if not self.run.tolerant or not self.bad.any():
             return None
-        k = int(self.bad.argmax())
-        advice = remedy(self.algorithms[k], self.environments[k], self.run.holder)
-        if not all(np.isfinite(values[k, 0]) for values in self._error_curves.values()):
+        index = int(self.bad.argmax())
+        advice = self._remedy(index)
+        if not all(np.isfinite(values[index, 0]) for values in self._error_curves.values()):
             advice = "It was so at the first evaluation. Check the initial parameters, the loss function and the data."
         return f"{self.run.name}: the run diverged to NaN or infinity in {self.bad.sum()} of {len(self.bad)} seeds. {advice}"
 
     def _worsening_message(self) -> str | None:
         replicas = self.trace.replicas
         increases = {}
-        for k in range(len(replicas)):
-            curves = {name: values[k] for name, values in self._error_curves.items()}
-            if increase := worsening(curves, self.problems[k].optimum):
-                increases[k] = increase
+        for index in range(len(replicas)):
+            curves = {name: values[index] for name, values in self._error_curves.items()}
+            increase = worsening(curves, self.problems[index].optimum)
+            if increase:
+                increases[index] = increase
         if not increases:
             return None
-        k, increase = next(iter(increases.items()))
+        index, increase = next(iter(increases.items()))
         return (
-            f"the run ended worse than it began in {len(increases)} of {len(replicas)} seeds. In seed {replicas[k].seed or 0}, "
-            f"{increase.quantity} rose from {increase.initial:.3g} to {increase.final:.3g}. "
-            + remedy(self.algorithms[k], self.environments[k], self.run.holder)
+            f"the run ended worse than it began in {len(increases)} of {len(replicas)} seeds. "
+            f"In seed {replicas[index].seed or 0}, {increase.quantity} rose from {increase.initial:.3g} to {increase.final:.3g}. "
+            + self._remedy(index)
         )
 
     def _idle_server_message(self) -> str | None:
@@ -178,13 +183,13 @@ class RunOutcome:
         return "the run ended before the global server's model had changed. Use a later stop, unless a step size is zero."
 
     def metrics(self, first: int = 0) -> dict[str, np.ndarray]:
-        """Return the recorded metrics by name, from the evaluation with index ``first`` on, as arrays ``(seeds, records)``."""
-        recorded, chosen = self.run.recorded[first:], slice(first, len(self.run.recorded))
-        records = len(recorded)
-        metrics = {"time_s": self.times_s[:, chosen].copy()}
+        """Return the metrics from the evaluation ``first`` on, each of shape ``(seeds, records)``."""
+        recorded = self.run.recorded[first:]
+        records = slice(first, len(self.run.recorded))
+        metrics = {"time_s": self.times_s[:, records].copy()}
         for name, values in self._counts.items():
-            metrics[name] = values[:, chosen].copy()
-        if not self._in_pairs:
+            metrics[name] = values[:, records].copy()
+        if not self._has_exchanges:
             del metrics["exchanges"]  # A count of zero would wrongly suggest that nothing was sent.
         per_message = self.algorithms[0].gradients_per_message
         if per_message:
@@ -195,15 +200,15 @@ class RunOutcome:
             samples = np.array([problem.samples_per_gradient for problem in self.problems])
             metrics["samples"] = metrics["gradients"] * samples[:, None]
         if all(problem.model is not None for problem in self.problems):
-            metrics["epochs"] = metrics["samples"] / [
-                [problem.samples_per_epoch] for problem in self.problems
-            ]
+            samples_per_epoch = [[problem.samples_per_epoch] for problem in self.problems]
+            metrics["epochs"] = metrics["samples"] / samples_per_epoch
             if all(problem.tokens_per_sample for problem in self.problems):
-                metrics["tokens"] = metrics["samples"] * [
-                    [problem.tokens_per_sample] for problem in self.problems
-                ]
-        for key in recorded[0] if records else ():
-            metrics[key] = np.stack([entry[key][self.mine] for entry in recorded], axis=1)
+                tokens_per_sample = [[problem.tokens_per_sample] for problem in self.problems]
+                metrics["tokens"] = metrics["samples"] * tokens_per_sample
+
+        if recorded:
+            for name in recorded[0]:
+                metrics[name] = np.stack([entry[name][self._replicas] for entry in recorded], axis=1)
         if "messages_sent" in metrics:  # The trace also counts messages that the algorithm chose not to send.
             metrics["messages"] = metrics.pop("messages_sent")
         metrics["bytes"] = metrics.pop("activation_bytes", metrics["messages"] * self.run.message_bytes)
@@ -211,20 +216,18 @@ class RunOutcome:
         return metrics
 
     def result(self) -> Result:
-        """Build the ``Result`` of the run, with the metrics that have been recorded so far.
-
-        The time to reach the target is not included. :func:`with_target` adds it.
-        """
-        run, setup = self.run, self.setup
-        own = slice(self.mine.start * run.models, self.mine.stop * run.models)
+        """Return the result so far, to which ``with_target`` can add the time to a target."""
+        run = self.run
+        setup = self.setup
+        model_range = slice(self._replicas.start * run.models, self._replicas.stop * run.models)
         layout = run.executor.layout
         final, models = run.executor.final(
-            own, self.algorithms, run.elapsed_at_end(), layout.among_models(run.members)
+            model_range, self.algorithms, run.elapsed_at_end(), layout.among_models(run.members)
         )
-        members = None if run.members is None else run.members[self.mine]
+        members = None if run.members is None else run.members[self._replicas]
         models = partial(_with_members, models, layout.among_models(members))
         if run.program.model_state is not None:
-            states = jax.tree.map(lambda leaf: leaf[self.mine], run.executor.model_states())
+            states = jax.tree.map(lambda leaf: leaf[self._replicas], run.executor.model_states())
             models = partial(
                 _with_model_states, models, states, len(self.algorithms), layout.among_model_states(members)
             )
@@ -258,14 +261,7 @@ class RunOutcome:
         )
 
     def _checkpoint(self) -> partial | None:
-        """Return a function that builds the final checkpoint, from which the run can later be extended.
-
-        None is returned in any of these cases:
-
-        * The run is unfinished or has diverged.
-        * The run was computed together with other runs in one simulation.
-        * The option ``Record.final`` requests no checkpoint.
-        """
+        """Return a function that builds the final checkpoint, if the run can be extended."""
         run = self.run
         if (
             self.trace is not run.trace
@@ -288,76 +284,79 @@ class RunOutcome:
 
     def _info(self) -> Info:
         """Return the mapping that becomes ``Result.info``. Its expensive entries are computed when they are first read."""
-        trace, values = self.trace, self._constants()
-        if money := self._money():
+        trace = self.trace
+        values = self._constants()
+        money = self._money()
+        if money:
             values["cost"] = money | values.get("cost", {})
         accounts = accounts_of(trace, self.environments) if self.run.stream is None else ()
-        if units := [[unit._asdict() for unit in of_seed] for of_seed in accounts]:
-            values["optical_units"] = units
+        if accounts:
+            values["optical_units"] = [[unit._asdict() for unit in of_seed] for of_seed in accounts]
         deferred = {
             ("hyper_parameters",): partial(_hyperparameters, self.algorithms),
             ("problem_hash",): partial(_problem_hash, self.problems),
         }
         of_events = {("trace_hash",): partial(_trace_hash, trace)}
         if has_graph_constants(self.environments[0]):
-            of_events[_GRAPH_CONSTANTS] = partial(_graph_constants, trace, self.environments)  # type: ignore[index]
+            of_events[GRAPH_CONSTANTS] = partial(graph_constants, trace, self.environments)  # type: ignore[index]
         if self.run.record.trace:
             return Info(values, deferred | of_events | {("timeline",): partial(_timeline, trace)})
         # Deferring these would keep the trace in memory.
         return Info(values | dict(Info({}, of_events)), deferred)
 
     @property
-    def _in_pairs(self) -> bool:
+    def _has_exchanges(self) -> bool:
         """Whether the protocol has pairwise exchanges."""
         return any(op.pattern == EXCHANGE.pattern for op in self.trace.ops)
 
     @cached_property
     def _counts(self) -> dict[str, np.ndarray]:
         """The cumulative counters, such as gradients and messages, as float64 arrays of shape ``(replicas, records)``."""
-        trace, records = self.trace, len(self.events)
+        trace = self.trace
+        records = len(self.events)
         if self.run.stream is not None:
             totals = self.run.stream.totals
         else:
             segment = np.searchsorted(self.events, np.arange(len(trace)), side="right")
             totals = count_events(trace, segment, records + 1, unequal_samples(self.problems))
-        done = {name: values.cumsum(-1)[..., :records] for name, values in totals.items()}
+        counts = {name: values.cumsum(-1)[..., :records] for name, values in totals.items()}
         # A model that accumulates gradients is updated only once per events_per_update events.
-        updates = done["updates"] // self.algorithms[0].events_per_update
-        done["updates"] = updates.reshape(len(trace.replicas), -1, records).sum(1)
-        ops = done.pop("ops")
+        updates = counts["updates"] // self.algorithms[0].events_per_update
+        counts["updates"] = updates.reshape(len(trace.replicas), -1, records).sum(1)
+        ops = counts.pop("ops")
         if FETCH in trace.ops:
-            done["state_bytes"] = ops[trace.ops.index(FETCH)] * self.run.state_bytes
+            counts["state_bytes"] = ops[trace.ops.index(FETCH)] * self.run.state_bytes
         if self.run.holder == "stage" or self.run.served:
-            done["activation_bytes"] = np.tensordot(np.array(self.run.op_bytes, float), ops, 1)
-        return done
+            counts["activation_bytes"] = np.tensordot(np.array(self.run.op_bytes, float), ops, 1)
+        return counts
 
     def _money(self) -> dict[str, float | None]:
-        """Return the monetary cost of the run's devices and network traffic, as means over the seeds.
-
-        The dictionary is empty if the cluster specifies no prices.
-        """
-        trace, environment = self.trace, self.environments[0]
+        """Return the mean cost of a seed's devices and traffic, if the cluster has prices."""
+        trace = self.trace
+        environment = self.environments[0]
         cluster = None if environment is None else environment.cluster
         if environment is None or cluster is None or not cluster.prices.devices:
             return {}
-        sent_bytes, routes = 0.0, None
+        sent_bytes = 0.0
+        routes = None
         if cluster.prices.traffic_gb is not None:
             sent_bytes = float(self.metrics()["bytes"][:, -1:].sum()) / len(trace.replicas)
             if self.run.stream is None and not trace.has_stages:
                 routes = traffic_routes(trace.replica(0), self.setup.protocol, environment)
-            elif self._in_pairs:
-                source, target = np.concatenate([edges := environment.topology.edges, edges[:, ::-1]]).T
+            elif self._has_exchanges:
+                edges = environment.topology.edges
+                source, target = np.concatenate([edges, edges[:, ::-1]]).T
                 routes = source, target, np.ones(len(source))
         return {
-            "money": cluster.prices.of_devices(
-                float(np.mean([replica.horizon_s for replica in trace.replicas]))
-            ),
+            "money": cluster.prices.of_devices(self._mean_horizon_s),
             "traffic_money": cluster.prices.of_traffic(sent_bytes, routes, cluster.server_site),
         }
 
     def _constants(self) -> dict[str, Any]:
-        run, trace, environment = self.run, self.trace, self.environments[0]
-        rates = run.rates[self.mine]
+        run = self.run
+        trace = self.trace
+        environment = self.environments[0]
+        rates = run.rates[self._replicas]
         constants: dict[str, Any] = {
             "workers": trace.n_workers,
             "events": len(trace),
@@ -373,40 +372,15 @@ class RunOutcome:
             constants["protocol"] = describe_protocol(self.setup.protocol)
         if self.setup.tuned:
             constants["tuned"] = self.setup.tuned
-        messages = list(self.setup.warnings)
-        if self.warning:
-            messages.append(str(self.warning))
-        if messages:
-            constants["warnings"] = messages
-        if isinstance(self.warning, DivergenceWarning):
-            constants["diverged_seeds"] = [trace.replicas[k].seed or 0 for k in np.flatnonzero(self.diverged)]
-        if self.setup.cluster is not None and isinstance(
-            self.setup.cluster.compute, DeviceTime | MeasuredTime
-        ):
-            constants["gradient_s"] = self.setup.cluster.compute.mean_s
-        cluster = environment.cluster if environment and environment.worker_step else self.setup.cluster
-        if cluster is not None and cluster.faults.outage and run.holder != "stage":
-            possible = sum(
-                replica.horizon_s * (1 / cluster.gradient_s(trace.n_workers, replica.seed or 0)).sum()
-                for replica in trace.replicas
-            )
-            constants["goodput"] = float(trace.gradients_of_workers.sum() / possible)
+        constants |= self._warning_entries()
+        constants |= self._cluster_entries()
         if isinstance(run.record, ExtendedRecord):
             constants["earlier_stops"] = run.record.earlier_stops
-        if not self._in_pairs:
+        if not self._has_exchanges:
             del constants["realized_per_worker_and_s"]["exchange"]
         if environment is not None:
-            constants["assumed_per_worker_and_s"] = {"gradient": environment.gradients_per_s}
-            # In a pipeline, the protocol counts the passes between exchanges instead of assuming a rate.
-            if run.holder != "stage" and self._in_pairs:
-                constants["assumed_per_worker_and_s"]["exchange"] = environment.exchanges_per_s
-            seconds = float(np.mean([replica.horizon_s for replica in trace.replicas]))
-            if (step := environment.worker_step) is not None and seconds > 0:
-                gradients = float(trace.gradients_of_workers.sum()) / len(trace.replicas)
-                achieved = performance(step, environment.cluster_or_default, gradients / seconds)
-                constants["cost"] = dataclasses.asdict(achieved) | achieved.totals(seconds)
-                compute_s = environment.cluster_or_default.compute.mean_s
-                constants["gradient_s"] = step.step_s if step.stages > 1 else compute_s
+            constants["assumed_per_worker_and_s"] = self._assumed_rates(environment)
+            constants |= self._hardware_entries(environment)
         if any(optimizer_costs(self.algorithms[0])):
             costs = StepCosts() if environment is None else environment.costs
             constants["optimizer"] = {  # The values are zero if the optimizer's time is not simulated.
@@ -415,18 +389,64 @@ class RunOutcome:
             }
         return constants | {"executor": run.executor.name} | run.executor.info()
 
+    def _warning_entries(self) -> dict[str, list]:
+        entries = {}
+        messages = list(self.setup.warnings)
+        if self.warning:
+            messages.append(str(self.warning))
+        if messages:
+            entries["warnings"] = messages
+        if isinstance(self.warning, DivergenceWarning):
+            replicas = self.trace.replicas
+            entries["diverged_seeds"] = [replicas[index].seed or 0 for index in np.flatnonzero(self.diverged)]
+        return entries
+
+    def _cluster_entries(self) -> dict[str, float]:
+        """Return the gradient time if it was derived, and the goodput if workers can fail."""
+        entries = {}
+        cluster = self.setup.cluster
+        if cluster is not None and isinstance(cluster.compute, DeviceTime | MeasuredTime):
+            entries["gradient_s"] = cluster.compute.mean_s
+        environment = self.environments[0]
+        if environment and environment.worker_step:
+            cluster = environment.cluster  # Only this one has the compute times of the hardware.
+        if cluster is not None and cluster.faults.outage and self.run.holder != "stage":
+            possible_gradients = sum(
+                replica.horizon_s * (1 / cluster.gradient_s(self.trace.n_workers, replica.seed or 0)).sum()
+                for replica in self.trace.replicas
+            )
+            entries["goodput"] = float(self.trace.gradients_of_workers.sum() / possible_gradients)
+        return entries
+
+    def _assumed_rates(self, environment: Environment) -> dict[str, float]:
+        rates = {"gradient": environment.gradients_per_s}
+        # In a pipeline, the protocol counts the passes between exchanges instead of assuming a rate.
+        if self.run.holder != "stage" and self._has_exchanges:
+            rates["exchange"] = environment.exchanges_per_s
+        return rates
+
+    def _hardware_entries(self, environment: Environment) -> dict[str, Any]:
+        """Return the throughput, cost and gradient time of a run on real devices."""
+        step = environment.worker_step
+        duration_s = self._mean_horizon_s
+        if step is None or duration_s <= 0:
+            return {}
+        cluster = environment.cluster_or_default
+        gradients = float(self.trace.gradients_of_workers.sum()) / len(self.trace.replicas)
+        achieved = performance(step, cluster, gradients / duration_s)
+        return {
+            "cost": dataclasses.asdict(achieved) | achieved.totals(duration_s),
+            "gradient_s": step.step_s if step.stages > 1 else cluster.compute.mean_s,
+        }
+
+    @property
+    def _mean_horizon_s(self) -> float:
+        return float(np.mean([replica.horizon_s for replica in self.trace.replicas]))
+
     def _memory_bytes(self) -> dict[str, Any]:
-        """Return a dictionary that breaks down the memory that the algorithm needs, in bytes.
+        """Return the size of one state of each kind, and the peak in flight over all seeds.
 
-        Without pipeline parallelism, the dictionary has these entries:
-
-        * ``"worker"`` and ``"server"`` give the size of one worker's or one server's state, if the algorithm has such a state.
-        * ``"in_flight"`` gives the peak size of each kind of pending data, such as gradients or messages, over all seeds
-          together.
-
-        With pipeline parallelism, the only entry is ``"stages"``. It has one list per pipeline of the first seed, with the peak
-        memory of each stage. This memory includes the stage's state, the data stashed for its backward passes, and its
-        activations and activation gradients in flight. The entry is None if the events were generated part by part.
+        For pipelines, return instead the peak of each stage of each pipeline of the first seed.
         """
         size = self.run.element_bytes
         if self.run.holder != "stage":
@@ -449,10 +469,11 @@ class RunOutcome:
 
 def _hyperparameters(algorithms: Sequence[Algorithm]) -> dict[str, Any]:
     of_seeds = [hyperparameters([algorithm]) for algorithm in algorithms]
-    return {"hyper_parameters": of_seeds[0] if all(one == of_seeds[0] for one in of_seeds) else of_seeds}
+    are_equal = all(table == of_seeds[0] for table in of_seeds)
+    return {"hyper_parameters": of_seeds[0] if are_equal else of_seeds}
 
 
-def _problem_hash(problems: Sequence[Any]) -> dict[str, Any]:
+def _problem_hash(problems: Sequence[Problem]) -> dict[str, Any]:
     return {"problem_hash": problem_hash(problems)}
 
 
@@ -464,33 +485,8 @@ def _timeline(trace: Trace) -> dict[str, Any]:
     return {"timeline": summary_of(trace)}
 
 
-_GRAPH_CONSTANTS = ("chi_1", "realized_chi_1", "chi_2", "realized_chi_2")
-
-
-def _graph_constants(trace: Trace | Stream, environments: Sequence[Environment]) -> dict[str, Any]:
-    """Return the constants chi_1 and chi_2, which measure how well the communication graph is connected.
-
-    The result is a dictionary of lists with one value per seed. The entries ``"chi_1"`` and ``"chi_2"`` are computed from the
-    exchange rates that the protocol predicts. ``"realized_chi_1"`` and ``"realized_chi_2"`` are computed from the exchanges that
-    occurred.
-    """
-    realized = [
-        trace.realized_topology(environment.time_unit_s, index)
-        for index, environment in enumerate(environments)
-    ]
-    found: dict[str, Any] = {}
-    for constant in ("chi_1", "chi_2"):
-        found[constant] = [getattr(environment, constant) for environment in environments]
-        found[f"realized_{constant}"] = [None if one is None else getattr(one, constant) for one in realized]
-    return found
-
-
 def _link_load(setup: Setup) -> dict[str, np.ndarray]:
-    """Return the traffic and the utilization of every link of the communication network in the first seed, as named arrays.
-
-    The arrays are stored with the run's result for use in its report. The report cannot compute them later, because finding the
-    link capacities would require running the user's code.
-    """
+    """Return the first seed's load of each link, which a report cannot compute without user code."""
     load = link_load(setup.trace.replica(0), setup.protocol, setup.environments[0])
     return {field: np.asarray(value) for field, value in load._asdict().items()}
 
@@ -504,18 +500,11 @@ def _with_members(models: Callable[[], FinalModels], members: np.ndarray | None)
 
 
 def _with_model_states(
-    models: Callable[[], FinalModels], states: Any, seeds: int, members: np.ndarray | None
+    models: Callable[[], FinalModels], states: PyTree, seeds: int, members: np.ndarray | None
 ) -> FinalModels:
-    """Return a run's final parameters together with the models' non-trainable state, such as BatchNorm statistics.
-
-    Args:
-        models: A function without arguments that returns the final parameters.
-        states: The non-trainable state, as a pytree whose leaves have the leading axes ``(seeds, workers)``.
-        seeds: The number of seeds.
-        members: A mask of the states that count in the average, or None for all.
-    """
+    """Add non-trainable states, with the leading axes ``(seeds, workers)``, to the final models."""
     if not jax.tree.leaves(states):
         return models()
-    of_seeds = [jax.tree.map(lambda leaf, k=k: leaf[k], states) for k in range(seeds)]
+    of_seeds = [jax.tree.map(itemgetter(seed), states) for seed in range(seeds)]
     state = dataclasses.replace(FinalModels.of(of_seeds), members=members)
     return dataclasses.replace(models(), state=state)

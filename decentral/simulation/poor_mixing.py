@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 import scipy.sparse as sp
@@ -18,7 +17,7 @@ from scipy.sparse.csgraph import connected_components
 from scipy.special import xlogy
 
 from decentral.cluster.transport import LinkTable
-from decentral.protocol import Environment, Poisson, Recorded, Rounds
+from decentral.protocol import Environment, Poisson, Protocol, Recorded, Rounds
 from decentral.topology import Topology, spectra
 from decentral.trace.ops import EXCHANGE, MIX
 from decentral.trace.stream import Stream
@@ -28,26 +27,18 @@ SHORTFALL = 10.0
 """The ratio of the realized to the assumed chi_1 from which a run is reported."""
 FALSE_ALARM_PROBABILITY = 1e-4
 """A bound on the probability of a warning for one seed if the edges follow Poisson clocks with the assumed rates."""
-_STARVED_SHARE, _FEWEST_EXPECTED = 0.2, 10
-"""The thresholds at which a warning about poor mixing names an edge or a worker.
-
-It is named if it had less than ``_STARVED_SHARE`` of its expected exchanges, and at least ``_FEWEST_EXPECTED`` were expected.
-"""
+_STARVED_SHARE = 0.2
+"""The share of its expected exchanges below which the warning names an edge or a worker."""
+_FEWEST_EXPECTED = 10
 _NAMED = 4
 _MOST_EDGES = 100_000
 """The maximum number of edges that are searched for slow links. In a larger graph, a sample of the edges is searched."""
 
 
-def mixing_warning(trace: Trace | Stream, environments: Sequence[Environment], protocol: Any) -> str | None:
-    """Return a warning message if the exchanges that occurred connect the workers much more weakly than expected.
-
-    The message describes the first seed in which this happens. If there is no such seed, None is returned.
-
-    Args:
-        trace: The events of all seeds.
-        environments: The expected exchange rates of each seed.
-        protocol: The protocol that generated the events. The message uses its settings to name a likely cause.
-    """
+def mixing_warning(
+    trace: Trace | Stream, environments: Sequence[Environment], protocol: Protocol
+) -> str | None:
+    """Return a warning about the first seed that mixed much worse than assumed."""
     if isinstance(protocol, Recorded):  # Its rates are derived from the events, so nothing was assumed.
         return None
     if trace.has_stages or not any(op.pattern in (EXCHANGE.pattern, MIX.pattern) for op in trace.ops):
@@ -56,8 +47,10 @@ def mixing_warning(trace: Trace | Stream, environments: Sequence[Environment], p
     for index, (replica, environment) in enumerate(zip(trace.replicas, environments, strict=True)):
         if not _assumes_fixed_graph(environment):
             continue
-        graph, rate = environment.undirected, environment.gradients_per_s
-        duration = (gradients[index] / rate if rate else replica.horizon_s) / environment.time_unit_s
+        graph = environment.undirected
+        gradients_per_s = environment.gradients_per_s
+        duration_s = gradients[index] / gradients_per_s if gradients_per_s else replica.horizon_s
+        duration = duration_s / environment.time_unit_s
         # By Foster's theorem some edge has at least this resistance, so short runs are dismissed without linear algebra.
         if not duration or not _is_significant(0.0, graph.n, (graph.n - 1) / (graph.total_rate * duration)):
             continue
@@ -65,12 +58,13 @@ def mixing_warning(trace: Trace | Stream, environments: Sequence[Environment], p
         share = _share_of_connectivity(graph, duration, edges, counts)
         if share > 1 / SHORTFALL or not _is_significant(share, graph.n, 2 * graph.chi_2 / duration):
             continue
-        finding = (
-            f"mixes {1 / share:.0f} times more slowly than assumed (chi_1 is {graph.chi_1 / share:.3g} instead of "
-            f"{graph.chi_1:.3g})"
-            if share
-            else "is disconnected, so the workers cannot reach consensus"
-        )
+        if share:
+            finding = (
+                f"mixes {1 / share:.0f} times more slowly than assumed (chi_1 is {graph.chi_1 / share:.3g} instead of "
+                f"{graph.chi_1:.3g})"
+            )
+        else:
+            finding = "is disconnected, so the workers cannot reach consensus"
         realized = spectra.weighted_laplacian(graph.n, edges, counts)
         return (
             f"the realized communication graph of seed {replica.seed} {finding}. "
@@ -80,10 +74,7 @@ def mixing_warning(trace: Trace | Stream, environments: Sequence[Environment], p
 
 
 def _assumes_fixed_graph(environment: Environment) -> bool:
-    """Return whether a run assumes a fixed graph with a known exchange rate on each edge.
-
-    Only then can the exchanges that occurred be compared with the expected ones.
-    """
+    """Return whether a run assumes a fixed graph with a known exchange rate on each edge."""
     return (
         isinstance(environment.topology, Topology)
         and environment.topology.n > 1
@@ -95,16 +86,9 @@ def _assumes_fixed_graph(environment: Environment) -> bool:
 
 
 def _share_of_connectivity(graph: Topology, duration: float, edges: np.ndarray, counts: np.ndarray) -> float:
-    """Return the ratio of the realized to the assumed algebraic connectivity (the Laplacian's second smallest eigenvalue).
+    """Return the realized algebraic connectivity relative to the assumed one.
 
-    A small ratio triggers a warning about poor mixing. To save time, a cheap lower bound is returned instead of the exact ratio
-    if the bound is already too large to trigger that warning.
-
-    Args:
-        graph: The communication graph with the assumed exchange rates.
-        duration: The duration over which exchanges were counted, in the time unit of these rates.
-        edges: The edges on which exchanges occurred.
-        counts: The number of exchanges on each of these edges.
+    A cheap lower bound is returned if it rules out a warning. ``duration`` is in the time unit of the graph's rates.
     """
     if np.array_equal(edges, graph.edges_in_use):
         # If every edge has at least some share of its rate, then so has every eigenvalue of the Laplacian.
@@ -124,10 +108,7 @@ def _is_significant(share: float, n: int, resistance: float) -> bool:
     Chernoff bound (Tropp, "User-friendly tail bounds for sums of random matrices", 2012, Theorem 1.1, not checked against the
     paper). It also holds for dense graphs, in which most edges are never used.
 
-    Args:
-        share: The algebraic connectivity of the exchanges that occurred, divided by the expected algebraic connectivity.
-        n: The number of workers.
-        resistance: The largest effective resistance of an edge, when each edge is weighted by its expected number of exchanges.
+    ``resistance`` is the largest effective resistance of an edge, with the expected numbers of exchanges as weights.
     """
     return (1 - share + xlogy(share, share)) / resistance > math.log(n / FALSE_ALARM_PROBABILITY)
 
@@ -138,7 +119,8 @@ def _starved(graph: Topology, realized: sp.csr_matrix, expected: sp.csr_matrix) 
     ``realized`` and ``expected`` are graph Laplacians whose edge weights are the actual and the expected numbers of exchanges.
     """
     names = [str(label) for label in graph.labels or range(graph.n)]
-    had, due = realized.diagonal(), expected.diagonal()
+    had = realized.diagonal()
+    due = expected.diagonal()
     workers = _below_expectation(had, due)
     if len(workers) == graph.n:
         return f"All workers are starved: they had {had.mean():.0f} exchanges on average instead of {due.mean():.0f}."
@@ -146,8 +128,10 @@ def _starved(graph: Topology, realized: sp.csr_matrix, expected: sp.csr_matrix) 
         items = [f"{names[k]} ({had[k]:.0f} of {due[k]:.0f})" for k in workers]
         return f"Starved workers, with their realized and expected exchanges: {_listed(items)}."
     i, j = graph.edges_in_use.T
-    had, due = (-np.asarray(laplacian[i, j]).ravel() for laplacian in (realized, expected))
-    if len(edges := _below_expectation(had, due)):
+    had = -np.asarray(realized[i, j]).ravel()
+    due = -np.asarray(expected[i, j]).ravel()
+    edges = _below_expectation(had, due)
+    if len(edges):
         items = [f"{names[i[k]]}-{names[j[k]]} ({abs(had[k]):.0f} of {due[k]:.0f})" for k in edges]
         return f"Starved edges, with their realized and expected exchanges: {_listed(items)}."
     # No single edge of a dense graph expects enough exchanges to stand out, but a cut does.
@@ -166,17 +150,15 @@ def _below_expectation(had: np.ndarray, due: np.ndarray) -> np.ndarray:
 
 
 def _smaller_side(laplacian: sp.csr_matrix) -> np.ndarray:
-    """Return a boolean mask ``(n,)`` of the workers on the smaller side of a graph's bottleneck.
-
-    If the graph is disconnected, the mask selects its smallest component. Otherwise the graph is cut in two along its Fiedler
-    vector, and the mask selects the smaller part.
-    """
+    """Return a boolean mask ``(n,)`` of the workers on the smaller side of a graph's bottleneck."""
     count, component = connected_components(laplacian, directed=False)
     if count > 1:
         return component == np.bincount(component).argmin()
-    n, shift = len(component), 2 * laplacian.diagonal().max()
+    n = len(component)
+    shift = 2 * laplacian.diagonal().max()
     lifted = sla.LinearOperator((n, n), lambda x: laplacian @ x + shift * x.mean(), dtype=float)
-    side = sla.eigsh(lifted, 1, which="SA", v0=np.arange(n) - n / 2, tol=1e-3)[1][:, 0] > 0
+    _, fiedler = sla.eigsh(lifted, 1, which="SA", v0=np.arange(n) - n / 2, tol=1e-3)
+    side = fiedler[:, 0] > 0
     return side if 2 * side.sum() <= n else ~side
 
 
@@ -184,9 +166,10 @@ def _listed(items: Sequence[str]) -> str:
     return ", ".join(items[:_NAMED]) + (f" and {len(items) - _NAMED} more" if len(items) > _NAMED else "")
 
 
-def _causes(environment: Environment, protocol: Any, seed: int) -> str:
-    """Return the part of the poor-mixing warning that names the likely causes of missing exchanges, each with its remedy."""
-    faults, causes = environment.cluster_or_default.faults, []
+def _causes(environment: Environment, protocol: Protocol, seed: int) -> str:
+    """Name the likely causes of missing exchanges, each with its remedy."""
+    faults = environment.cluster_or_default.faults
+    causes = []
     if faults.partitions:
         causes.append(
             "a network partition (shorten cluster.faults.partitions, or run for longer after it ends)"
@@ -207,9 +190,11 @@ def _causes(environment: Environment, protocol: Any, seed: int) -> str:
     return f"The likely cause is {', or '.join(causes)}."
 
 
-def _slow_parts(environment: Environment, protocol: Any, seed: int) -> list[str]:
-    """Return phrases for the poor-mixing warning that describe slow links and slow workers, each with its remedy."""
-    cluster, graph, causes = environment.cluster_or_default, environment.undirected, []
+def _slow_parts(environment: Environment, protocol: Protocol, seed: int) -> list[str]:
+    """Describe slow links and slow workers, each with its remedy."""
+    cluster = environment.cluster_or_default
+    graph = environment.undirected
+    causes = []
     edges = graph.edges_in_use[:: 1 + len(graph.edges_in_use) // _MOST_EDGES]
     links = LinkTable.between(
         cluster.links, edges.ravel(), edges[:, ::-1].ravel(), environment.costs.message_bytes, seed

@@ -27,6 +27,7 @@ from decentral.jaxpr.kernel import shapes_like
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.protocol.stop import as_stop
+from decentral.pytrees import PyTree
 from decentral.results.record import Record
 from decentral.simulation.budgets import resolved_stop
 from decentral.simulation.environment import environment_of, with_gradient_time
@@ -114,8 +115,8 @@ class Setup:
     constants: str = "assumed"
     may_stream: bool = False
     size: Size | None = None
-    initial: Any = None
-    states: Any = None
+    initial: PyTree = None
+    states: PyTree = None
     executor: str = "batched"
     requested_executor: str = "auto"
     devices: Devices | int | None = None
@@ -131,31 +132,27 @@ class Setup:
 
     @property
     def trace(self) -> Trace:
-        """The events of the run as a ``Trace``, which holds all of them in memory.
-
-        Do not use this property for a run that generates its events part by part.
-        """
+        """The events, which must all be in memory."""
         assert isinstance(self.events, Trace)
         return self.events
 
     def checked_size(self, replicas: int | None = None, data_sets: int | None = None) -> Size:
-        """Check that the run fits into memory, and return its expected number of events and bytes.
+        """Check that the run fits into memory, and return its expected size.
 
-        The arguments are needed only to check a batch of similar runs that are computed together.
-
-        Args:
-            replicas: The total number of seeds in the batch. The default is the number of seeds of this run.
-            data_sets: The number of different problems in the batch. The default is the number in this run.
-
-        Raises:
-            InvalidInput: The run does not fit into memory.
+        For a batch of similar runs, the arguments give its numbers of seeds and different problems.
         """
         return check_memory(
-            self.protocol, self.stop, self.record, self.environments[0], replicas=replicas or len(self.seeds),
-            may_stream=self.may_stream, problem=self.problems[0], algorithm=self.algorithms[0],
+            self.protocol,
+            self.stop,
+            self.record,
+            self.environments[0],
+            replicas=replicas or len(self.seeds),
+            may_stream=self.may_stream,
+            problem=self.problems[0],
+            algorithm=self.algorithms[0],
             is_batched=self.executor == "batched",
             data_sets=data_sets or len(set(map(id, self.problems))),
-        )  # fmt: skip
+        )
 
 
 def make_setup(
@@ -175,21 +172,14 @@ def make_setup(
     may_stream: bool = False,
     **fields: Any,
 ) -> Setup:
-    """Build the :class:`Setup` that holds the checked inputs of one algorithm's run, without generating its events.
+    """Derive a run's rates and step sizes, and check its memory, without generating events.
 
-    This derives the gradient and communication rates, fills in unset step sizes, and checks that the run fits into memory.
-
-    Most arguments are described as fields of :class:`Setup`. Of the others, ``topologies`` has the communication graph of each
-    seed. ``data_sets`` is the number of data sets that the memory check assumes, and defaults to the number of different
-    problems.
-
-    Raises:
-        InvalidInput: The arguments do not fit together, or the run does not fit into memory.
+    ``problems`` and ``topologies`` have one item per seed. ``fields`` are further fields of :class:`Setup`.
     """
     check_choice("constants", constants, CONSTANTS)
     problems = [arranged_for(algorithm, problem, topologies[0]) for problem in problems]
-    requested, executor = executor, _executor(executor, problems, record, fields.get("devices"))
-    given_stop, stop = stop, resolved_stop(stop, problems, algorithm)
+    chosen_executor = _executor(executor, problems, record, fields.get("devices"))
+    protocol_stop = resolved_stop(stop, problems, algorithm)
     cluster = with_gradient_time(cluster, problems[0])
     if starts_differ(problems, fields.get("initial")):
         algorithm = for_unequal_starts(algorithm)
@@ -208,11 +198,24 @@ def make_setup(
             shared[key] = environment_of(protocol, topology, algorithm, problem, cluster)
         environments.append(shared[key].for_seed(seed))
     setup = Setup(
-        name=name, seeds=tuple(seeds), problems=tuple(problems), environments=tuple(environments),
-        algorithms=resolve_all((algorithm,) * len(seeds), problems, environments), given=algorithm, record=record,
-        protocol=protocol, cluster=cluster, stop=stop, given_stop=given_stop, constants=constants, trace_name=name,
-        executor=executor, may_stream=may_stream and executor == "batched", requested_executor=requested, **fields,
-    )  # fmt: skip
+        name=name,
+        seeds=tuple(seeds),
+        problems=tuple(problems),
+        environments=tuple(environments),
+        algorithms=resolve_all((algorithm,) * len(seeds), problems, environments),
+        given=algorithm,
+        record=record,
+        protocol=protocol,
+        cluster=cluster,
+        stop=protocol_stop,
+        given_stop=stop,
+        constants=constants,
+        trace_name=name,
+        executor=chosen_executor,
+        may_stream=may_stream and chosen_executor == "batched",
+        requested_executor=executor,
+        **fields,
+    )
     check_rescalable(algorithm, protocol, environments[0])
     warn_of_separate_pipelines(protocol, environments[0])
     _warn_of_float64_on_gpu(problems[0])
@@ -237,32 +240,37 @@ def user_setup(
     check_unused: bool = True,
     **fields: Any,
 ) -> Setup:
-    """Check the arguments of :func:`decentral.simulate`, and collect them in a :class:`Setup` that has no events yet.
-
-    If ``check_unused`` is true, settings that have no effect cause a warning. ``fields`` are further fields of :class:`Setup`.
-
-    Raises:
-        InvalidInput: An argument has the wrong type, the arguments do not fit together, or the run does not fit into memory.
-    """
+    """Convert and check the arguments of :func:`decentral.simulate`."""
     name = name or method_name(algorithm) or ""
     algorithm = as_algorithm(algorithm)
-    stop, record, devices, chosen = as_stop(stop), as_record(record), as_devices(devices), check_seeds(seeds)
-    given_problems = each("problem", problem, len(chosen))
-    given_topologies = each("topology", topology, len(chosen))
+    stop = as_stop(stop)
+    record = as_record(record)
+    devices = as_devices(devices)
+    seed_list = check_seeds(seeds)
+    given_problems = one_per_seed("problem", problem, len(seed_list))
+    given_topologies = one_per_seed("topology", topology, len(seed_list))
     build_topology = partial(as_topology, n=workers_of(given_problems[0]))
-    topologies = per_seed(build_topology, given_topologies, chosen, ALL_TOPOLOGIES)
+    topologies = per_seed(build_topology, given_topologies, seed_list, ALL_TOPOLOGIES)
     n_workers = topologies[0].n
-    problems = per_seed(partial(as_problem, n=n_workers), given_problems, chosen, ALL_PROBLEMS)
+    problems = per_seed(partial(as_problem, n=n_workers), given_problems, seed_list, ALL_PROBLEMS)
     cluster = as_cluster(cluster, n_workers, graph_used=uses_cluster_graph(topology))
     protocol = protocol_for(algorithm, n_workers, cluster, protocol)
     setup = make_setup(
-        name or type(algorithm).__name__.lower(), problems, topologies, algorithm, protocol, cluster=cluster, stop=stop,
-        record=record, devices=devices, seeds=chosen, **fields,
-    )  # fmt: skip
+        name or type(algorithm).__name__.lower(),
+        problems,
+        topologies,
+        algorithm,
+        protocol,
+        cluster=cluster,
+        stop=stop,
+        record=record,
+        devices=devices,
+        seeds=seed_list,
+        **fields,
+    )
     if check_unused:
-        warn_of_unused(
-            [({"cluster": cluster, "protocol": protocol, "algorithm": algorithm}, setup.environments[0])]
-        )
+        components = {"cluster": cluster, "protocol": protocol, "algorithm": algorithm}
+        warn_of_unused([(components, setup.environments[0])])
     return setup
 
 
@@ -277,41 +285,43 @@ def replay_setup(
     executor: str = "auto",
     **fields: Any,
 ) -> Setup:
-    """Check the arguments of :func:`decentral.replay`, and collect them in a :class:`Setup` with the events of ``trace``.
-
-    ``fields`` are further fields of :class:`Setup`.
-
-    Raises:
-        InvalidInput: The numbers of workers or seeds differ from those of the trace, or an unset step size cannot be derived.
-    """
+    """Convert and check the arguments of :func:`decentral.replay`."""
     replicas = len(trace.replicas)
     if isinstance(environment, Topology):
         environment = Environment(environment).with_time_unit(trace.replicas[0].unit_s or 1.0)
-    environments, problems = each("environment", environment, replicas), each("problem", problem, replicas)
+    environments = one_per_seed("environment", environment, replicas)
+    problems = one_per_seed("problem", problem, replicas)
     check_workers(problems, trace)
-    given = tuple(map(as_algorithm, each("algorithm", algorithm, replicas)))
-    problems = tuple(arranged_for_trace(given[0], problem, trace) for problem in problems)
+    unresolved = tuple(map(as_algorithm, one_per_seed("algorithm", algorithm, replicas)))
+    problems = tuple(arranged_for_trace(unresolved[0], problem, trace) for problem in problems)
     if starts_differ(problems, fields.get("initial")):
-        given = tuple(map(for_unequal_starts, given))
-    algorithms = resolve_all(given, problems, environments)
+        unresolved = tuple(map(for_unequal_starts, unresolved))
+    algorithms = resolve_all(unresolved, problems, environments)
     name = name or type(algorithms[0]).__name__.lower()
     record = as_record(record)
-    executor = (
-        "batched"
-        if isinstance(trace, Stream)
-        else _executor(executor, problems, record, fields.get("devices"))
-    )
+    if isinstance(trace, Stream):
+        executor = "batched"
+    else:
+        executor = _executor(executor, problems, record, fields.get("devices"))
     return Setup(
-        name=name, seeds=tuple(replica.seed or 0 for replica in trace.replicas), problems=problems, environments=environments,
-        algorithms=algorithms, given=given[0], record=record, events=trace, trace_name=name, executor=executor, **fields,
-    )  # fmt: skip
+        name=name,
+        seeds=tuple(replica.seed or 0 for replica in trace.replicas),
+        problems=problems,
+        environments=environments,
+        algorithms=algorithms,
+        given=unresolved[0],
+        record=record,
+        events=trace,
+        trace_name=name,
+        executor=executor,
+        **fields,
+    )
 
 
-def _executor(requested: str, problems: Sequence[Problem], record: Record, devices: Any) -> str:
-    """Return the executor to use, ``"batched"`` or ``"sequential"``, after checking that the problems can run together.
-
-    The problems of all seeds must be compatible with each other and with the recording options.
-    """
+def _executor(
+    requested: str, problems: Sequence[Problem], record: Record, devices: Devices | Table | int | None
+) -> str:
+    """Check that the problems can run together, and return the name of their executor."""
     _check_compatible(problems)
     if record.gradient_norm and not problems[0].has_full_gradient:
         message = (
@@ -324,28 +334,30 @@ def _executor(requested: str, problems: Sequence[Problem], record: Record, devic
 
 
 def _check_compatible(problems: Sequence[Problem]) -> None:
-    """Raise an error if the problems of the seeds differ in a setting that all seeds of a run must share.
+    """Check that the problems of all seeds have the same weighting, model state and shapes."""
+    distinct = {id(problem): problem for problem in problems}
+    if len(distinct) == 1:
+        return
+    for first, second in itertools.pairwise(map(_shared_settings, distinct.values())):
+        for name in first:
+            if first[name] != second.get(name):
+                reason = (
+                    f"The problems of the seeds differ in their {name}, which must be the same within a run."
+                )
+                raise Conflict("problem", f"{reason} Simulate them in separate runs.")
 
-    These settings are the weighting of the workers, the treatment of the model state, and the shapes of a model's arrays.
-    """
 
-    def settings(problem: Problem) -> dict[str, Any]:
-        found = {"weights": problem.weights, "model_state": problem.model_state}
-        if problem.model is not None:
-            params = jax.eval_shape(problem.initial, jax.random.key(0))
-            arrays = {"parameters": params, "state": problem.model.initial_state()}
-            found |= {"local arrays": problem.local_arrays} | shapes_like(arrays)
-        return found
-
-    distinct = list({id(problem): problem for problem in problems}.values())
-    for one, other in itertools.pairwise(map(settings, distinct) if len(distinct) > 1 else ()):
-        if differing := [name for name in one if one[name] != other.get(name)]:
-            reason = f"The problems of the seeds differ in their {differing[0]}, which must be the same within a run."
-            raise Conflict("problem", f"{reason} Simulate them in separate runs.")
+def _shared_settings(problem: Problem) -> dict[str, object]:
+    settings: dict[str, object] = {"weights": problem.weights, "model_state": problem.model_state}
+    if problem.model is not None:
+        settings["local arrays"] = problem.local_arrays
+        settings["parameters"] = shapes_like(jax.eval_shape(problem.initial, jax.random.key(0)))
+        settings["state"] = shapes_like(problem.model.initial_state())
+    return settings
 
 
 def check_workers(problems: Sequence[Problem], trace: Trace | Stream) -> None:
-    """Raise :class:`InvalidInput` if a problem is split over another number of workers than the trace has."""
+    """Check that every problem has as many workers as the trace."""
     for problem in problems:
         if problem.n_workers != trace.n_workers:
             message = (
@@ -368,13 +380,14 @@ def _warn_of_float64_on_gpu(problem: Problem) -> None:
 def _warn_of_unknown_rates(
     name: str, algorithm: Algorithm, protocol: Protocol, problem: Problem, environment: Environment
 ) -> None:
-    """Warn if default step sizes need the exchange rates of the edges, but the protocol does not declare them."""
+    """Warn if default step sizes need edge rates that the protocol does not declare."""
     graph = environment.topology
     if environment.rates_are_known or not isinstance(graph, Topology) or graph.n == 1:
         return
     slower = dataclasses.replace(environment, topology=graph.with_total_rate(graph.total_rate / 100))
-    assumed, other = (jax.tree.leaves(algorithm.resolve(problem, rates)) for rates in (environment, slower))
-    if not all(map(np.array_equal, assumed, other)):
+    step_sizes = jax.tree.leaves(algorithm.resolve(problem, environment))
+    slower_step_sizes = jax.tree.leaves(algorithm.resolve(problem, slower))
+    if not all(map(np.array_equal, step_sizes, slower_step_sizes)):
         warnings.warn(
             f"{name}: its default step sizes depend on how often each edge is used, which {type(protocol).__name__} does not "
             "declare, so the run may diverge. Set them explicitly (the learning rate, and for A2CiD2 also eta and "
@@ -384,28 +397,21 @@ def _warn_of_unknown_rates(
 
 
 def check_seeds(seeds: int | Sequence[int]) -> list[int]:
-    """Return the list of seeds, given either their number or the seeds themselves.
-
-    Raises:
-        InvalidInput: There is no seed, a seed is repeated, or a seed is not an integer from 0 to 2**31 - 1.
-    """
+    """Return the list of seeds, given either their number or the seeds themselves."""
     if not isinstance(seeds, Sequence | np.ndarray):
         return list(range(check_integer("seeds", seeds)))
     if not len(seeds):
         raise InvalidInput("seeds", seeds, "at least one seed")
-    chosen = [check_integer("seeds", seed, 0) for seed in seeds]
-    if len(set(chosen)) != len(chosen):
+    seed_list = [check_integer("seeds", seed, 0) for seed in seeds]
+    if len(set(seed_list)) != len(seed_list):
         raise InvalidInput(
-            "seeds", chosen, "distinct seeds", "A repeated seed would only repeat the same run."
+            "seeds", seed_list, "distinct seeds", "A repeated seed would only repeat the same run."
         )
-    return chosen
+    return seed_list
 
 
-def each(name: str, value: Any, count: int) -> tuple:
-    """Return a tuple with one value for each of ``count`` seeds, given either a single value or a list of that length.
-
-    If the list has another length, the error refers to the value as ``name``.
-    """
+def one_per_seed(name: str, value: Any, count: int) -> tuple:
+    """Repeat a single value ``count`` times, or check that a list has that length."""
     if not isinstance(value, list | tuple) or hasattr(value, "_fields"):
         return (value,) * count
     if len(value) != count:

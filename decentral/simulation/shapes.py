@@ -21,6 +21,7 @@ from decentral.executor.memory import size_of
 from decentral.model.pipeline import StagePass, for_problem, read_batches, stage_banks
 from decentral.model.state import ModelStateRule, WithModelState, with_start
 from decentral.problem import Problem
+from decentral.pytrees import PyTree
 
 
 class Shapes(NamedTuple):
@@ -39,22 +40,18 @@ class Shapes(NamedTuple):
         reply: The server's reply to a message.
     """
 
-    params: Any
-    point: Any
-    model: Any
-    state: Any
-    recovery: Any
-    message: Any
-    server: Any = None
-    reply: Any = None
+    params: PyTree
+    point: PyTree
+    model: PyTree
+    state: PyTree
+    recovery: PyTree
+    message: PyTree
+    server: PyTree = None
+    reply: PyTree = None
 
 
 def model_state_rule(problem: Problem, servers: int = 1) -> ModelStateRule | None:
-    """Return the rule for sending and averaging a model's non-trainable state, such as BatchNorm statistics.
-
-    Only a ``ModelProblem`` has such a state, so the result is None for other problems. ``servers`` is the number of servers in
-    the run.
-    """
+    """Return the rule for a model's non-trainable state, or None if the problem has no model."""
     if problem.model is None:
         return None
     # In a hierarchy, the smaller of the two levels' numbers of senders keeps either level from lagging behind.
@@ -64,11 +61,7 @@ def model_state_rule(problem: Problem, servers: int = 1) -> ModelStateRule | Non
 
 
 def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
-    """Raise :class:`InvalidInput` if the problem is a ``ModelProblem`` that the algorithm cannot train.
-
-    A ``ModelProblem`` provides only mini-batch gradients. That is not enough for algorithms that need the convex
-    conjugate of the objective.
-    """
+    """Reject an algorithm that needs more of a model than its mini-batch gradients."""
     if problem.model is None:
         return
     name = name_in_messages(algorithm)
@@ -80,7 +73,7 @@ def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
         raise Conflict("algorithm", message, name)
 
 
-def _check_trains_local_parameters(algorithm: Algorithm, params: Any, key: Any) -> None:
+def _check_trains_local_parameters(algorithm: Algorithm, params: PyTree, key: Any) -> None:
     """Raise :class:`InvalidInput` unless every worker has its own model, and an optimizer for its local parameters."""
 
     def check(params, key):
@@ -100,67 +93,66 @@ def _check_trains_local_parameters(algorithm: Algorithm, params: Any, key: Any) 
 
 
 def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
-    """Return the shapes of an algorithm's states and messages on a problem. All step sizes of the algorithm must be set."""
-    key, kind, rule = jax.eval_shape(lambda: jax.random.key(0)), type(algorithm), model_state_rule(problem)
-    point = model = params = jax.eval_shape(problem.initial, key)
-    own: Any = algorithm
-    if rule is not None:
+    """Return the shapes of a resolved algorithm's states and messages on a problem."""
+    key = jax.eval_shape(lambda: jax.random.key(0))
+    rule = model_state_rule(problem)
+    params = jax.eval_shape(problem.initial, key)
+    executed: Any = algorithm
+    if rule is None:
+        state = jax.eval_shape(algorithm.init, params, key)
+        point = model = params
+        downloaded = algorithm.recovery_state(state)
+    else:
         if rule.local_parameters is not None or (rule.local_state and problem.workers_per_model > 1):
             _check_trains_local_parameters(algorithm, params, key)
-        own = WithModelState(for_problem(algorithm, problem), rule, problem.model.initial_state())  # type: ignore[attr-defined]
-    state = jax.eval_shape(own.init, params, key)
-    if rule is not None:
-        point, model = (
-            jax.eval_shape(own.query_point, state),
-            (own.shared(params), own.sent_state(state.model_state)),
-        )
+        assert problem.model is not None
+        executed = WithModelState(for_problem(algorithm, problem), rule, problem.model.initial_state())
+        state = jax.eval_shape(executed.init, params, key)
+        point = jax.eval_shape(executed.query_point, state)
+        model = executed.shared(params), executed.sent_state(state.model_state)
         downloaded = algorithm.recovery_state(state.algorithm), state.model_state
-    else:
-        downloaded = algorithm.recovery_state(state)
     # Step counters are left out, so that methods which store the same vectors download the same bytes.
     recovery = [
         leaf for leaf in jax.tree.leaves(downloaded) if leaf.ndim or jnp.issubdtype(leaf.dtype, jnp.inexact)
     ]
+    shapes = Shapes(params, point, model, state, recovery, message=None)
+    if type(algorithm).message is Algorithm.message:
+        return shapes
 
-    def message(state, key, shards):
-        def oracle(params, key, count):
-            # A model's gradient has the shapes of the query point, and JAX may be unable to trace it.
-            if rule is not None:
-                return params
-            return problem.oracle(algorithm.oracle)(params, shards, jnp.zeros((), jnp.int32), key, count)
+    message = jax.eval_shape(partial(_first_message, problem, executed), state, key, problem.shards)
+    if rule is not None and message.payload is None:  # The wrapped algorithm has a single global model.
+        message = None
+    if isinstance(algorithm, ServerAlgorithm):
+        server = jax.eval_shape(executed.init_server, params, key)
+        reply = jax.eval_shape(partial(_first_reply, executed), server, message, key)
+        return shapes._replace(message=message, server=server, reply=reply)
+    if hasattr(algorithm, "serve"):
+        name = type(algorithm).__name__
+        raise Conflict(
+            "algorithm",
+            f"{name} defines serve, so it must derive from decentral.algorithm.ServerAlgorithm.",
+            name,
+        )
+    return shapes._replace(message=message)
 
-        actor = Actor(state, jnp.zeros((), problem.dtype), jnp.zeros((), jnp.uint32), own, oracle, key)
-        return own.message(state, Local(actor), key)[0]
 
-    if kind.message is Algorithm.message:
-        return Shapes(params, point, model, state, recovery, None)
-    sent = jax.eval_shape(message, state, key, problem.shards)
-    if rule is not None and sent.payload is None:  # The wrapped algorithm has a single global model.
-        sent = None
-    if not isinstance(algorithm, ServerAlgorithm):
-        if hasattr(algorithm, "serve"):
-            raise Conflict(
-                "algorithm",
-                f"{kind.__name__} defines serve, so it must derive from decentral.algorithm.ServerAlgorithm.",
-                kind.__name__,
-            )
-        return Shapes(params, point, model, state, recovery, sent)
-    server = jax.eval_shape(own.init_server, params, key)
+def _first_message(problem: Problem, algorithm: Any, state: PyTree, key: jax.Array, shards: PyTree) -> PyTree:
+    def oracle(params, key, count):
+        # A model's gradient has the shapes of the query point, and JAX may be unable to trace it.
+        if problem.model is not None:
+            return params
+        return problem.oracle(algorithm.oracle)(params, shards, jnp.zeros((), jnp.int32), key, count)
 
-    def reply(server, sent, key):
-        return own.serve(server, own.decode(sent), key)[1]
+    actor = Actor(state, jnp.zeros((), problem.dtype), jnp.zeros((), jnp.uint32), algorithm, oracle, key)
+    return algorithm.message(state, Local(actor), key)[0]
 
-    return Shapes(
-        params, point, model, state, recovery, sent, server, jax.eval_shape(reply, server, sent, key)
-    )
+
+def _first_reply(algorithm: Any, server: PyTree, message: PyTree, key: jax.Array) -> PyTree:
+    return algorithm.serve(server, algorithm.decode(message), key)[1]
 
 
 def wire_bytes(shapes: Shapes, size: Callable[[Any], float]) -> dict[str, Any]:
-    """Return the sizes in bytes of a worker's message, a server's reply, a whole model and a downloaded state.
-
-    The keys of the result are the corresponding fields of ``StepCosts``. ``size`` is a function that returns the
-    bytes of a pytree of shapes.
-    """
+    """Return the fields of ``StepCosts`` for sent bytes, as measured by ``size(shapes)``."""
     message = shapes.model if shapes.message is None else shapes.message
     return {
         "message_bytes": size(message),
@@ -172,52 +164,43 @@ def wire_bytes(shapes: Shapes, size: Callable[[Any], float]) -> dict[str, Any]:
 
 _SIDE = 4096
 _LARGE: Any = SimpleNamespace(
-    initial=lambda key: jnp.zeros((_SIDE, _SIDE), jnp.float32), oracle=lambda kind: lambda params, *_: params,
-    dtype=jnp.float32, shards=None, model=None,
-)  # fmt: skip
+    initial=lambda key: jnp.zeros((_SIDE, _SIDE), jnp.float32),
+    oracle=lambda kind: lambda params, *_: params,
+    dtype=jnp.float32,
+    shards=None,
+    model=None,
+)
 """A stand-in for a problem with a large model. Only its shapes are ever evaluated."""
 
 
 def state_vectors(algorithm: Algorithm) -> float:
-    """Return how many parameter-sized vectors an algorithm stores on one worker.
-
-    The number is computed for a large model, so that counters and other scalars are negligible. All step sizes must be set.
-    """
+    """Return how many copies of a large model a resolved algorithm stores on one worker."""
     return round(size_of(shapes_of(_LARGE, algorithm).state) / (4 * _SIDE**2), 3)
 
 
 def bytes_per_parameter(algorithm: Algorithm, bits: float) -> dict[str, float]:
-    """Return how many bytes per model parameter an algorithm sends, if a float takes ``bits`` bits.
+    """Return :func:`wire_bytes` per parameter of a large model, with floats of ``bits`` bits."""
 
-    The result has the keys of :func:`wire_bytes`.
-    The values are computed for a large model, so that overhead of a fixed size is negligible.
-    """
+    def value_bytes(leaf: jax.ShapeDtypeStruct) -> float:
+        return bits / 8 if jnp.issubdtype(leaf.dtype, jnp.floating) else leaf.dtype.itemsize
 
-    def size(tree: Any) -> float:
-        leaves = jax.tree.leaves(tree)
-        each = [
-            bits / 8 if jnp.issubdtype(leaf.dtype, jnp.floating) else leaf.dtype.itemsize for leaf in leaves
-        ]
-        return sum(leaf.size * own for leaf, own in zip(leaves, each, strict=True)) / _SIDE**2
+    def size(tree: PyTree) -> float:
+        return sum(leaf.size * value_bytes(leaf) for leaf in jax.tree.leaves(tree)) / _SIDE**2
 
     return wire_bytes(shapes_of(_LARGE, algorithm), size)
 
 
 def flows(problem: Problem, algorithm: Algorithm) -> bool:
-    """Return whether an algorithm's state changes continuously between events, that is, whether its ``flow`` does anything.
-
-    All step sizes of the algorithm must be set.
-    """
-    state, dt = shapes_of(problem, algorithm).state, jax.ShapeDtypeStruct((), problem.dtype)
-    state = state.algorithm if problem.model is not None else state
+    """Return whether a resolved algorithm's state changes between events."""
+    state = shapes_of(problem, algorithm).state
+    dt = jax.ShapeDtypeStruct((), problem.dtype)
+    if problem.model is not None:
+        state = state.algorithm
     return bool(jax.make_jaxpr(algorithm.flow)(state, dt).eqns)
 
 
 def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[str, Any]:
-    """Return a dictionary with the array shapes of each kind of state and buffer that a run may store.
-
-    For example, the key ``"worker"`` gives the shapes of one worker's state, and ``"message"`` those of one message in flight.
-    """
+    """Return the shapes of one element of each bank, such as ``"worker"`` or ``"message"``."""
     elements = {
         "worker": shapes.state,
         "server": shapes.state if shapes.server is None else shapes.server,
@@ -233,7 +216,7 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
     return elements
 
 
-def _pipeline_elements(problem: Any, algorithm: Any, state: Any) -> dict[str, Any]:
+def _pipeline_elements(problem: Any, algorithm: Any, state: PyTree) -> dict[str, Any]:
     """Trace one batch through a pipeline, and return an example of each kind of state and buffer."""
     banks = stage_banks(problem.stages, state)
     elements = jax.tree.map(lambda leaf: leaf[0], banks)
@@ -242,12 +225,16 @@ def _pipeline_elements(problem: Any, algorithm: Any, state: Any) -> dict[str, An
     read = partial(read_batches, [problem], None, 0)
 
     def actor(kind: str) -> Actor:
-        own = elements[f"stage:{kind}"]
+        stage_state = elements[f"stage:{kind}"]
         wrapped = WithModelState(for_problem(algorithm, problem, kind), model_state_rule(problem), None)  # type: ignore[arg-type]
-        elements[f"message:{kind}"] = wrapped.eval_params(own), wrapped.sent_state(own.model_state)
-        stage = StagePass(problem, kind, 0, own, read, key, count, key)
-        return Actor(own, count, count, wrapped, problem.gradient, key, stage=stage)
+        elements[f"message:{kind}"] = (
+            wrapped.eval_params(stage_state),
+            wrapped.sent_state(stage_state.model_state),
+        )
+        stage = StagePass(problem, kind, 0, stage_state, read, key, count, key)
+        return Actor(stage_state, count, count, wrapped, problem.gradient, key, stage=stage)
 
+    # A token is an activation, and a cotoken is its gradient. Instructions return their buffers last.
     *hidden, last = problem.stages.shapes
     actors = {kind: actor(kind) for kind in dict.fromkeys(problem.stages.kinds)}
     for kind, takes, gives in dict.fromkeys(hidden):
@@ -262,14 +249,13 @@ def _pipeline_elements(problem: Any, algorithm: Any, state: Any) -> dict[str, An
     for kind, takes, gives in reversed(hidden[1:]):
         if f"cotoken:{takes}" not in elements:
             received = (elements[f"cotoken:{gives}"], elements[f"stash:{kind}"])
-            elements[f"cotoken:{takes}"] = instructions.backward(actors[kind], actors[kind], *received, None)[
-                -1
-            ]
+            results = instructions.backward(actors[kind], actors[kind], *received, None)
+            elements[f"cotoken:{takes}"] = results[-1]
     return elements
 
 
 def activation_bytes(problem: Problem, elements: dict[str, Any]) -> tuple[tuple[int, int], ...]:
-    """Return the sizes in bytes of the activations and activation gradients that adjacent pipeline stages send each other."""
+    """Return the bytes that each pair of adjacent stages sends forward and backward."""
     shapes = [shape.gives for shape in problem.stages.shapes if shape.gives]
     return tuple(
         (size_of(elements[f"token:{name}"]), size_of(elements.get(f"cotoken:{name}"))) for name in shapes

@@ -33,12 +33,9 @@ RECORDS = {"uniform": Record}
 
 
 def as_cluster(value: Any, n: int | None = None, *, graph_used: bool = False) -> Cluster | None:
-    """Convert the argument ``cluster`` of a run to a ``Cluster`` object, or return None if it is None.
+    """Convert the name, path or table of a cluster file, for a run with ``n`` workers.
 
-    Args:
-        value: A ``Cluster``, the name or the path of a cluster file, or a dictionary with the contents of such a file.
-        n: The number of workers of the run.
-        graph_used: Whether the run takes its topology from the graph that the cluster file defines.
+    ``graph_used`` is true if the run takes its topology from that file.
     """
     if value is None or isinstance(value, Cluster):
         return value
@@ -79,7 +76,7 @@ def _with_settings(protocol: Any, settings: Table, algorithm: Algorithm) -> Prot
 
 
 def as_record(value: Any) -> Record:
-    """Convert a ``Record`` or a dictionary of its arguments to a ``Record``. None gives the default recording options."""
+    """Convert a table of recording options. None gives the defaults."""
     return made("record", {} if value is None else value, RECORDS, Record, "uniform")
 
 
@@ -93,9 +90,8 @@ def as_topology(value: Any, seed: int, n: int | None = None) -> Topology | Direc
     check_choice("topology.kind", kind, ALL_TOPOLOGIES)
     if arguments.setdefault("n", n) is None:
         raise Conflict("topology.n", f"The topology {kind!r} needs the number of workers. Set topology.n.")
-    return (named_directed if kind in DIRECTED else named_topology)(
-        kind, **_seeded(ALL_TOPOLOGIES[kind], arguments, seed)
-    )
+    build = named_directed if kind in DIRECTED else named_topology
+    return build(kind, **_seeded(ALL_TOPOLOGIES[kind], arguments, seed))
 
 
 def _from_graph(graph: Any) -> Topology | DirectedTopology:
@@ -131,10 +127,7 @@ def uses_cluster_graph(topology: Any) -> bool:
 
 
 def as_problem(value: Any, seed: int, n: int, name: str = "problem") -> Problem:
-    """Convert a problem object, or a dictionary such as ``{"kind": "quadratic", "d": 5}``, to a problem.
-
-    ``seed`` and the number of workers ``n`` are used unless the dictionary sets its own. ``name`` is the key in error messages.
-    """
+    """Convert a problem's table. ``seed`` and ``n`` apply unless it has its own."""
     if isinstance(value, Problem):
         return value
     kind, arguments = split_table(name, value, ALL_PROBLEMS)
@@ -153,35 +146,24 @@ def per_seed(
     seeds: Sequence[int],
     kinds: Mapping[str, Callable],
 ) -> tuple[Any, ...]:
-    """Build the topology or the problem of each seed, and return these objects as a tuple.
-
-    Seeds with the same description share one object, unless the object is random and must be drawn anew for each seed.
-
-    Args:
-        convert: A function ``convert(value, seed)`` that builds one object from its description.
-        values: The user's description of the object for each seed.
-        seeds: The seeds.
-        kinds: The available constructors by name. An object counts as random if its constructor has an argument ``seed``.
-    """
+    """Return ``convert(value, seed)`` for each seed, sharing the objects that are not random."""
     built: dict[tuple[int, int | None], Any] = {}
-    keys = [
-        (id(value), seed if takes_seed(value, kinds) else None)
-        for value, seed in zip(values, seeds, strict=True)
-    ]
-    for key, value, seed in zip(keys, values, seeds, strict=True):
+    of_seeds = []
+    for value, seed in zip(values, seeds, strict=True):
+        key = (id(value), seed if takes_seed(value, kinds) else None)
         if key not in built:
             built[key] = convert(value, seed)
-    return tuple(built[key] for key in keys)
+        of_seeds.append(built[key])
+    return tuple(of_seeds)
 
 
 def takes_seed(table: Any, kinds: Mapping[str, Callable]) -> bool:
-    """Return whether a topology or a problem is random, and must be drawn anew for each seed of the run.
-
-    ``table`` is a dictionary of its settings, or just the name of its constructor. ``kinds`` has the constructors by name. The
-    answer is True if the constructor has an argument ``seed`` and ``table`` does not set it.
-    """
-    table = {"kind": table} if isinstance(table, str) else table
-    build = kinds.get(str(table.get("kind"))) if isinstance(table, Mapping) else None
+    """Return whether a table leaves its constructor's argument ``seed`` to the run."""
+    if isinstance(table, str):
+        table = {"kind": table}
+    if not isinstance(table, Mapping):
+        return False
+    build = kinds.get(str(table.get("kind")))
     return build is not None and "seed" in inspect.signature(build).parameters and "seed" not in table
 
 

@@ -21,14 +21,10 @@ ONE_MODEL = {"server": "a single global model at a server", "stage": "the stages
 
 
 def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder: str, served: bool) -> Shapes:
-    """Check that an algorithm can run on a trace, and return the shapes of its states and messages.
-
-    Raises:
-        InvalidInput: The events were generated for another kind of algorithm or problem.
-    """
-    kind = name_in_messages(algorithm)
-    own = [op for op in trace.ops if op.name in program.occurs and op.is_of_workers]
-    sending = [op for op in own if op.messages or op.is_group]
+    """Check that an algorithm can run on a trace, and return the shapes of its states and messages."""
+    name = name_in_messages(algorithm)
+    worker_ops = [op for op in trace.ops if op.name in program.occurs and op.is_of_workers]
+    sending_ops = [op for op in worker_ops if op.messages or op.is_group]
 
     def reject(ops: Sequence[Op], conflict: str) -> None:
         names = ", ".join(op.name for op in ops)
@@ -38,8 +34,8 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
         )
         raise Conflict("trace", message, names)
 
-    if own and holder != "worker" and not served:
-        reject(own, f"that need one model per worker, but its other events need {ONE_MODEL[holder]}")
+    if worker_ops and holder != "worker" and not served:
+        reject(worker_ops, f"that need one model per worker, but its other events need {ONE_MODEL[holder]}")
     if holder == "stage":
         _check_pipeline(trace, program.problem, algorithm)
     if trace.persistent["server"] > 1 and program.active_groups():
@@ -50,32 +46,29 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
     shapes = shapes_of(program.problem, algorithm)
     if served and shapes.server is None:
         syncs = [op for op in trace.ops if op.pattern == SYNC.pattern]
-        reject(syncs, f"in which workers synchronize with a server, but {kind} has no server")
+        reject(syncs, f"in which workers synchronize with a server, but {name} has no server")
     if COLLECT.name in program.occurs and not isinstance(algorithm, QuorumAlgorithm):
         reject(
             [COLLECT],
-            f"in which a server waits for a quorum before it replies, but {kind} does not support that",
+            f"in which a server waits for a quorum before it replies, but {name} does not support that",
         )
-    if sending and shapes.message is None:
-        reject(sending, f"in which workers send messages, but {kind} defines no message")
+    if sending_ops and shapes.message is None:
+        reject(sending_ops, f"in which workers send messages, but {name} defines no message")
     return shapes
 
 
 def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> None:
-    """Check that the events of a pipeline-parallel run fit the algorithm and the stages of the problem.
-
-    An :class:`InvalidInput` is raised if the algorithm lacks the kind of backward pass that the events use, or if the events were
-    generated for other stages.
-    """
-    stages, own = problem.stages.shapes, type(algorithm)
+    """Check that the events of a pipeline-parallel run fit the algorithm and the stages of the problem."""
+    stages = problem.stages.shapes
+    name = type(algorithm).__name__
     broadcasts = broadcasts_errors(trace)
     if not isinstance(algorithm, StageAlgorithm) or algorithm.broadcasts_error != broadcasts:
         action, example = ("broadcasts the error", "DFA") if broadcasts else ("backpropagates", "PETRA")
         message = (
-            f"The events were generated for a pipeline that {action}, but {own.__name__} does not support this kind of backward "
+            f"The events were generated for a pipeline that {action}, but {name} does not support this kind of backward "
             f"pass. Use an algorithm that does, such as {example}."
         )
-        raise Conflict("algorithm", message, own.__name__)
+        raise Conflict("algorithm", message, name)
     sizes = {f"stage:{stage.kind}": 0 for stage in stages}
     for stage in stages:
         sizes[f"stage:{stage.kind}"] += trace.n_workers // len(stages)

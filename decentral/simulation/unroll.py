@@ -20,10 +20,12 @@ from jax import lax
 from decentral.errors import Conflict
 from decentral.executor.batched.executor import BatchedExecutor
 from decentral.executor.batched.rows import Banks, group_step, row_step, scan_rows
+from decentral.executor.batched.schedule import BatchPlan
 from decentral.executor.evaluation import held, measures, state_recorder, with_worker_metrics
 from decentral.executor.program import ExecutionContext
 from decentral.executor.targets import Targets
 from decentral.metrics import require_recorded
+from decentral.pytrees import PyTree
 from decentral.simulation.simulation import Simulation
 
 
@@ -38,7 +40,7 @@ class Moment(NamedTuple):
 
     banks: Banks
     keys: jax.Array
-    start: Any = None
+    start: PyTree = None
 
 
 class Chunk(NamedTuple):
@@ -58,8 +60,8 @@ class Chunk(NamedTuple):
         recorded: The workers that are evaluated individually, of shape ``(seeds, recorded workers)``.
     """
 
-    rows: Any
-    groups: Any
+    rows: PyTree
+    groups: PyTree
     elapsed: jax.Array
     members: jax.Array | None
     recorded: jax.Array
@@ -109,11 +111,11 @@ class Unroll:
         self.simulation = simulation
         self.algorithm = simulation.context.algorithm
         self.program = simulation.program
-        plan, events = self._executor.plan, simulation.events
+        plan = self._executor.plan
+        events = simulation.events
         # If several records follow the same event, the last of them ends the chunk.
-        ends = np.flatnonzero(
-            (np.diff(events, append=-1) != 0) & (events > 0) & (simulation.times_s.max(0) > 0)
-        )
+        is_last = np.diff(events, append=-1) != 0
+        ends = np.flatnonzero(is_last & (events > 0) & (simulation.times_s.max(0) > 0))
         if not ends.size:
             message = (
                 "The run records no metrics after its first event, so there is nothing to differentiate. Use Record(count=1) to "
@@ -124,7 +126,8 @@ class Unroll:
         elapsed = np.stack([simulation.elapsed_at(int(end)) for end in ends])
         frames, groups_of = _frames(plan, ends)
         # One extra row and one extra section serve as padding.
-        sections, dtype = len(plan.section_rows) - 1, simulation.dtype
+        sections = len(plan.section_rows) - 1
+        dtype = simulation.dtype
         rows = plan.rows(0, plan.n_rows, plan.n_rows + 1, dtype)
         groups = plan.group_rows(0, sections, sections + 1, dtype) if self.program.active_groups() else {}
         members = [self._executor.layout.among_models(simulation.members_after(events[end])) for end in ends]
@@ -138,17 +141,11 @@ class Unroll:
 
     @property
     def n_chunks(self) -> int:
-        """The number of chunks in the run. A chunk holds the events between two consecutive evaluations of the metrics."""
+        """The number of chunks."""
         return self.chunks.elapsed.shape[0]
 
     def start(self, algorithm: Any, key: jax.Array | None = None) -> Moment:
-        """Return the state of the run before its first event.
-
-        Args:
-            algorithm: ``self.algorithm``, or a copy of it with other values of the hyperparameters.
-            key: The JAX random key for drawing the mini-batches and the initial parameters. Initial parameters that the user has
-                given are kept. By default, the run's own seeds are used.
-        """
+        """Return the state before the first event. ``key`` replaces the run's own seeds."""
         simulation = self.simulation
         seeds = [replica.seed or 0 for replica in simulation.trace.replicas]
         if key is None:
@@ -162,10 +159,7 @@ class Unroll:
         return Moment(self._executor.banks_of(states), keys, states if resets else None)
 
     def advance(self, algorithm: Any, moment: Moment, chunk: Chunk) -> Moment:
-        """Execute the events up to the next evaluation of the metrics, and return the new state of the run.
-
-        ``chunk`` holds these events, and ``moment`` is the state before them.
-        """
+        """Execute one chunk."""
         context = self._context(algorithm, moment)
 
         def frame(banks, step):
@@ -189,34 +183,23 @@ class Unroll:
         return moment._replace(banks=banks)
 
     def models(self, algorithm: Any, moment: Moment, chunk: Chunk) -> Any:
-        """Return the parameters of all models at one evaluation of the metrics, stacked along a leading axis.
-
-        ``chunk`` holds the events that lead up to this evaluation, and ``moment`` is the state of the run after them. Pipelines
-        are not supported.
-        """
-        simulation, context = self.simulation, self._context(algorithm, moment)
+        """Return the stacked parameters at the end of a chunk. Pipelines are not supported."""
+        simulation = self.simulation
+        context = self._context(algorithm, moment)
         replicas = len(simulation.trace.replicas)
 
-        def one(state, elapsed, replica):
-            own = self.program.algorithm_of(context, replica)
-            return own.eval_params(own.flow(state, elapsed))
+        def params_of(state, elapsed, replica):
+            of_replica = self.program.algorithm_of(context, replica)
+            return of_replica.eval_params(of_replica.flow(state, elapsed))
 
         replica = jnp.repeat(jnp.arange(replicas), simulation.models)
         states = held(simulation.program, simulation.context, moment.banks, simulation.holder, len(replica))
-        return jax.vmap(one)(states, chunk.elapsed, replica)
+        return jax.vmap(params_of)(states, chunk.elapsed, replica)
 
     def values(self, algorithm: Any, moment: Moment, metric: str = "loss") -> jax.Array:
-        """Execute the whole run, and return the value of a metric at each evaluation, with shape ``(evaluations, seeds)``.
-
-        Args:
-            algorithm: ``self.algorithm``, or a copy of it with other values of the hyperparameters.
-            moment: The state of the run before its first event, as returned by :meth:`start`.
-            metric: The name of a recorded metric.
-
-        Raises:
-            InvalidInput: The metric is not recorded.
-        """
-        simulation, context = self.simulation, self._context(algorithm, moment)
+        """Execute the run from its start, and return a metric of shape ``(evaluations, seeds)``."""
+        simulation = self.simulation
+        context = self._context(algorithm, moment)
         if simulation.problems[0].evaluator is None:
             record = measures(
                 self.program, simulation.holder, simulation.per_problem, simulation.record.evaluate
@@ -230,11 +213,11 @@ class Unroll:
             metrics = record(banks, chunk.elapsed, context, targets)
             return metrics[require_recorded("metric", metric, metrics)]
 
-        def one(moment: Moment, chunk: Chunk) -> tuple[Moment, jax.Array]:
+        def run_chunk(moment: Moment, chunk: Chunk) -> tuple[Moment, jax.Array]:
             moment = self.advance(algorithm, moment, chunk)
             return moment, measured(moment.banks, chunk)
 
-        return lax.scan(one, moment, self.chunks)[1]
+        return lax.scan(run_chunk, moment, self.chunks)[1]
 
     def _model_metrics(
         self, banks: Banks, elapsed: jax.Array, context: ExecutionContext, targets: Targets
@@ -251,9 +234,11 @@ class Unroll:
         states = self._model_states(banks)
 
         def of_seed(problem: Any, seed: int) -> dict[str, jax.Array]:
-            own, state, members = jax.tree.map(lambda leaf: leaf[seed], (models, states, targets.members))
+            seed_models, state, members = jax.tree.map(
+                lambda leaf: leaf[seed], (models, states, targets.members)
+            )
             evaluate = problem.evaluator.traced_metrics
-            of_mean = evaluate(own.mean, _mean_state(state, members), problem.evaluated_splits())
+            of_mean = evaluate(seed_models.mean, _mean_state(state, members), problem.evaluated_splits())
             if not targets.recorded.size:
                 return of_mean
             if layout.holder == "worker":
@@ -262,9 +247,9 @@ class Unroll:
                 count = targets.recorded.shape[1]
                 state = jax.tree.map(lambda leaf: jnp.stack([leaf] * count), _mean_state(state, members))
             of_workers = evaluate(
-                own.recorded, state, problem.evaluated_splits(of_workers=True), is_stacked=True
+                seed_models.recorded, state, problem.evaluated_splits(of_workers=True), is_stacked=True
             )
-            return with_worker_metrics(of_mean, of_workers, own.is_up)
+            return with_worker_metrics(of_mean, of_workers, seed_models.is_up)
 
         of_seeds = [of_seed(problem, seed) for seed, problem in enumerate(layout.problems)]
         return metrics | jax.tree.map(lambda *values: jnp.stack(values), *of_seeds)
@@ -284,7 +269,7 @@ class Unroll:
         return self.simulation.context._replace(algorithm=algorithm, keys=moment.keys, start=moment.start)
 
 
-def _mean_state(states: Any, members: jax.Array | None) -> Any:
+def _mean_state(states: PyTree, members: jax.Array | None) -> Any:
     """Average the floating-point arrays of the members' non-trainable states, and take the others from the first."""
 
     def mean(leaf: jax.Array) -> jax.Array:
@@ -295,59 +280,42 @@ def _mean_state(states: Any, members: jax.Array | None) -> Any:
     return jax.tree.map(mean, states)
 
 
-def _frames(plan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Arrange a run's batches of independent events in a rectangular array, so that nested ``lax.scan`` loops can execute them.
+def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the rows and the sections of the chunks that end at the evaluations ``ends``.
 
-    The array has four axes, from the outermost loop to the innermost:
-
-    * ``chunks`` each end at an evaluation of the metrics.
-    * ``pieces`` are the units of gradient checkpointing.
-    * ``frames`` each execute a fixed number of batches, and then any collective operations, such as an all-reduce.
-    * ``batches`` are the batches of one frame.
-
-    Args:
-        plan: The ``BatchPlan`` that lists the batches and the collective operations.
-        ends: The index of the evaluation at the end of each chunk.
-
-    Returns:
-        Two int64 arrays of indices into ``plan``. In both, an index one past the end marks padding.
-
-        * The first selects the batch at each position, and has the shape ``(chunks, pieces, frames, batches)``.
-        * The second selects the entry of ``plan.group_event`` with the collective operations that end each frame. It has the
-          shape ``(chunks, pieces, frames)``.
+    The shapes are ``(chunks, pieces, frames, rows)`` and ``(chunks, pieces, frames)``, as in :class:`Chunk`. An index one
+    past the end marks padding.
     """
-    edges = [0, *plan.segment_sections[ends + 1].tolist()]
-    used, lengths = slice(0, edges[-1]), np.diff(plan.section_rows)
-    has_group = (plan.group_event >= 0).any(1) if plan.group_event.size else np.zeros(len(lengths), bool)
-    size = _frame_rows(lengths[used]) if has_group[used].any() else 1
+    chunk_starts = [0, *plan.segment_sections[ends + 1].tolist()]
+    chunks = list(itertools.pairwise(chunk_starts))
+    used = slice(0, chunk_starts[-1])
+    section_rows = np.diff(plan.section_rows)
+    has_group = np.any(plan.group_event >= 0, axis=1)
+    frame_rows = _frame_rows(section_rows[used]) if has_group[used].any() else 1
+
     # A section gets as many frames as its rows need, and its group operations go into the last of them.
-    parts = np.maximum(-(-lengths // size), has_group)
-    of_chunk = [int(parts[first:last].sum()) for first, last in itertools.pairwise(edges)]
-    longest = max(of_chunk)
-    pieces = -(-longest // max(1, math.isqrt(sum(of_chunk))))
-    piece = -(-longest // pieces)
-    rows = np.full((len(of_chunk), pieces * piece, size), plan.n_rows, np.int64)
-    sections = np.full(rows.shape[:2], len(lengths), np.int64)
-    for index, (first, last) in enumerate(itertools.pairwise(edges)):
-        at = 0
+    section_frames = np.maximum(-(-section_rows // frame_rows), has_group)
+    chunk_frames = [int(section_frames[first:last].sum()) for first, last in chunks]
+    checkpoint_interval = max(1, math.isqrt(sum(chunk_frames)))
+    pieces = math.ceil(max(chunk_frames) / checkpoint_interval)
+    piece_frames = math.ceil(max(chunk_frames) / pieces)
+
+    rows = np.full((len(chunks), pieces * piece_frames, frame_rows), plan.n_rows, np.int64)
+    sections = np.full(rows.shape[:2], len(section_rows), np.int64)
+    for chunk, (first, last) in enumerate(chunks):
+        frame = 0
         for section in range(first, last):
-            of_section = rows[index, at : at + parts[section]].reshape(-1)
-            of_section[: lengths[section]] = np.arange(*plan.section_rows[section : section + 2])
-            at += int(parts[section])
+            view = rows[chunk, frame : frame + section_frames[section]].reshape(-1)
+            view[: section_rows[section]] = np.arange(*plan.section_rows[section : section + 2])
+            frame += int(section_frames[section])
             if has_group[section]:
-                sections[index, at - 1] = section
-    shape = len(of_chunk), pieces, piece
-    return rows.reshape(*shape, size), sections.reshape(shape)
+                sections[chunk, frame - 1] = section
+    shape = len(chunks), pieces, piece_frames
+    return rows.reshape(*shape, frame_rows), sections.reshape(shape)
 
 
 def _frame_rows(lengths: np.ndarray) -> int:
-    """Choose the number of batches of events per ``lax.scan`` iteration that wastes the least work on padding.
-
-    Every iteration executes the same number of batches, followed by one collective operation such as an all-reduce. Unused places
-    are padded. A large number thus wastes batches, and a small number wastes collective operations.
-
-    ``lengths`` has the number of batches between each two consecutive collective operations of the run.
-    """
+    """Choose the rows per frame that waste the least on padding, given those of each section."""
     tried = np.unique(np.maximum(1, lengths))
     # A collective operation is assumed to take as long as one row (batch of events).
     cost = [int((np.maximum(1, -(-lengths // size)) * (size + 1)).sum()) for size in tried]

@@ -15,47 +15,53 @@ Components = Mapping[str, Any]
 
 
 def warn_of_unused(runs: Iterable[tuple[Components, Environment]]) -> None:
-    """Warn about every setting that the user changed but that has no effect in any of the given runs.
+    """Warn about every changed setting that has no effect in any of the runs.
 
-    The settings belong to the components of a run, such as its cluster, protocol and algorithm. Each component's attribute
-    ``needs`` lists the conditions under which its settings take effect.
-
-    Args:
-        runs: One pair ``(components, environment)`` per run. ``components`` is a dictionary of the run's components, with keys
-            such as ``"cluster"``. A component that several runs share must have the same key in all of them. ``environment``
-            holds the run's rates and communication requirements.
+    A component that several runs share must have the same key in all of them.
     """
-    seen: dict[str, list[str | None]] = {}
+    messages_by_key: dict[str, list[str | None]] = {}
     for components, environment in runs:
-        messages = [*getattr(components.get("cluster"), "warnings", ())]
-        if environment.worker_step is not None:
-            messages += environment.worker_step.warnings
-        job = environment.cluster_or_default.workload
-        if job is not None and job.failures is not None:
-            messages.append(
-                "cluster.failures is not used: only decentral cost counts restarts from checkpoints. To simulate "
-                "outages, set cluster.faults."
-            )
-        seen |= {message: [message] for message in messages}
-        inside = dict(pair for path, component in components.items() for pair in _inside(path, component))
-        settings = {
-            f"{path}.{field.name}": (getattr(component, field.name), field.default)
-            for path, component in inside.items()
-            for field in dataclasses.fields(component)
-        }
-        unused = {}
-        for path, component in inside.items():
-            for name, (reason, needed) in getattr(component, "needs", {}).items():
-                key = name if "." in name else f"{path}.{name}"
-                value, default = settings.get(key, (None, None))
-                if _differ(value, default) and not needed(component, environment):
-                    assignment = f" = {shown(value)}" if isinstance(value, str | int | float) else ""
-                    unused[key] = f"{key}{assignment} is not used: {reason}."
-        for key in settings:
-            seen.setdefault(key, []).append(unused.get(key))
-    for found in seen.values():
-        if all(found):
-            warnings.warn(str(found[0]), stacklevel=4)
+        for message in _cluster_warnings(components, environment):
+            messages_by_key[message] = [message]
+        for key, message in _setting_warnings(components, environment).items():
+            messages_by_key.setdefault(key, []).append(message)
+    for messages in messages_by_key.values():
+        if all(messages):
+            warnings.warn(str(messages[0]), stacklevel=4)
+
+
+def _cluster_warnings(components: Components, environment: Environment) -> list[str]:
+    messages = [*getattr(components.get("cluster"), "warnings", ())]
+    if environment.worker_step is not None:
+        messages += environment.worker_step.warnings
+    job = environment.cluster_or_default.workload
+    if job is not None and job.failures is not None:
+        messages.append(
+            "cluster.failures is not used: only decentral cost counts restarts from checkpoints. To simulate "
+            "outages, set cluster.faults."
+        )
+    return messages
+
+
+def _setting_warnings(components: Components, environment: Environment) -> dict[str, str | None]:
+    """Return a warning or None for each setting, by the conditions in its component's ``needs``."""
+    nested = {}
+    for path, component in components.items():
+        nested.update(_inside(path, component))
+    settings = {
+        f"{path}.{field.name}": (getattr(component, field.name), field.default)
+        for path, component in nested.items()
+        for field in dataclasses.fields(component)
+    }
+    messages: dict[str, str | None] = dict.fromkeys(settings)
+    for path, component in nested.items():
+        for name, (reason, is_used) in getattr(component, "needs", {}).items():
+            key = name if "." in name else f"{path}.{name}"
+            value, default = settings.get(key, (None, None))
+            if _differ(value, default) and not is_used(component, environment):
+                assignment = f" = {shown(value)}" if isinstance(value, str | int | float) else ""
+                messages[key] = f"{key}{assignment} is not used: {reason}."
+    return messages
 
 
 def _differ(value: Any, default: Any) -> bool:

@@ -24,6 +24,7 @@ from decentral.executor.program import Program
 from decentral.jaxpr.kernel import Kernel
 from decentral.problem import Problem
 from decentral.protocol import Environment, Mailbox, Protocol
+from decentral.pytrees import PyTree
 from decentral.simulation.weights import worker_weights
 from decentral.trace.ops import AVERAGE, PUSH
 from decentral.trace.trace import Trace
@@ -182,5 +183,5 @@ def _small_params(problem: Problem) -> Any:
     return jax.tree.map(lambda leaf: np.zeros([min(size, 2) for size in leaf.shape], leaf.dtype), shapes)
 
 
-def _are_close(first: Any, second: Any) -> bool:
+def _are_close(first: PyTree, second: PyTree) -> bool:
     return jax.tree.all(jax.tree.map(lambda a, b: np.allclose(a, b, rtol=1e-2, atol=0), first, second))

@@ -42,6 +42,7 @@ from decentral.executor.start import checked_states
 from decentral.jaxpr.kernel import shapes_like
 from decentral.model.pipeline import for_problem, stage_banks
 from decentral.model.state import WithModelState
+from decentral.pytrees import PyTree
 from decentral.results.model import FinalModels, average
 from decentral.trace.ops import RESET
 from decentral.trace.stream import Stream, Window
@@ -83,59 +84,65 @@ class BatchedExecutor(Executor):
             evaluator.share_code_of(evaluators[0])
 
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:  # noqa: D102
-        layout, stream, earlier = self.layout, self._stream, self._earlier_shapes()
         if is_first:
-            # An extended run batches its events as an uninterrupted one does, because the widths affect the rounding.
-            horizons_s = np.array([replica.horizon_s for replica in layout.trace.replicas])
-            marks = layout.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
-            barriers = marks.before(layout.trace if stream is None else stream.sample, 0)
-            self._widths = self._carry = None
-            if stream is not None:
-                self._widths = choose_widths(stream.sample, self._event_bytes(), barriers, stream.counts)
-                self._carry = Carry.start(stream.sample, stream.slots, stream.group_entries)
-            elif earlier is not None and earlier.widths:
-                self._widths = earlier.widths
-            elif not np.array_equal(barriers, events):
-                self._widths = choose_widths(trace, self._event_bytes(), barriers)
-        self.plan = plan = make_plan(
-            trace,
-            window.barriers,
-            self._widths,
-            self._event_bytes(),
-            layout.unit_s,
-            self._carry,
+            self._widths = self._fixed_widths(trace, events)
+            self._carry = None
+            if self._stream is not None:
+                self._carry = Carry.start(self._stream.sample, self._stream.slots, self._stream.group_entries)
+        self.plan = make_plan(
+            trace, window.barriers, self._widths, self._event_bytes(), self.layout.unit_s, self._carry
         )
         if is_first:
             self.capacity, self.group_capacity = self._capacities(events)
-            if earlier is not None:
-                self.capacity, self.group_capacity = earlier.capacities or self._capacities(events)
-                had = dict(earlier.slots)
-                slots = {
-                    bank: had[bank] if size <= had.get(bank, -1) else max(2 * size, trace.total_workers)
-                    for bank, size in plan.slots.items()
-                }
-                self.plan = plan = dataclasses.replace(plan, slots=slots)
-            self.slots = {bank: size for bank, size in plan.slots.items() if bank in layout.used}
-        segments = plan.segment_sections.tolist()
-        return cut_into_pieces(window, plan.section_rows, segments, self.capacity, self.group_capacity)
+            self._adopt_earlier_sizes()
+            self.slots = {bank: size for bank, size in self.plan.slots.items() if bank in self.layout.used}
+        segments = self.plan.segment_sections.tolist()
+        return cut_into_pieces(window, self.plan.section_rows, segments, self.capacity, self.group_capacity)
+
+    def _fixed_widths(self, trace: Trace, events: np.ndarray) -> tuple[int, ...] | None:
+        """Return the widths that the rows must have, or None if the plan may choose them."""
+        layout = self.layout
+        # An extended run batches its events as an uninterrupted one does, because the widths affect the rounding.
+        horizons_s = np.array([replica.horizon_s for replica in layout.trace.replicas])
+        marks = layout.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
+        if self._stream is not None:
+            sample = self._stream.sample
+            return choose_widths(sample, self._event_bytes(), marks.before(sample, 0), self._stream.counts)
+        earlier = self._earlier_shapes()
+        if earlier is not None and earlier.widths:
+            return earlier.widths
+        barriers = marks.before(layout.trace, 0)
+        if np.array_equal(barriers, events):
+            return None
+        return choose_widths(trace, self._event_bytes(), barriers)
+
+    def _adopt_earlier_sizes(self) -> None:
+        """Take an earlier run's capacities and slots. If those are too few, leave room for later runs."""
+        earlier = self._earlier_shapes()
+        if earlier is None:
+            return
+        if earlier.capacities:
+            self.capacity, self.group_capacity = earlier.capacities
+        earlier_slots = dict(earlier.slots)
+        slots = {}
+        for bank, size in self.plan.slots.items():
+            if bank in earlier_slots and size <= earlier_slots[bank]:
+                slots[bank] = earlier_slots[bank]
+            else:
+                slots[bank] = max(2 * size, self.plan.trace.total_workers)
+        self.plan = dataclasses.replace(self.plan, slots=slots)
 
     @property
     def shapes(self) -> BatchShapes:
-        """The array sizes for which this run is compiled, which a later run can adopt to reuse the compiled code.
-
-        They include the number of events of each type in one batch, and the number of buffers for gradients and messages.
-        """
+        """The sizes for which this run is compiled, which a later run can adopt."""
         return BatchShapes(
             self.plan.widths, (self.capacity, self.group_capacity), tuple(self.plan.slots.items())
         )
 
     def _earlier_shapes(self) -> BatchShapes | None:
-        """Return the array shapes of an earlier run, which this run can adopt to avoid a new compilation.
-
-        If the earlier run had other types of events, its shapes do not fit, and an empty ``BatchShapes()`` is returned. The
-        result is None if this run does not take part in the reuse of compiled code at all.
-        """
-        shapes, trace = self.layout.shapes, self.layout.trace
+        """Return the shapes to reuse: empty ones if the earlier ops differ, or None for no reuse."""
+        shapes = self.layout.shapes
+        trace = self.layout.trace
         # Code is reused only on request, and never by a run that generates its events part by part.
         if shapes is None or self._stream is not None:
             return None
@@ -143,42 +150,29 @@ class BatchedExecutor(Executor):
         return shapes if in_rows == list(map(bool, shapes.widths)) else BatchShapes()
 
     def _event_bytes(self) -> list[float]:
-        """Return the bytes of memory that one event reads or writes, for each event type.
-
-        The count includes the states and buffers that the event uses, and the training data if it computes a gradient. It limits
-        how many events can be executed in one batch.
-        """
-        sizes, data = (
-            self.layout.element_bytes,
-            max(problem.gradient_bytes for problem in self.layout.problems),
-        )
+        """Return the bytes of states, buffers and data that one event of each type accesses."""
+        sizes = self.layout.element_bytes
+        data_bytes = max(problem.gradient_bytes for problem in self.layout.problems)
         # Rows are sized for a CPU's cache. On other devices they may be larger, so events count for less.
         scale = 1.0 if jax.default_backend() == "cpu" else ROW_BYTES / LAUNCHED_ROW_BYTES
-        return [
-            scale * sum(sizes.get(o.bank, 0) for o in op.operands if o.reads or o.writes)
-            + scale * (data if op.computes == "before" and not (op.kind or op.is_mark) else 0.0)
-            for op in self.layout.trace.ops
-        ]
+        event_bytes = []
+        for op in self.layout.trace.ops:
+            accessed = [operand.bank for operand in op.operands if operand.reads or operand.writes]
+            total = scale * sum(sizes.get(bank, 0) for bank in accessed)
+            if op.computes == "before" and not (op.kind or op.is_mark):
+                total += scale * data_bytes
+            event_bytes.append(total)
+        return event_bytes
 
     def _capacities(self, events: np.ndarray) -> tuple[int, int]:
-        """Choose how much work one call of the compiled program can hold, which fixes the shapes of its inputs.
-
-        ``events`` has the number of events before each evaluation of the metrics. A call never continues past an evaluation, so
-        it needs no more memory than the longest interval between two of them.
-
-        Returns:
-            A pair of limits per call. The first is the number of batches of independent events. The second is the number of
-            sections, which are sequences of batches that end with collective operations such as an all-reduce.
-        """
+        """Choose the rows and the sections per compiled call, which never passes an evaluation."""
         plan = self.plan
         if self._stream is None:
             rows = int(np.diff(plan.segment_rows).max(initial=1))
             sections = int(np.diff(plan.segment_sections).max(initial=1))
         else:
-            rows, sections = (
-                int(np.diff([0, *events.tolist(), len(self._stream)]).max()),
-                self._stream.sections,
-            )
+            rows = int(np.diff([0, *events.tolist(), len(self._stream)]).max())
+            sections = self._stream.sections
         entries = max(1, sum(plan.group_entries.values()) * self.layout.replicas)
         return (
             max(1, min(rows, CHUNK_EVENTS // max(1, sum(plan.widths)))),
@@ -190,19 +184,16 @@ class BatchedExecutor(Executor):
         check_banks(layout.state_banks, self.slots, layout.element_bytes)
         states = layout.start.states_at(layout.start.starting_points(layout.roots), self.context)
         if layout.initial_states is not None:
-            given = checked_states(layout.initial_states, states)
-            states = wrap_keys(jax.tree.map(jnp.asarray, given), states)
+            user_states = checked_states(layout.initial_states, states)
+            states = wrap_keys(jax.tree.map(jnp.asarray, user_states), states)
         if RESET.name in self.program.occurs:
             self.context = self.context._replace(start=states["worker"] if layout.served else states)
         # Algorithms may put one array in two fields, but donated buffers must be distinct.
         copies = jax.tree.map(jnp.copy, states)
         self.banks = self.banks_of(copies)
 
-    def banks_of(self, states: Any) -> Banks:
-        """Return the arrays on which events operate: the given initial states, and zeroed buffers for gradients and messages.
-
-        The method may be called under ``jax.jit``.
-        """
+    def banks_of(self, states: PyTree) -> Banks:
+        """Return banks with the given states and zeroed buffers. This works under ``jax.jit``."""
         layout = self.layout
         if layout.holder == "stage":
             split = jax.jit(jax.vmap(partial(stage_banks, self.program.problem.stages)))
@@ -224,15 +215,17 @@ class BatchedExecutor(Executor):
         jax.block_until_ready(self.banks)
 
     def _launch(self, first: int, last: int, section: int, end: int) -> None:
-        plan, dtype, program = self.plan, self.layout.dtype, row_loops(self.program)
+        plan = self.plan
+        dtype = self.layout.dtype
+        loops = row_loops(self.program)
         rows = plan.rows(first, last, self.capacity, dtype)
         if not self.program.active_groups():
-            self.banks = program.run_rows(self.banks, rows, 0, last - first, self.context)
+            self.banks = loops.run_rows(self.banks, rows, 0, last - first, self.context)
             return
         groups = plan.group_rows(section, end, self.group_capacity, dtype)
         ends = np.zeros(self.group_capacity, np.int32)
         ends[: end - section] = plan.section_rows[section + 1 : end + 1] - first
-        self.banks = program.run_sections(
+        self.banks = loops.run_sections(
             self.banks, rows, groups, ends, end - section, last - first, self.context
         )
 
@@ -241,12 +234,9 @@ class BatchedExecutor(Executor):
 
     @cached_property
     def recorder(self) -> Callable:
-        """The compiled function that computes the metrics from the workers' current states.
-
-        If the problem wraps a user's model (``ModelProblem``), the function computes only the metrics that need no data, such as
-        the consensus distance. It then also returns parameters, on which the caller evaluates the loss.
-        """
-        layout, record = self.layout, self.layout.record
+        """The compiled recorder, which leaves the losses of a ``ModelProblem`` to :meth:`measure`."""
+        layout = self.layout
+        record = self.layout.record
         arguments = self.program, layout.holder, layout.per_problem, record.evaluate
         is_model = self.program.model_state is not None
         return state_recorder(*arguments) if is_model else recorder(*arguments, record.gradient_norm)
@@ -257,10 +247,11 @@ class BatchedExecutor(Executor):
         if self.program.model_state is None:
             return recorded.as_dict()
         layout = self.layout
-        metrics = recorded[0].as_dict()
+        distances, models = recorded
+        metrics = distances.as_dict()
         if layout.record.evaluate:
             inputs = fetched(
-                (recorded[1], self.model_states(), targets.recorded, layout.among_model_states(members))
+                (models, self.model_states(), targets.recorded, layout.among_model_states(members))
             )
             losses = [
                 self._model_losses(replica, *jax.tree.map(itemgetter(replica), inputs))
@@ -270,7 +261,7 @@ class BatchedExecutor(Executor):
         return metrics | batch_metrics(layout, self.states(log_of, layout.log_bank), members)
 
     def _model_losses(
-        self, replica: int, models: Models, states: Any, workers: np.ndarray, members: np.ndarray | None
+        self, replica: int, models: Models, states: PyTree, workers: np.ndarray, members: np.ndarray | None
     ) -> dict[str, Any]:
         """Evaluate one seed of a ``ModelProblem``, given its non-trainable states and the mask of those that count."""
         layout = self.layout
@@ -318,8 +309,10 @@ class BatchedExecutor(Executor):
         states = self._held()
         if models.stop - models.start < len(elapsed):
             states, elapsed = jax.tree.map(lambda leaf: leaf[models], (states, elapsed))
-        final, like = fetched(states), shapes_like(states)
-        if (rule := self.program.model_state) is not None:
+        final = fetched(states)
+        like = shapes_like(states)
+        rule = self.program.model_state
+        if rule is not None:
             algorithms = [cast(Algorithm, WithModelState(algorithm, rule, None)) for algorithm in algorithms]
         return lambda: final, partial(_final_models, algorithms, final, like, elapsed)
 
@@ -332,9 +325,8 @@ class BatchedExecutor(Executor):
         for number, leaf in enumerate(leaves):
             value = stored_array(arrays, f"state_{number}", leaf.dtype)
             if grow and value.shape[1:] == leaf.shape[1:] and len(value) < len(leaf):
-                value = np.concatenate(
-                    [value, np.zeros((len(leaf) - len(value), *leaf.shape[1:]), value.dtype)]
-                )
+                padding = np.zeros((len(leaf) - len(value), *leaf.shape[1:]), value.dtype)
+                value = np.concatenate([value, padding])
             if value.shape != leaf.shape:
                 raise other_states()
             stored.append(value)
@@ -354,39 +346,29 @@ class BatchedExecutor(Executor):
 
 
 def _final_models(
-    algorithms: Sequence[Algorithm], states: Any, like: Any, elapsed: np.ndarray
+    algorithms: Sequence[Algorithm], states: PyTree, like: PyTree, elapsed: np.ndarray
 ) -> FinalModels:
-    """Extract every worker's final parameters from the algorithm's states at the end of a run.
-
-    Args:
-        algorithms: The algorithm of each seed.
-        states: The states, stacked along a leading axis over the models of all seeds. Random keys are stored as integer arrays.
-        like: The original shapes and dtypes of ``states``, from which the random keys are restored.
-        elapsed: The time from each model's last update to the end of the run, of shape ``(models,)``. If the algorithm changes
-            its state continuously between updates, the state is first advanced by this time.
-    """
-    count, of_seeds = len(elapsed) // len(algorithms), []
+    """Return the parameters of fetched states after their last flow. ``like`` restores their keys."""
+    count = len(elapsed) // len(algorithms)
+    of_seeds = []
     # The result may be read outside the context in which the run had 64 bits.
-    with jax.enable_x64(
-        any(np.dtype(leaf.dtype).itemsize == 8 for leaf in jax.tree.leaves((states, elapsed)))
-    ):
-        for k, algorithm in enumerate(algorithms):
-            own, rest = jax.tree.map(lambda leaf, k=k: leaf[k * count : (k + 1) * count], (states, elapsed))
-            traced = stack_algorithms([algorithm], elapsed.dtype)[0]
-            of_seeds.append(fetched(_parameters(traced, wrap_keys(own, like), rest)))
+    has_64_bits = any(np.dtype(leaf.dtype).itemsize == 8 for leaf in jax.tree.leaves((states, elapsed)))
+    with jax.enable_x64(has_64_bits):
+        for seed, algorithm in enumerate(algorithms):
+            models = slice(seed * count, (seed + 1) * count)
+            seed_states = wrap_keys(jax.tree.map(itemgetter(models), states), like)
+            traced, _ = stack_algorithms([algorithm], elapsed.dtype)
+            of_seeds.append(fetched(_parameters(traced, seed_states, elapsed[models])))
     return FinalModels.of(of_seeds)
 
 
 @jax.jit
-def _parameters(algorithm: Algorithm, states: Any, elapsed: jax.Array) -> Any:
+def _parameters(algorithm: Algorithm, states: PyTree, elapsed: jax.Array) -> Any:
     return jax.vmap(lambda state, rest: algorithm.eval_params(algorithm.flow(state, rest)))(states, elapsed)
 
 
 def _magnitudes(states) -> np.ndarray:
-    """Return the largest absolute value in each model's state, as an array of shape ``(models,)``.
-
-    The entry of a model is infinite if its state contains a NaN or an infinity.
-    """
+    """Return the largest absolute value in each model's state, counting NaN as infinite."""
     leaves = [leaf for leaf in jax.tree.leaves(fetched(states)) if np.issubdtype(leaf.dtype, np.inexact)]
     largest = [np.abs(leaf).max(tuple(range(1, leaf.ndim)), initial=0) for leaf in leaves]
     return np.nan_to_num(np.max(largest, axis=0), nan=math.inf, posinf=math.inf)

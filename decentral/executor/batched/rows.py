@@ -2,6 +2,8 @@
 
 The state is stored in *banks*, which are arrays with one element per worker, server or buffer slot. The core, :func:`row_step`,
 is a pure function of the banks, a row and the context, so it supports ``vmap`` and differentiation.
+
+A *place* such as ``("exchange", 1)`` stands for the second operand of every exchange in a row.
 """
 
 from __future__ import annotations
@@ -26,22 +28,11 @@ Banks = dict[str, Any]
 
 
 def row_step(program: Program, banks: Banks, row: dict, context: ExecutionContext) -> Banks:
-    """Execute one row, which is a batch of independent events, and return the new state arrays.
+    """Gather the states of a row from ``BatchPlan.rows``, compute its events, and scatter the results.
 
-    The function gathers the states that the events read, computes the events of each type with ``vmap``, and scatters the
-    results.
-
-    All event types share one gather and one scatter per leaf of each state array. Separate scatters would make XLA copy the whole
-    array, because XLA could not prove that overwriting it in place is safe.
-
-    Args:
-        program: The static configuration of the run.
-        banks: The state arrays by name, which hold the states of all workers and servers and the messages in transit.
-        row: The events, by type (op). Each type has the arrays ``operands`` (the indices of the states involved), ``elapsed``
-            (the time since each was written) and ``count`` (its earlier uses), of shape ``(events, operands per event)``.
-        context: The data and the hyperparameters.
+    All ops share one gather and one scatter per leaf, because separate scatters would make XLA copy the whole bank.
     """
-    taken: dict[str, dict[tuple[str, int], Any]] = {}
+    inputs: dict[str, dict[tuple[str, int], Any]] = {}
     gathered: dict[str, Any] = {}
     for bank, elements in banks.items():
         places, indices = indices_of(program, row, bank, "reads")
@@ -50,52 +41,35 @@ def row_step(program: Program, banks: Banks, row: dict, context: ExecutionContex
         index = jnp.concatenate(indices)
         gathered[bank] = jax.tree.map(lambda leaf, index=index: leaf.at[index].get(mode="clip"), elements)
         parts = _split(gathered[bank], [len(part) for part in indices])
-        taken[bank] = dict(zip(places, parts, strict=True))
-    results = results_of(program, banks, row, taken, context)
-    after = {}
+        inputs[bank] = dict(zip(places, parts, strict=True))
+    results = results_of(program, banks, row, inputs, context)
+    new_banks = {}
     for bank, elements in banks.items():
         places, indices = indices_of(program, row, bank, "writes")
         if not places:
-            after[bank] = elements
+            new_banks[bank] = elements
             continue
         index = jnp.concatenate(indices)
         updates = jax.tree.map(lambda *parts: jnp.concatenate(parts), *(results[place] for place in places))
-        after[bank] = put(elements, index, updates, gathered.get(bank))
-    return after
+        new_banks[bank] = put(elements, index, updates, gathered.get(bank))
+    return new_banks
 
 
 def results_of(
-    program: Program, banks: Banks, row: dict, taken: dict, context: ExecutionContext
+    program: Program, banks: Banks, row: dict, inputs: dict, context: ExecutionContext
 ) -> dict[tuple[str, int], Any]:
-    """Compute the new states that a batch of independent events produces, with one ``vmap`` per event type.
-
-    The caller gathers the inputs beforehand and stores the results afterward. Both are identified by keys such as
-    ``("exchange", 1)``, which stands for the second participant of every exchange in the batch.
-
-    Args:
-        program: The static configuration of the run.
-        banks: All states of the run by kind, such as ``"worker"``. Only their shapes and dtypes are used.
-        row: The batch of events, in the format that :func:`row_step` describes.
-        taken: The states that the events read, as in ``taken["worker"]["exchange", 1]``, stacked over the events.
-        context: The data and the hyperparameters.
-
-    Returns:
-        The new states by key, stacked over the events. The value is None for a participant that the events do not change.
-    """
+    """Return the new values of each place, given ``inputs[bank][place]``, with one ``vmap`` per op."""
     results: dict[tuple[str, int], Any] = {}
     shapes = {name: element_of(bank) for name, bank in banks.items()}
     for op in program.active():
         events = row[op.name]
         states = tuple(
-            taken[operand.bank][op.name, k] if operand.reads else None
-            for k, operand in enumerate(op.operands)
+            inputs[operand.bank][op.name, position] if operand.reads else None
+            for position, operand in enumerate(op.operands)
         )
-
-        def one(states, operands, elapsed, count, op=op):
-            return program.apply(op, shapes, context, states, operands, elapsed, count)
-
-        outputs = jax.vmap(one)(states, events["operands"], events["elapsed"], events["count"])
-        results |= {(op.name, k): output for k, output in enumerate(outputs)}
+        apply = partial(program.apply, op, shapes, context)
+        outputs = jax.vmap(apply)(states, events["operands"], events["elapsed"], events["count"])
+        results |= {(op.name, position): output for position, output in enumerate(outputs)}
     return results
 
 
@@ -107,25 +81,17 @@ def _split(tree: Any, lengths: Sequence[int]) -> list:
 
 
 def put(elements, index, values, gathered):
-    """Overwrite some of the states in a stacked pytree, like ``leaf.at[index].set(value)`` for every leaf, and return the result.
+    """Overwrite a bank at unique indices, dropping those out of range.
 
-    Args:
-        elements: The states, stacked along the first axis.
-        index: The positions to overwrite. They must be unique. Positions that are out of range are ignored.
-        values: The new states, stacked along the first axis.
-        gathered: The values that the caller has read from ``elements`` before, or None. They do not affect the result. They only
-            force XLA to write after that read, so that it can update the arrays in place instead of copying them.
+    ``gathered`` is what was read from the bank before, if anything. It only lets XLA write in place.
     """
-
-    def one(leaf, value, before):
-        return leaf.at[index if before is None else _after(index, before)].set(
-            value, mode="drop", unique_indices=True
-        )
-
-    leaves = jax.tree.leaves(elements)
-    before = [None] * len(leaves) if gathered is None else jax.tree.leaves(gathered)
-    new = [one(*arguments) for arguments in zip(leaves, jax.tree.leaves(values), before, strict=True)]
-    return jax.tree.unflatten(jax.tree.structure(elements), new)
+    leaves, structure = jax.tree.flatten(elements)
+    reads = [None] * len(leaves) if gathered is None else jax.tree.leaves(gathered)
+    written = []
+    for leaf, value, read in zip(leaves, jax.tree.leaves(values), reads, strict=True):
+        ordered_index = index if read is None else _after(index, read)
+        written.append(leaf.at[ordered_index].set(value, mode="drop", unique_indices=True))
+    return jax.tree.unflatten(structure, written)
 
 
 def _after(index, gathered):
@@ -147,18 +113,7 @@ def _after(index, gathered):
 def indices_of(
     program: Program, row: dict, bank: str, access: str
 ) -> tuple[list[tuple[str, int]], list[jax.Array]]:
-    """Return the indices of the workers (or servers, or stored messages) that a batch of events reads or writes.
-
-    Args:
-        program: The static configuration of the run.
-        row: The batch of events.
-        bank: The kind of state whose indices are wanted, such as ``"worker"``.
-        access: Either ``"reads"`` or ``"writes"``.
-
-    Returns:
-        A list of labels, and a list with one index array per label. For example, the label ``("exchange", 1)`` stands for the
-        second participant of an exchange. Its array holds the index of that worker for every exchange in the batch.
-    """
+    """Return the places at which a row ``"reads"`` or ``"writes"`` a bank, and their indices."""
     places = []
     indices = []
     for op in program.active():
@@ -170,20 +125,12 @@ def indices_of(
 
 
 def scan_rows(program: Program, banks: Banks, rows: dict, context: ExecutionContext) -> Banks:
-    """Execute a sequence of event batches with ``lax.scan``. The function is pure, and supports ``vmap`` and differentiation."""
+    """Execute rows with ``lax.scan``, which supports ``vmap`` and differentiation."""
     return lax.scan(lambda state, row: (row_step(program, state, row, context), None), banks, rows)[0]
 
 
 def group_step(program: Program, banks: Banks, row: dict, context: ExecutionContext) -> Banks:
-    """Execute one all-reduce or mixing step in all seeds at once, and return the new states of the run.
-
-    Args:
-        program: The static configuration of the run.
-        banks: The current states by kind, such as ``"worker"`` or ``"server"``.
-        row: The senders, receivers and weights of the step in each seed, by event type. Seeds that are not marked as ``active``
-            there keep their states. :meth:`decentral.executor.batched.schedule.BatchPlan.group_rows` describes the arrays.
-        context: The data and the hyperparameters.
-    """
+    """Execute one entry of ``BatchPlan.group_rows`` in all seeds for which it is active."""
     banks = dict(banks)
     for op in program.active_groups():
         group = row[op.name]
@@ -205,23 +152,14 @@ def group_step(program: Program, banks: Banks, row: dict, context: ExecutionCont
 
 
 def _step(program: Program, states, group: dict, context: ExecutionContext, loaded):
-    """Update the global model with the weighted mean of the workers' gradients, as in data-parallel training.
+    """Update each seed's global model with the weighted mean of its workers' gradients.
 
-    Args:
-        program: The static configuration of the run.
-        states: The state of the global model in each seed, stacked along the first axis.
-        group: The contributing workers and their weights in each seed.
-        context: The data and the hyperparameters.
-        loaded: The stored older parameters at which the gradients are computed if the all-reduce overlaps with computation. If it
-            is None, the gradients are computed at the current parameters.
-
-    Returns:
-        The new value of ``states``.
+    If the bank ``loaded`` is given, they are computed at its older parameters.
     """
 
     def of_replica(state, replica, elapsed, count, slot, sender, weight, entry_count):
         def mean_gradient(point):
-            def one(point, member, number):
+            def gradient_of(point, member, number):
                 worker = replica * program.n_workers + member
                 actor = program.actor(context, None, worker, elapsed[0], number)
                 return actor.oracle(point, actor.stream(Draw.GRADIENT), number)
@@ -231,7 +169,9 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, load
                     return largest(leaf)
                 return jnp.tensordot(weight.astype(leaf.dtype), leaf, 1, precision="highest")
 
-            gradients = accumulated_gradients(one, point, sender, entry_count, weight > 0, program.n_workers)
+            gradients = accumulated_gradients(
+                gradient_of, point, sender, entry_count, weight > 0, program.n_workers
+            )
             return jax.tree.map(mean, gradients)
 
         server = program.actor(context, state, replica * program.n_workers, elapsed[0], count)
@@ -250,14 +190,14 @@ def _communicate(op: Op, program: Program, states, group: dict, context: Executi
     """Let all workers send their messages, and apply the weighted sum that each of them receives."""
     n = program.n_workers
     replicas = group["active"].shape[0]
-    number = jnp.arange(n * replicas)
+    all_workers = jnp.arange(n * replicas)
     elapsed = group["elapsed"].reshape(-1)
     count = jnp.repeat(group["count"], n)
-    first = n * jnp.arange(replicas)[:, None]
+    first_worker = n * jnp.arange(replicas)[:, None]
     # Padding entries point past the last worker, so the scatter drops them.
-    receiver = jnp.where(group["receiver"] < n, group["receiver"] + first, n * replicas)
+    receiver = jnp.where(group["receiver"] < n, group["receiver"] + first_worker, n * replicas)
     receives = jnp.zeros(n * replicas, bool).at[receiver.reshape(-1)].set(True, mode="drop")
-    sender = group["sender"] + first
+    sender = group["sender"] + first_worker
     weight = group["weight"]
 
     def weighted(leaf):
@@ -268,30 +208,23 @@ def _communicate(op: Op, program: Program, states, group: dict, context: Executi
         return jax.ops.segment_sum(flat, receiver.reshape(-1), num_segments=n * replicas)
 
     def workers(function, *columns):
-        def one(state, worker, elapsed, count, *columns):
+        def on_worker(state, worker, elapsed, count, *columns):
             return function(program.actor(context, state, worker, elapsed, count), *columns)
 
-        return jax.vmap(one)(states, number, elapsed, count, *columns)
+        return jax.vmap(on_worker)(states, all_workers, elapsed, count, *columns)
 
     return communicate(workers, lambda messages: jax.tree.map(weighted, messages), receives)
 
 
 class RowLoops:
-    """The compiled functions that execute a run's events in batches, for one static configuration (:class:`Program`).
-
-    Use :func:`row_loops` to get a cached instance.
-    """
+    """The compiled loops over the rows of one program, which update the banks in place."""
 
     def __init__(self, program: Program) -> None:
         self.program = program
 
     @cached_property
     def run_rows(self):
-        """The jitted function ``run_rows(banks, rows, first, last, context)``, which executes a range of event batches.
-
-        It executes the batches ``first ... last - 1`` of ``rows``, updates the state arrays ``banks`` in place and returns them.
-        Unlike ``lax.scan``, its loop has dynamic bounds, so it skips the empty batches that pad ``rows`` to a fixed length.
-        """
+        """The loop over the rows ``first:last``, whose dynamic bounds skip the padding."""
 
         def run(banks, rows, first, last, context):
             return self._rows(banks, rows, first, last, context)
@@ -300,16 +233,7 @@ class RowLoops:
 
     @cached_property
     def run_sections(self):
-        """The jitted function that executes a chunk of event batches together with the all-reduces and mixing steps between them.
-
-        The function is called as ``run_sections(banks, rows, groups, ends, n_groups, n_rows, context)``:
-
-        * ``banks`` holds the state arrays, which are updated in place and returned.
-        * ``rows`` holds ``n_rows`` batches of events.
-        * ``groups`` holds ``n_groups`` all-reduces or mixing steps.
-        * ``ends[k]`` is the number of batches that are executed before step k of ``groups``.
-        * ``context`` holds the data and the hyperparameters.
-        """
+        """The loop over rows and group ops, in which ``ends[k]`` rows precede group op k."""
 
         def run(banks, rows, groups, ends, n_groups, n_rows, context):
             def group_ops(k, state):
@@ -342,8 +266,5 @@ class RowLoops:
 
 @lru_cache(maxsize=KEPT_PROGRAMS)
 def row_loops(program: Program) -> RowLoops:
-    """Return the compiled functions that execute events for a run's static configuration (``program``).
-
-    They are cached, so a second call with an equal configuration compiles nothing.
-    """
+    """Return the cached loops of a program."""
     return RowLoops(program)

@@ -12,6 +12,9 @@ A *group op* (a mixing step or an all-reduce) involves all workers of its replic
 *section*. The rows of a section are executed first, and then its group ops, at most one per replica, are executed together.
 Without group ops, each segment is one section.
 
+The *elements* are all states in one numbering: the permanent ones (workers, servers and stages), and then the *slots* of
+gradients and messages in transit.
+
 This module uses NumPy and numba. It does not import JAX, and does not depend on any algorithm.
 """
 
@@ -45,16 +48,7 @@ ROW_BYTES = 2**21
 class BatchPlan:
     """The schedule that assigns the events of a trace to *rows*, which are batches of independent events.
 
-    The attributes are described with these terms:
-
-    * An *op* is an event type. Its *operands* are the workers, servers and buffer slots that an event involves, and ``arity`` is
-      the largest number of operands of any op.
-    * A *buffer slot* holds a gradient or message in transit. Workers, servers and pipeline stages are the *permanent elements*.
-    * A *group op* is an all-reduce or a mixing step. Its events belong to no row. A *table* lists the participants and weights
-      of such an event.
-    * A *barrier* is a point at which the metrics are evaluated, and a *segment* consists of the events between two barriers.
-    * The group ops divide each segment into *sections*.
-    * A *replica* is the set of workers of one seed.
+    ``arity`` is the largest number of operands of an op. A *table* lists the participants and weights of a group op.
 
     Attributes:
         trace: The events that are scheduled.
@@ -105,7 +99,7 @@ class BatchPlan:
 
     @property
     def n_rows(self) -> int:
-        """The number of rows (batches of independent events) in the schedule."""
+        """The number of rows."""
         return len(self.row_start) - 1
 
     def fill(self) -> float:
@@ -114,143 +108,102 @@ class BatchPlan:
 
     @property
     def segment_rows(self) -> np.ndarray:
-        """The indices of the event batches before which the metrics are evaluated, between an initial 0 and the total.
-
-        For example, ``[0, 40, 90, 100]`` means that there are 100 batches, and that the metrics are evaluated after 40 and after
-        90 of them. The array is int64 of shape ``(evaluations + 2,)``.
-        """
+        """The first row of each segment, and then the number of rows."""
         return self.section_rows[self.segment_sections]
 
     @property
     def bank_sizes(self) -> dict[str, int]:
-        """The length of each state array by name, for workers, servers, pipeline stages, and gradients or messages in transit."""
+        """The number of elements in each bank."""
         return {**persistent_banks(self.trace), **self.slots}
 
     @cached_property
     def _group_number(self) -> np.ndarray:
-        """A lookup array that converts an event's index in the trace to its index among the all-reduces and mixing steps only.
-
-        For example, if events 2 and 4 are the only all-reduces among five events, the array is ``[-1, -1, 0, 0, 1]``. Only its
-        entries for all-reduces and mixing steps are meaningful.
-        """
+        """For each group event, its index among the group events only."""
         return np.cumsum(_is_group(self.trace)) - 1
 
     @cached_property
     def _first_entry(self) -> np.ndarray:
-        """For each all-reduce or mixing step in the trace, the total number of gradients that earlier steps have summed.
-
-        The array ``entry_count`` has one value for each summed gradient, step after step. These totals are therefore the
-        positions in that array at which the values of each step begin.
-        """
+        """For each group event, the position of its first gradient in ``entry_count``."""
         sizes = _gradients(self.trace)
         return np.cumsum(sizes) - sizes
 
     def group_rows(
         self, first: int, last: int, capacity: int, dtype: np.dtype
     ) -> dict[str, dict[str, np.ndarray]]:
-        """Return the inputs of a range of all-reduces and mixing steps, as arrays of a fixed shape for the compiled executor.
+        """Return the inputs of each group op in the sections ``first:last``.
 
-        The schedule is divided into *sections*. Each consists of batches of ordinary events, followed by at most one all-reduce
-        or mixing step per seed. Such a step computes weighted sums of gradients or messages.
-
-        Args:
-            first: The index of the first section.
-            last: The index after the last section.
-            capacity: The number of sections to which the arrays are padded.
-            dtype: The dtype of the times and weights.
-
-        Returns:
-            One dictionary of arrays for each type of step, by the name of the type. All arrays begin with the axes
-            ``(capacity, seeds)``.
-
-            * ``active`` is true if the section ends with a step of this type.
-            * ``count`` is the number of earlier steps of this type in the seed.
-            * ``slot`` is used only for stale gradients. It is the storage index of the old parameters at which they are computed.
-            * ``elapsed`` is the time since the last update of each model, along a third axis.
-            * ``sender``, ``receiver`` and ``weight`` list the terms of the sums along a third axis. Padding terms have the weight
-              0 and a receiver that is out of range.
-            * ``entry_count`` gives, for each term that is a gradient, how many gradients its sender has contributed before.
+        The arrays have the leading axes ``(capacity, replicas)``. A third axis lists the models for ``elapsed``, and the terms
+        of the sums for ``sender``, ``receiver``, ``weight`` and ``entry_count``. Padding terms have the weight 0 and a receiver
+        out of range.
         """
-        trace, arrays = self.trace, {}
-        for name, entries in self.group_entries.items():
-            code = [op.name for op in trace.ops].index(name)
-            event = np.full((capacity, len(trace.replicas)), -1, np.int64)
-            event[: last - first] = self.group_event[first:last]
-            active = (event >= 0) & (trace.op[event] == code)
-            number = self._group_number[event]
-            shape = (*event.shape, entries)
-            receiver, sender = np.full(shape, trace.n_workers, np.int32), np.zeros(shape, np.int32)
-            weight, entry_count = np.zeros(shape, dtype), np.zeros(shape, np.uint32)
-            table = trace.operands[event[active], group_position(trace.ops[code])]
-            size = trace.groups.sizes[table]
-            place = _numbered(size)
-            entry = np.repeat(trace.groups.start[table], size) + place
-            to = *(np.repeat(index, size) for index in np.nonzero(active)), place
-            receives = trace.groups.receiver[entry]
-            receiver[to] = np.where(receives < 0, trace.n_workers, receives)
-            sender[to], weight[to] = trace.groups.sender[entry], trace.groups.weight[entry]
-            if trace.ops[code].is_reduction:
-                entry_count[to] = self.entry_count[np.repeat(self._first_entry[number[active]], size) + place]
-            arrays[name] = {
-                "active": active,
-                "elapsed": np.where(active[..., None], self.group_elapsed[number], 0.0).astype(dtype),
-                "count": self.count[event, 0],
-                "slot": self.operands[event, closed_position(trace.ops[code])],
-                "receiver": receiver,
-                "sender": sender,
-                "weight": weight,
-                "entry_count": entry_count,
-            }
-        return arrays
+        event = np.full((capacity, len(self.trace.replicas)), -1, np.int64)
+        event[: last - first] = self.group_event[first:last]
+        return {name: self._group_inputs(name, event, dtype) for name in self.group_entries}
+
+    def _group_inputs(self, name: str, event: np.ndarray, dtype: np.dtype) -> dict[str, np.ndarray]:
+        trace = self.trace
+        groups = trace.groups
+        code = [op.name for op in trace.ops].index(name)
+        op = trace.ops[code]
+        active = (event >= 0) & (trace.op[event] == code)
+        group_number = self._group_number[event]
+
+        # Each term of a sum is copied from its entry in a table to the position (section, replica, term).
+        table = trace.operands[event[active], group_position(op)]
+        sizes = groups.sizes[table]
+        term = _numbered(sizes)
+        entry = np.repeat(groups.start[table], sizes) + term
+        section, replica = np.nonzero(active)
+        position = (np.repeat(section, sizes), np.repeat(replica, sizes), term)
+
+        def padded(values, padding, dtype) -> np.ndarray:
+            array = np.full((*event.shape, self.group_entries[name]), padding, dtype)
+            array[position] = values
+            return array
+
+        receiver = groups.receiver[entry]
+        entry_count = 0
+        if op.is_reduction:
+            entry_count = self.entry_count[np.repeat(self._first_entry[group_number[active]], sizes) + term]
+        return {
+            "active": active,
+            "elapsed": np.where(active[..., None], self.group_elapsed[group_number], 0.0).astype(dtype),
+            "count": self.count[event, 0],
+            "slot": self.operands[event, closed_position(op)],
+            "receiver": padded(np.where(receiver < 0, trace.n_workers, receiver), trace.n_workers, np.int32),
+            "sender": padded(groups.sender[entry], 0, np.int32),
+            "weight": padded(groups.weight[entry], 0, dtype),
+            "entry_count": padded(entry_count, 0, np.uint32),
+        }
 
     def rows(self, first: int, last: int, capacity: int, dtype: np.dtype) -> dict[str, dict[str, np.ndarray]]:
-        """Return the rows (batches of independent events) ``first ... last - 1`` as padded arrays of a fixed shape.
+        """Return each op's :class:`_Columns` in the rows ``first:last``, as ``(capacity, width, arity)``.
 
-        Args:
-            first: The index of the first row.
-            last: The index after the last row.
-            capacity: The number of rows in the result. Rows beyond ``last - first`` contain only padding.
-            dtype: The dtype of the elapsed times.
-
-        Returns:
-            For each event type that occurs, three arrays of shape ``(capacity, events per row, operands per event)``. An operand
-            is a worker, server or message that the event involves.
-
-            * ``operands`` is the index of each operand's state, int32.
-            * ``elapsed`` is the time since that state was last written.
-            * ``count`` is the number of earlier events of the same type on that state, uint32.
-
-            Unused positions are padded with indices that are out of range, so that a scatter drops them. These indices are
-            distinct within a row, because the scatter assumes unique indices.
+        Padding has indices out of range, which a scatter drops. They are distinct within a row, as the scatter assumes.
         """
-        arrays, used = {}, dict.fromkeys(self.bank_sizes, 0)
+        arrays = {}
+        padding_used = dict.fromkeys(self.bank_sizes, 0)
         places = _Places(self.trace.op, self.event, self.row_start, self.column)
         of_events = _Columns(self.operands, self.elapsed, self.count)
         for code, op in enumerate(self.trace.ops):
-            width, arity = self.widths[code], len(op.operands)
+            width = self.widths[code]
+            arity = len(op.operands)
             if not width:
                 continue
-            beyond = np.empty(arity, np.int32)
+            first_padding = np.empty(arity, np.int32)
             for position, operand in enumerate(op.operands):
-                beyond[position] = self.bank_sizes[operand.bank] + used[operand.bank]
-                used[operand.bank] += width
+                first_padding[position] = self.bank_sizes[operand.bank] + padding_used[operand.bank]
+                padding_used[operand.bank] += width
             shape = (capacity, width, arity)
-            to = _Columns(np.empty(shape, np.int32), np.zeros(shape, dtype), np.zeros(shape, np.uint32))
-            to.operands[:] = beyond + np.arange(width, dtype=np.int32)[:, None]
-            _fill(places, of_events, code, first, last, to)
-            arrays[op.name] = to._asdict()
+            of_rows = _Columns(np.empty(shape, np.int32), np.zeros(shape, dtype), np.zeros(shape, np.uint32))
+            of_rows.operands[:] = first_padding + np.arange(width, dtype=np.int32)[:, None]
+            _fill(places, of_events, code, first, last, of_rows)
+            arrays[op.name] = of_rows._asdict()
         return arrays
 
 
 class _Places(NamedTuple):
-    """A lookup table of which events are executed together in each batch, in a form that numba functions accept.
-
-    Attributes:
-        op: For each event of the trace, the index of its event type.
-        event: The indices of the events in the trace, listed batch after batch.
-        row_start: The boundaries of the batches. Batch r consists of the events ``event[row_start[r] : row_start[r + 1]]``.
-        column: For each event of the trace, how many events of the same type precede it in its batch.
-    """
+    """The fields of a plan that locate its events, in a form that numba accepts."""
 
     op: np.ndarray
     event: np.ndarray
@@ -259,16 +212,7 @@ class _Places(NamedTuple):
 
 
 class _Columns(NamedTuple):
-    """The three arrays that the compiled executor needs as inputs to execute events.
-
-    An event acts on a few *operands*, such as the two workers of an exchange. Each array has one value per event and operand,
-    with the operands on the last axis. The leading axes are ``(events,)``, or ``(batches, events per batch)`` after batching.
-
-    Attributes:
-        operands: The index of the operand, such as the number of the worker.
-        elapsed: The time since the operand was last updated.
-        count: The number of earlier events of the same type that involved the operand.
-    """
+    """The fields of a plan that are the inputs of events, with the operands on the last axis."""
 
     operands: np.ndarray
     elapsed: np.ndarray
@@ -276,26 +220,17 @@ class _Columns(NamedTuple):
 
 
 @njit
-def _fill(places, of_events, code, first, last, to):
-    """Rearrange the inputs of events from the order of the trace into batches, for one event type.
-
-    Args:
-        places: The batch of every event, and its position in that batch.
-        of_events: The arrays to copy from, indexed by event.
-        code: The index of the event type. Events of other types are skipped.
-        first: The index of the first batch to fill.
-        last: The index after the last batch to fill.
-        to: The arrays that are filled in place, indexed by batch (counted from ``first``) and then by position in the batch.
-    """
-    for r in range(first, last):
-        for k in range(places.row_start[r], places.row_start[r + 1]):
+def _fill(places, of_events, code, first, last, of_rows):
+    """Copy the inputs of the op ``code`` from the order of the trace into the rows ``first:last``."""
+    for row in range(first, last):
+        for k in range(places.row_start[row], places.row_start[row + 1]):
             event = places.event[k]
             if places.op[event] == code:
-                for position in range(to.operands.shape[2]):
-                    place = r - first, places.column[event], position
-                    to.operands[place] = of_events.operands[event, position]
-                    to.elapsed[place] = of_events.elapsed[event, position]
-                    to.count[place] = of_events.count[event, position]
+                for position in range(of_rows.operands.shape[2]):
+                    place = row - first, places.column[event], position
+                    of_rows.operands[place] = of_events.operands[event, position]
+                    of_rows.elapsed[place] = of_events.elapsed[event, position]
+                    of_rows.count[place] = of_events.count[event, position]
 
 
 @dataclass(eq=False)
@@ -323,11 +258,7 @@ class Carry:
 
     @classmethod
     def start(cls, trace: Trace, slots: dict[str, int], group_entries: dict[str, int]) -> Carry:
-        """Return the event scheduler's state at the start of a run, with all counters and write times at 0.
-
-        ``trace`` can be any part of the run's events, because only its numbers of workers, servers, stages and event types are
-        used.
-        """
+        """Return the counters at the start of a run, given any part of its trace."""
         elements = sum(persistent_banks(trace).values()) + sum(slots.values())
         seen = np.zeros((len(trace.ops), elements), np.uint32)
         gradients = np.zeros(trace.total_workers, np.uint32)
@@ -342,56 +273,24 @@ def make_plan(
     unit_s: float = 1.0,
     carry: Carry | None = None,
 ) -> BatchPlan:
-    """Schedule the events of a trace into *rows*, which are batches of independent events.
+    """Schedule the events of a trace into rows.
 
-    Args:
-        trace: The events.
-        barriers: For each evaluation of the metrics, the number of events before it, in non-decreasing order. No row holds events
-            from both sides of an evaluation.
-        widths: The number of events of each type (op) that a row can hold. By default, :func:`choose_widths` chooses them.
-        event_bytes: The bytes that an event accesses, as one value or one per op. They are used to choose the widths.
-        unit_s: The length in seconds of the time unit of the algorithm's continuous dynamics (``Algorithm.flow``).
-        carry: The scheduler's state after the previous chunk, if a long trace is scheduled chunk by chunk. It is updated in
-            place, and requires ``widths`` to be given too.
-
-    Raises:
-        InvalidInput: The barriers are out of order, an op that occurs has a width below 1, or an event uses a gradient or message
-            that is not in transit.
+    ``barriers`` has the number of events before each evaluation. ``widths`` defaults to :func:`choose_widths`. A ``carry``
+    from the previous window needs explicit widths, and is updated in place.
     """
-    barriers_array = np.asarray(barriers, np.int64)
-    if barriers_array.size and (
-        barriers_array[0] < 0 or barriers_array[-1] > len(trace) or (np.diff(barriers_array) < 0).any()
-    ):
-        raise InvalidInput(
-            "barriers",
-            list(barriers)[:5],
-            f"a non-decreasing list of integers from 0 to {len(trace)}",
-            "Each entry is the number of events that precede one evaluation of the metrics.",
-        )
+    barriers_array = _checked_barriers(trace, barriers)
     if carry is None:
         operands, slots = assign_slots(trace)
         carry = Carry.start(trace, slots, group_entries(trace))
     else:
-        operands, slots = carry.book.assign(trace), carry.slots
+        operands = carry.book.assign(trace)
+        slots = carry.slots
     accesses = _accesses(trace, operands, slots)
     if widths is None:
         chosen = _choose(trace, trace.counts, accesses, barriers_array, event_bytes)
     else:
         chosen = tuple(int(width) for width in widths)
-    if (
-        len(chosen) != len(trace.ops)
-        or min(chosen) < 0
-        or any(
-            width == 0 and trace.counts[op.name] and not op.is_group and not op.is_mark
-            for width, op in zip(chosen, trace.ops, strict=True)
-        )
-    ):
-        raise InvalidInput(
-            "widths",
-            chosen,
-            f"{len(trace.ops)} integers, one per event type, with at least 1 for each type that occurs",
-            "Each entry is the number of events of one type that are executed together in a batch.",
-        )
+        _check_widths(trace, chosen)
     sections = _sections(trace, barriers_array)
     rows = _pack(accesses, sections, chosen)
     clocks = _clocks(trace, accesses, barriers_array, carry)
@@ -399,26 +298,50 @@ def make_plan(
     group_event = np.full((sections.first[-1], len(trace.replicas)), -1, np.int64)
     group_event[sections.of_event[group], trace.replica_of_event[group]] = group
     event, row_start = _by_row(rows)
+    n_persistent = clocks.last_write_s.shape[1]
     return BatchPlan(
-        trace,
-        chosen,
-        event,
-        row_start,
-        rows.column,
-        clocks.elapsed_s / unit_s,
-        clocks.count,
-        operands,
-        slots,
-        rows.of_section,
-        sections.first,
-        group_event,
-        clocks.group_elapsed_s / unit_s,
-        _entry_count(trace, carry.gradients),
-        barriers_array,
-        clocks.last_write_s,
-        carry.last_write_s[: clocks.last_write_s.shape[1]].copy(),
-        carry.group_entries,
+        trace=trace,
+        widths=chosen,
+        event=event,
+        row_start=row_start,
+        column=rows.column,
+        elapsed=clocks.elapsed_s / unit_s,
+        count=clocks.count,
+        operands=operands,
+        slots=slots,
+        section_rows=rows.of_section,
+        segment_sections=sections.first,
+        group_event=group_event,
+        group_elapsed=clocks.group_elapsed_s / unit_s,
+        entry_count=_entry_count(trace, carry.gradients),
+        barriers=barriers_array,
+        last_write_s=clocks.last_write_s,
+        final_write_s=carry.last_write_s[:n_persistent].copy(),
+        group_entries=carry.group_entries,
     )
+
+
+def _checked_barriers(trace: Trace, barriers: Sequence[int] | np.ndarray) -> np.ndarray:
+    array = np.asarray(barriers, np.int64)
+    if (np.diff(array, prepend=0, append=len(trace)) < 0).any():
+        raise InvalidInput(
+            "barriers",
+            list(barriers)[:5],
+            f"a non-decreasing list of integers from 0 to {len(trace)}",
+            "Each entry is the number of events that precede one evaluation of the metrics.",
+        )
+    return array
+
+
+def _check_widths(trace: Trace, widths: tuple[int, ...]) -> None:
+    least = _in_rows(trace) & np.array([trace.counts[op.name] > 0 for op in trace.ops])
+    if len(widths) != len(least) or np.less(widths, least).any():
+        raise InvalidInput(
+            "widths",
+            widths,
+            f"{len(trace.ops)} integers, one per event type, with at least 1 for each type that occurs",
+            "Each entry is the number of events of one type that are executed together in a batch.",
+        )
 
 
 class _Sections(NamedTuple):
@@ -441,32 +364,28 @@ class _Sections(NamedTuple):
 
 def _sections(trace: Trace, barriers: np.ndarray) -> _Sections:
     segment = np.searchsorted(barriers, np.arange(len(trace)), side="right")
-    group = _is_group(trace)
+    is_group = _is_group(trace)
     in_rows = _in_rows(trace)[trace.op]
-    if not group.any():
+    if not is_group.any():
         return _Sections(np.flatnonzero(in_rows), segment, np.arange(len(barriers) + 2))
     replica = trace.replica_of_event
-    done = np.zeros(len(trace), np.int64)
+    section_in_segment = np.zeros(len(trace), np.int64)
     for index in range(len(trace.replicas)):
-        mine = np.flatnonzero(replica == index)
-        before = np.cumsum(group[mine]) - group[mine]
-        starts = np.searchsorted(segment[mine], np.arange(len(barriers) + 1))
-        total = np.concatenate([before, [before[-1] + group[mine[-1]] if mine.size else 0]])
-        done[mine] = before - total[starts][segment[mine]]
+        events = np.flatnonzero(replica == index)
+        groups_before = np.concatenate([[0], np.cumsum(is_group[events])])
+        segment_starts = np.searchsorted(segment[events], np.arange(len(barriers) + 1))
+        section_in_segment[events] = groups_before[:-1] - groups_before[segment_starts][segment[events]]
     # A segment has one section per group op of the replica that has the most, and one more for the remaining events.
-    most = np.zeros(len(barriers) + 1, np.int64)
-    np.maximum.at(most, segment, done + group)
-    first = np.concatenate([[0], np.cumsum(most + 1)])
-    of_event = first[segment] + done
+    most_groups = np.zeros(len(barriers) + 1, np.int64)
+    np.maximum.at(most_groups, segment, section_in_segment + is_group)
+    first = np.concatenate([[0], np.cumsum(most_groups + 1)])
+    of_event = first[segment] + section_in_segment
     order = np.argsort(of_event, kind="stable")
     return _Sections(order[in_rows[order]], of_event, first)
 
 
 def _in_rows(trace: Trace) -> np.ndarray:
-    """Return a boolean mask over a trace's event types that marks those which are executed in batches.
-
-    All-reduces and mixing steps are executed separately, and markers for charts are not executed at all.
-    """
+    """Return a mask of the ops that go into rows, which excludes group ops and markers."""
     return np.array([not op.is_group and not op.is_mark for op in trace.ops], bool)
 
 
@@ -475,7 +394,7 @@ def _is_group(trace: Trace) -> np.ndarray:
 
 
 def _tables(trace: Trace) -> np.ndarray:
-    """Return, for each all-reduce and mixing step, the index in ``trace.groups`` of the table that lists its participants."""
+    """Return the index in ``trace.groups`` of each group event's table."""
     group = np.flatnonzero(_is_group(trace))
     position = np.array([group_position(op) if op.is_group else 0 for op in trace.ops])
     return trace.operands[group, position[trace.op[group]]].astype(np.int64)
@@ -488,23 +407,14 @@ def _gradients(trace: Trace) -> np.ndarray:
 
 
 def _entry_count(trace: Trace, gradients: np.ndarray) -> np.ndarray:
-    """Return, for each gradient that an all-reduce sums, how many gradients the same worker has contributed before it.
-
-    This count selects the random draws of the gradient, such as its mini-batch.
-
-    Args:
-        trace: The events of the run, or the next chunk of them.
-        gradients: The number of gradients that each worker has contributed in earlier chunks. It is updated in place.
-
-    Returns:
-        A flat array with the counts for the first all-reduce's gradients, then those for the second, and so on.
-    """
+    """Number each summed gradient among those of its worker, updating the totals ``gradients``."""
     size = _gradients(trace)
     sender = trace.groups.sender[np.repeat(trace.groups.start[_tables(trace)], size) + _numbered(size)]
     worker = np.repeat(trace.replica_of_event[_is_group(trace)], size) * trace.n_workers + sender
-    earlier, taken = gradients[worker], np.bincount(worker, minlength=len(gradients))
-    earlier[np.argsort(worker, kind="stable")] += _numbered(taken).astype(np.uint32)
-    gradients += taken.astype(np.uint32)
+    earlier = gradients[worker]
+    contributed = np.bincount(worker, minlength=len(gradients))
+    earlier[np.argsort(worker, kind="stable")] += _numbered(contributed).astype(np.uint32)
+    gradients += contributed.astype(np.uint32)
     return earlier
 
 
@@ -534,23 +444,9 @@ def choose_widths(
     barriers: Sequence[int] | np.ndarray = (),
     counts: dict[str, int] | None = None,
 ) -> tuple[int, ...]:
-    """Choose how many events of each type one row should hold, where a row is a batch of independent events.
+    """Choose how many events of each op a row holds, so that rows are nearly full and fit the cache.
 
-    These numbers are called widths. They are chosen as follows:
-
-    * The beginning of the trace is scheduled with unlimited widths, to measure how many events can run at once. On a ring of n
-      workers, for example, a row then holds about n/3 events.
-    * The widths add up to three quarters of the mean number of events per row, so that rows are nearly full. If all rows are
-      about equally full, the widths add up to the size of the largest row instead.
-    * The widths are reduced if the data of a row would exceed the CPU cache.
-    * The widths are raised if a row would access only one element of a state array, because XLA would then copy the whole array
-      at every step.
-
-    Args:
-        trace: The events.
-        event_bytes: The bytes of state and data that an event accesses, as one value or one per event type.
-        barriers: For each evaluation of the metrics, the number of events before it, in non-decreasing order.
-        counts: The number of events of each type in the whole run, if ``trace`` is only its beginning.
+    ``event_bytes`` is one value or one per op. ``counts`` has the whole run's events if ``trace`` is only its beginning.
     """
     operands, slots = assign_slots(trace)
     accesses = _accesses(trace, operands, slots)
@@ -563,10 +459,23 @@ def _choose(
     in_rows = _in_rows(trace)
     counts = np.array([numbers[op.name] for op in trace.ops], float) * in_rows
     if not counts.sum():
-        return tuple(int(each) for each in in_rows)
+        return tuple(map(int, in_rows))
     share = counts / counts.sum()
+    at_once = _parallelism(trace, accesses, barriers)
+    arity = np.array([len(op.operands) for op in trace.ops], float)
+    mean_bytes = float((share * np.broadcast_to(np.asarray(event_bytes, float), counts.shape)).sum())
+    cache_limit = ROW_BYTES / mean_bytes if mean_bytes else np.inf
+    # Use at least two operands per row. Exceeding the cache costs far less than a row with a single operand.
+    total = max(min(at_once, cache_limit), 2.0 / float((share * arity).sum()), 1.0)
+    widths = np.where(counts > 0, np.maximum(1, np.rint(total * share)), 0).astype(int)
+    _widen_single_accesses(trace, counts, widths)
+    return tuple(int(width) for width in widths)
+
+
+def _parallelism(trace: Trace, accesses: _Accesses, barriers: np.ndarray) -> float:
+    """Return how many events a row should hold, by scheduling the first ones without a limit."""
     stop = min(len(trace), sampled_events(trace.total_workers))
-    first = dataclasses.replace(
+    beginning = dataclasses.replace(
         trace,
         time_s=trace.time_s[:stop],
         op=trace.op[:stop],
@@ -574,29 +483,26 @@ def _choose(
         duration_s=None,
         lag_s=None,
     )
-    sections = _sections(first, barriers[barriers <= stop])
+    sections = _sections(beginning, barriers[barriers <= stop])
     rows = _pack(accesses.until(stop), sections, (stop,) * len(trace.ops))
     filled = np.bincount(rows.of_event[rows.of_event >= 0], minlength=1)
     # If all rows are about equally full, keep their width, because a slightly smaller one would split every row in two.
     # Otherwise, choose a width somewhat below the mean, so that rows are nearly full.
     mean = filled.mean()
-    at_once = filled.max() if filled.max() <= 1.1 * mean else 0.75 * mean
-    arity = np.array([len(op.operands) for op in trace.ops], float)
-    mean_bytes = float((share * np.broadcast_to(np.asarray(event_bytes, float), counts.shape)).sum())
-    cache_limit = ROW_BYTES / mean_bytes if mean_bytes else np.inf
-    # Use at least two operands per row. Exceeding the cache costs far less than a row with a single operand.
-    total = max(min(at_once, cache_limit), 2.0 / float((share * arity).sum()), 1.0)
-    widths = np.where(counts > 0, np.maximum(1, np.rint(total * share)), 0).astype(int)
-    # Read and write at least two elements of every bank, because XLA copies the whole bank for a single element.
-    single = {name for name, size in persistent_banks(trace).items() if size == 1}
-    for bank in {operand.bank for op in trace.ops for operand in op.operands} - {"group", "server"} - single:
-        for access in ("reads", "writes"):
-            uses = np.array(
-                [sum(o.bank == bank and getattr(o, access) for o in op.operands) for op in trace.ops]
-            )
-            while 0 < (widths * uses).sum() < 2:
+    return filled.max() if filled.max() <= 1.1 * mean else 0.75 * mean
+
+
+def _widen_single_accesses(trace: Trace, counts: np.ndarray, widths: np.ndarray) -> None:
+    """Raise the widths until no bank is accessed at one element only, for which XLA would copy it."""
+    banks = {operand.bank for op in trace.ops for operand in op.operands}
+    singletons = {name for name, size in persistent_banks(trace).items() if size == 1}
+    for bank in banks - {"group", "server"} - singletons:
+        operands_of_ops = [[operand for operand in op.operands if operand.bank == bank] for op in trace.ops]
+        reads = np.array([sum(operand.reads for operand in operands) for operands in operands_of_ops])
+        writes = np.array([sum(operand.writes for operand in operands) for operands in operands_of_ops])
+        for uses in (reads, writes):
+            if (widths * uses).sum() == 1:
                 widths[int(np.argmax(counts * (uses > 0)))] += 1
-    return tuple(int(width) for width in widths)
 
 
 class _Accesses(NamedTuple):
@@ -629,11 +535,14 @@ def _accesses(trace: Trace, operands: np.ndarray, slots: dict[str, int]) -> _Acc
     starts = np.cumsum([0, *sizes.values()])
     base_of = dict(zip(sizes, starts.tolist(), strict=False)) | {"group": -1, "unit": -1}
     shape = (len(trace.ops), operands.shape[1])
-    base, reads, writes = np.full(shape, -1, np.int32), np.zeros(shape, np.bool_), np.zeros(shape, np.bool_)
+    base = np.full(shape, -1, np.int32)
+    reads = np.zeros(shape, np.bool_)
+    writes = np.zeros(shape, np.bool_)
     for code, op in enumerate(trace.ops):
         for position, operand in enumerate(op.operands):
             base[code, position] = -1 if op.is_mark else base_of[operand.bank]
-            reads[code, position], writes[code, position] = operand.reads, operand.writes
+            reads[code, position] = operand.reads
+            writes[code, position] = operand.writes
     first = base[trace.op]
     return _Accesses(trace.op, np.where(first < 0, -1, first + operands), reads, writes, int(starts[-1]))
 
@@ -655,77 +564,76 @@ class _Rows(NamedTuple):
 
 
 def _pack(accesses: _Accesses, sections: _Sections, widths: Sequence[int]) -> _Rows:
-    events, ops = len(accesses.op), len(widths)
+    events = len(accesses.op)
+    ops = len(widths)
     # The arrays are allocated here, because each allocation in a numba function adds 0.2 s of compile time.
     rows = _Rows(
         np.full(events, -1, np.int32), np.zeros(events, np.int32), np.zeros(sections.first[-1] + 1, np.int64)
     )
-    used = np.full((2, accesses.elements), -1, np.int32)
+    last_read, last_written = np.full((2, accesses.elements), -1, np.int32)
     # Memory beyond the first unused row is never touched.
-    next_free, taken = np.empty((ops, events + 2), np.int32), np.empty((ops, events + 2), np.int32)
+    next_free = np.empty((ops, events + 2), np.int32)
+    taken = np.empty((ops, events + 2), np.int32)
     next_free[:, 0] = taken[:, 0] = 0
-    _place(accesses, sections, np.asarray(widths, np.int32), used[0], used[1], next_free, taken, rows)
+    _place(accesses, sections, np.asarray(widths, np.int32), last_read, last_written, next_free, taken, rows)
     return rows._replace(of_section=np.maximum.accumulate(rows.of_section))
 
 
 @njit
-def _place(accesses, sections, widths, read, written, next_free, taken, rows):
-    """Assign each event to the earliest batch that has space for it and that respects its dependencies on earlier events.
+def _place(accesses, sections, widths, last_read, last_written, next_free, taken, rows):
+    """Assign each event to the earliest row that its dependencies and the widths allow.
 
-    Two events depend on each other if one writes a state, such as a worker's model, that the other reads or writes. This function
-    is the inner loop of the scheduler, and the caller allocates its output and its working arrays.
-
-    Args:
-        accesses: The states that each event reads and writes.
-        sections: The ranges into which all-reduces, mixing steps and evaluations divide the events. No batch spans two ranges.
-        widths: The number of events of each type that fit into a batch.
-        read: A working array with the last batch that reads each state.
-        written: A working array with the last batch that writes each state.
-        next_free: A working array (a union-find forest per event type) that finds the next batch with space.
-        taken: A working array with the number of events of each type in each batch.
-        rows: The output, which receives the batch of each event and its position in that batch.
+    ``last_read`` and ``last_written`` have a row per element. ``taken[op, row]`` counts events, and ``next_free[op]`` is a
+    union-find forest that leads to the next row with space. ``rows`` receives the result.
     """
-    section, first, unused = -1, 0, 0
+    section = -1
+    first_row = 0
+    n_rows = 0
     for event in sections.order:
         if sections.of_event[event] != section:
-            section, first = sections.of_event[event], unused
-        code, r = accesses.op[event], first
+            section = sections.of_event[event]
+            first_row = n_rows
+
+        # Find the first row that the dependencies allow, and from there the first one with space.
+        code = accesses.op[event]
+        row = first_row
         for position in range(accesses.element.shape[1]):
             element = accesses.element[event, position]
             if element >= 0:
-                if (accesses.reads[code, position] or accesses.writes[code, position]) and r <= written[
-                    element
-                ]:
-                    r = written[element] + 1
-                if accesses.writes[code, position] and r < read[element]:
-                    r = read[element]
-        while next_free[code, r] != r:
-            next_free[code, r] = next_free[code, next_free[code, r]]
-            r = next_free[code, r]
-        rows.of_event[event], rows.column[event] = r, taken[code, r]
-        taken[code, r] += 1
-        if taken[code, r] == widths[code]:
-            next_free[code, r] = r + 1
-        if r == unused:
-            unused += 1
-            for k in range(widths.size):
-                next_free[k, unused], taken[k, unused] = unused, 0
-        rows.of_section[section + 1] = unused
+                is_accessed = accesses.reads[code, position] or accesses.writes[code, position]
+                if is_accessed and row <= last_written[element]:
+                    row = last_written[element] + 1
+                if accesses.writes[code, position] and row < last_read[element]:
+                    row = last_read[element]
+        while next_free[code, row] != row:
+            next_free[code, row] = next_free[code, next_free[code, row]]
+            row = next_free[code, row]
+
+        # Put the event there.
+        rows.of_event[event] = row
+        rows.column[event] = taken[code, row]
+        taken[code, row] += 1
+        if taken[code, row] == widths[code]:
+            next_free[code, row] = row + 1
+        if row == n_rows:
+            n_rows += 1
+            for other_code in range(widths.size):
+                next_free[other_code, n_rows] = n_rows
+                taken[other_code, n_rows] = 0
+        rows.of_section[section + 1] = n_rows
+
+        # Later events depend on its accesses.
         for position in range(accesses.element.shape[1]):
             element = accesses.element[event, position]
             if element >= 0:
-                if accesses.reads[code, position] and read[element] < r:
-                    read[element] = r
+                if accesses.reads[code, position] and last_read[element] < row:
+                    last_read[element] = row
                 if accesses.writes[code, position]:
-                    written[element] = r
+                    last_written[element] = row
 
 
 def _by_row(rows: _Rows) -> tuple[np.ndarray, np.ndarray]:
-    """List the events of each batch, given the batch to which each event is assigned (``rows``).
-
-    Returns:
-        Two arrays ``(event, start)``. ``event[start[r] : start[r + 1]]`` holds the indices in the trace of the events of batch r.
-    """
+    """Return the fields ``event`` and ``row_start`` of a plan."""
     events = np.flatnonzero(rows.of_event >= 0)
     # Building a CSR matrix with one entry per event sorts the events by row, stably and in linear time.
     entries = np.ones(len(events), np.int8), (rows.of_event[events], events)
@@ -734,18 +642,7 @@ def _by_row(rows: _Rows) -> tuple[np.ndarray, np.ndarray]:
 
 
 class _EventClocks(NamedTuple):
-    """The elapsed times and event counts that are computed for a trace before its events are executed.
-
-    An event needs the elapsed time to advance an algorithm's continuous dynamics, and the count to select its random numbers. An
-    *operand* is a worker, server or other state on which an event acts.
-
-    Attributes:
-        elapsed_s: The seconds since the operand was last updated, shape ``(events, operands)``.
-        count: The number of earlier events of the same type on the operand, shape ``(events, operands)``.
-        group_elapsed_s: For each all-reduce or mixing step, the seconds since the last update of each model that it updates.
-        last_write_s: For each evaluation of the metrics, the time at which each worker, server and pipeline stage was last
-            updated.
-    """
+    """The elapsed times and the counts of :class:`BatchPlan`, with all times in seconds."""
 
     elapsed_s: np.ndarray
     count: np.ndarray
@@ -754,22 +651,18 @@ class _EventClocks(NamedTuple):
 
 
 def _clocks(trace: Trace, accesses: _Accesses, barriers: np.ndarray, carry: Carry) -> _EventClocks:
-    """Compute, for each state that each event involves, the time since its last write and the number of its earlier uses.
-
-    ``carry`` holds these counters from the preceding part of the trace, and is updated in place.
-    """
-    shape, replicas, persistent = (
-        accesses.element.shape,
-        len(trace.replicas),
-        sum(persistent_banks(trace).values()),
-    )
+    """Compute the elapsed times and the counts of all events, and update ``carry``."""
+    shape = accesses.element.shape
+    replicas = len(trace.replicas)
+    persistent = sum(persistent_banks(trace).values())
     group = np.flatnonzero(_is_group(trace))
     at_server = np.array([op.is_reduction for op in trace.ops], bool)
     has_global_model = all(op.is_reduction for op in trace.ops if op.is_group)
     # A group op writes either the server of its replica or all workers of its replica.
-    server, replica = at_server[trace.op[group]], trace.replica_of_event[group]
-    first = np.where(server, trace.n_workers * replicas + replica, trace.n_workers * replica)
-    groups = np.stack([group, first, np.where(server, 1, trace.n_workers)], axis=1)
+    is_at_server = at_server[trace.op[group]]
+    replica = trace.replica_of_event[group]
+    first_element = np.where(is_at_server, trace.n_workers * replicas + replica, trace.n_workers * replica)
+    groups = np.stack([group, first_element, np.where(is_at_server, 1, trace.n_workers)], axis=1)
     clocks = _EventClocks(
         np.zeros(shape),
         np.zeros(shape, np.uint32),
@@ -783,23 +676,13 @@ def _clocks(trace: Trace, accesses: _Accesses, barriers: np.ndarray, carry: Carr
 
 @njit
 def _tick(time_s, accesses, groups, barriers, written_s, seen, clocks):
-    """Go through a trace once, and record for each event how long ago and how often its states were used before.
+    """Fill ``clocks`` in one pass over the events, updating ``written_s`` and ``seen``.
 
-    A state belongs to a worker, a server, a pipeline stage, or a gradient or message in transit. All states share one numbering.
-    For each state of an event, the function records the seconds since its last update and the number of earlier events of the
-    same type on it.
-
-    Args:
-        time_s: The time of each event in seconds.
-        accesses: The states that each event reads and writes.
-        groups: One row ``(event index, first state, number of states)`` per all-reduce or mixing step, which gives the range of
-            states that the step updates.
-        barriers: For each evaluation of the metrics, the number of events before it.
-        written_s: The time of the last update of each state. It is changed in place.
-        seen: The number of events so far, by event type and state. It is changed in place.
-        clocks: The output arrays, which are filled in place.
+    ``groups`` has a row ``(event, first element, number of elements)`` for what each group event writes.
     """
-    barrier, group, persistent = 0, 0, clocks.last_write_s.shape[1]
+    barrier = 0
+    group = 0
+    persistent = clocks.last_write_s.shape[1]
     for event in range(time_s.size + 1):
         while barrier < barriers.size and barriers[barrier] == event:
             for element in range(persistent):
@@ -807,7 +690,8 @@ def _tick(time_s, accesses, groups, barriers, written_s, seen, clocks):
             barrier += 1
         if event == time_s.size:
             break
-        code, now_s = accesses.op[event], time_s[event]
+        code = accesses.op[event]
+        now_s = time_s[event]
         if group < groups.shape[0] and groups[group, 0] == event:
             worker = accesses.element[event, 0]
             clocks.count[event, 0] = seen[code, worker]

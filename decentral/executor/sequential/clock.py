@@ -40,21 +40,14 @@ class GroupEvent(NamedTuple):
 
 
 class EventClock:
-    """The sequential executor's record of when each state was last written, and how often each event type has used it.
+    """The time of each state's last write, and how often each event type has used it.
 
-    The times determine how far an algorithm's continuous dynamics advance, and the counts select each event's random draws.
-
-    Args:
-        trace: The first events of the run. :meth:`follow` continues with later ones.
-        unit_s: The length in seconds of the time unit of ``Algorithm.flow``.
-
-    Attributes:
-        operands: The indices of the workers, servers and stored gradients or messages that each event of the current trace
-            involves.
+    The times determine the algorithm's flow, and the counts select each event's random draws.
     """
 
     def __init__(self, trace: Trace, unit_s: float = 1.0) -> None:
-        self.unit_s, self.book = unit_s, SlotBook()
+        self.unit_s = unit_s
+        self.book = SlotBook()
         sizes = persistent_banks(trace)
         self.written_s = {bank: np.zeros(size) for bank, size in sizes.items()}
         self.seen = {bank: np.zeros((len(trace.ops), size), np.uint32) for bank, size in sizes.items()}
@@ -62,11 +55,9 @@ class EventClock:
         self.follow(trace)
 
     def follow(self, trace: Trace) -> None:
-        """Switch this clock to ``trace``, the next chunk of a run whose events are processed in chunks.
-
-        From now on, event indices count from the start of that chunk. The workers' update times and event counts carry over.
-        """
-        self.trace, self.operands = trace, self.book.assign(trace)
+        """Continue with the next part of the events, from whose start indices now count."""
+        self.trace = trace
+        self.operands = self.book.assign(trace)
 
     @property
     def last_write_s(self) -> np.ndarray:
@@ -74,18 +65,15 @@ class EventClock:
         return np.concatenate(list(self.written_s.values()))
 
     def tick(self, event: int) -> tuple[np.ndarray, np.ndarray]:
-        """Advance the clock past one event, and return how long ago and how often the event's participants were used before.
+        """Advance past one event, and return each operand's elapsed time units and earlier uses.
 
-        ``event`` is the index of the event in the current chunk of the trace.
-
-        Returns:
-            Two arrays ``(elapsed, count)`` with one value per participant, such as each worker of an exchange. ``elapsed`` is the
-            time since its last update, in the algorithm's time unit. ``count`` is the number of its earlier events of the same
-            type. Both are 0 for a stored gradient or message.
+        Both are 0 for a gradient or message.
         """
-        code, time_s = self.trace.op[event], self.trace.time_s[event]
+        code = self.trace.op[event]
+        time_s = self.trace.time_s[event]
         operands = self.trace.ops[code].operands
-        elapsed_s, count = np.zeros(len(operands)), np.zeros(len(operands), np.uint32)
+        elapsed_s = np.zeros(len(operands))
+        count = np.zeros(len(operands), np.uint32)
         clocked = [(k, operand) for k, operand in enumerate(operands) if operand.bank in self.written_s]
         for k, operand in clocked:
             element = self.operands[event, k]
@@ -99,25 +87,32 @@ class EventClock:
         return elapsed_s / self.unit_s, count
 
     def tick_group(self, event: int) -> GroupEvent:
-        """Record that an all-reduce or mixing step takes place, and return its inputs.
-
-        The inputs include the participants, their weights, and the time since each one's state was last written.
-        """
-        trace, code, replica = self.trace, self.trace.op[event], int(self.trace.replica_of_event[event])
-        op, groups, first = trace.ops[code], trace.groups, replica * trace.n_workers
+        """Record that an all-reduce or mixing step takes place, and return its inputs."""
+        trace = self.trace
+        code = self.trace.op[event]
+        replica = int(self.trace.replica_of_event[event])
+        op = trace.ops[code]
+        groups = trace.groups
+        first_worker = replica * trace.n_workers
         table = self.operands[event, len(op.operands) - 1]
         entries = slice(groups.start[table], groups.start[table + 1])
+
         bank, width = ("server", 1) if op.is_reduction else ("worker", trace.n_workers)
         written_s = self.written_s[bank][replica * width : (replica + 1) * width]
         elapsed = (trace.time_s[event] - written_s) / self.unit_s
         written_s[:] = trace.time_s[event]
-        sender, steps = groups.sender[entries].tolist(), []
-        for member in sender if op.is_reduction else ():
-            steps.append(int(self.gradients[first + member]))
-            self.gradients[first + member] += 1
-        count, slot = int(self.seen["worker"][code, first]), int(self.operands[event, closed_position(op)])
-        self.seen["worker"][code, first] += 1
-        receiver, weight = groups.receiver[entries].tolist(), groups.weight[entries].tolist()
+
+        sender = groups.sender[entries].tolist()
+        steps = []
+        if op.is_reduction:
+            for member in sender:
+                steps.append(int(self.gradients[first_worker + member]))
+                self.gradients[first_worker + member] += 1
+        count = int(self.seen["worker"][code, first_worker])
+        slot = int(self.operands[event, closed_position(op)])
+        self.seen["worker"][code, first_worker] += 1
+        receiver = groups.receiver[entries].tolist()
+        weight = groups.weight[entries].tolist()
         return GroupEvent(replica, elapsed, count, slot, sender, receiver, weight, steps)
 
     def _counters(self) -> dict[str, np.ndarray]:
@@ -126,16 +121,10 @@ class EventClock:
         return counters | {"clock_gradients": self.gradients}
 
     def arrays(self) -> dict[str, np.ndarray]:
-        """Return copies of the arrays that record when each state was last written and how many events have used it.
-
-        They are keyed by name, to be saved in a checkpoint.
-        """
+        """Return copies of the times and counts for a checkpoint."""
         return {name: values.copy() for name, values in self._counters().items()}
 
     def load(self, arrays: Mapping[str, np.ndarray]) -> None:
-        """Restore, from a checkpoint, when each state was last written and how many events have used it.
-
-        ``arrays`` is a dictionary that the method :meth:`arrays` has returned.
-        """
+        """Restore the times and counts from :meth:`arrays`."""
         for name, values in self._counters().items():
             values[...] = arrays[name]

@@ -96,11 +96,7 @@ class MemoryPlan:
 def plan_memory(
     layout: RunLayout, trace: Trace, slots: Mapping[str, int], devices: Sequence[Any]
 ) -> MemoryPlan:
-    """Predict this rank's memory, given the peak number of gradients and messages in flight (``slots``).
-
-    Raises:
-        InvalidInput: The run does not fit into the memory of some rank. All ranks raise the error.
-    """
+    """Predict this rank's memory. If any rank has too little, all of them raise an error."""
     plan = _Planner(layout, trace, slots, devices).plan()
     states = f"the states of {trace.total_workers:,} workers and their messages"
     if devices[0].platform == "cpu":
@@ -156,7 +152,8 @@ class _Planner:
     def plan(self) -> MemoryPlan:
         """Assume that no arrays are shared if the run is small or a pipeline, and otherwise make a dry run."""
         layout = self._layout
-        if shortage := self._set_aside_framework_memory():
+        shortage = self._set_aside_framework_memory()
+        if shortage:
             return MemoryPlan(0.0, self._gradient_bytes, shortage=shortage)
         counts = {**layout.state_banks, **self._slots}
         unshared_bytes = self._fraction * sum(
@@ -177,7 +174,8 @@ class _Planner:
             report = device.memory_stats() or {}
             idle_pool_bytes = max(0, report.get("pool_bytes", 0) - report.get("bytes_in_use", 0))
             usable_bytes = free_bytes + idle_pool_bytes
-            if (limits := self._layout.devices) and limits.memory_gib is not None:
+            limits = self._layout.devices
+            if limits and limits.memory_gib is not None:
                 usable_bytes = min(usable_bytes, limits.memory_gib * 2**30)
             if self._gradient_bytes > min(free_bytes, usable_bytes):
                 return (

@@ -11,13 +11,7 @@ from decentral.trace.trace import Trace
 
 
 class Placement:
-    """Gives each device an equal range of consecutive workers, and keeps every other state with a worker.
-
-    Args:
-        trace: Any part of the run's trace.
-        n_devices: The number of devices of all ranks.
-        stage_kinds: The kind of each stage of a pipeline, in order.
-    """
+    """Gives each device an equal range of consecutive workers, and keeps every other state with a worker."""
 
     def __init__(self, trace: Trace, n_devices: int, stage_kinds: Sequence[str] = ()) -> None:
         n_workers = trace.total_workers

@@ -49,13 +49,7 @@ def model_magnitudes(reader: StateReader) -> np.ndarray:
 
 
 class Measurement:
-    """One evaluation of the metrics.
-
-    Args:
-        reader: The access to the states.
-        elapsed: The time since each model's last update.
-        members: A mask ``(seeds, workers)`` of the workers that count, or None for all.
-    """
+    """One evaluation of the metrics, with the arguments of ``Executor.measure``."""
 
     def __init__(self, reader: StateReader, elapsed: np.ndarray, members: np.ndarray | None) -> None:
         self._reader = reader
@@ -88,14 +82,15 @@ class Measurement:
         of_ranks = ranks.all_gather(distances, "the distances between the models")
         metrics = stacked_metrics([next(filter(None, answers)) for answers in zip(*of_ranks, strict=True)])
         numbers = gather_numbers(self._store, reported + self._logs())
-        sent, own = jax.tree.map(
+        sent, of_algorithm = jax.tree.map(
             lambda *values: np.array(values, np.float64).reshape(layout.replicas, -1),
             *numbers[: len(reported)],
         )
-        metrics |= algorithm_metrics(sent, own, self._targets.members)
+        metrics |= algorithm_metrics(sent, of_algorithm, self._targets.members)
         metrics["finite"] = np.asarray(is_finite, np.float64)
         metrics |= losses
-        if logs := numbers[len(reported) :]:
+        logs = numbers[len(reported) :]
+        if logs:
             metrics |= batch_metrics(layout, stack(logs), self._members)
         return metrics
 
@@ -173,8 +168,8 @@ class Measurement:
     def _model_losses(self, replica: int, mean: View) -> dict[str, Any]:
         """Evaluate one seed of a ``ModelProblem``."""
         state = self._on_all_ranks(self._mean_model_state(replica))
-        own = (self._evaluate_mean(replica, mean, state), self._evaluate_own_workers(replica, state))
-        of_ranks = ranks.all_gather(own, "the losses")
+        of_this_rank = (self._evaluate_mean(replica, mean, state), self._evaluate_own_workers(replica, state))
+        of_ranks = ranks.all_gather(of_this_rank, "the losses")
         of_mean, _ = of_ranks[0]
         by_worker = dict(entry for _, entries in of_ranks for entry in entries)
         of_workers = stack([by_worker[index] for index in sorted(by_worker)]) if by_worker else {}

@@ -73,6 +73,8 @@ class Routine:
         self.results = kernel.result_outputs
         self.outputs = range(self.results[-1].stop)
         self.consumed = [k for argument in consumed for k in kernel.argument_inputs[argument]]
+
+        # Going backward through the external calls shows where each intermediate value is last needed.
         needed = kernel.inputs_of(self.outputs) | kernel.effect_inputs
         intermediates = [k for cut in kernel.cuts for k in cut.inputs]
         self.consumed += [k for k in intermediates if needed >> k & 1]
@@ -81,6 +83,8 @@ class Routine:
             last_used = (kernel.inputs_of(cut.arguments) | mask_of(cut.inputs)) & ~needed
             self.expired[cut] = [k for k in intermediates if last_used >> k & 1]
             needed |= last_used
+
+        # A large consumed input may be overwritten, unless it is also a result.
         forwarded = {kernel.forwarded[k] for k in self.outputs if k in kernel.forwarded}
         self.donors = tuple(
             (output, donor)
@@ -145,34 +149,17 @@ class Runner:
         gradient_for: GradientFunction | None = None,
         known: Mapping[int, Buffer] | None = None,
     ) -> list[Element]:
-        """Call a compiled function on one device, and keep track of the memory of its arguments and results.
+        """Call a routine on one device, and release the arguments that it consumes.
 
-        All arrays are passed as buffers, which are arrays with a reference count. This method releases the arguments that the
-        function is declared to use up (``routine.consumed``).
-
-        Args:
-            routine: The function to call.
-            arguments: One list of buffers per argument.
-            device: The index of the device.
-            gradient_for: The function that computes the external calls of :func:`supplied_gradient`, if there are any.
-            known: Output arrays that need not be computed again, by their index in the flattened results.
-
-        Returns:
-            One list of buffers per result. The caller must release them later.
+        ``known`` has outputs that need not be computed again. The caller must release the results.
         """
-        store, kernel, inputs = self.store, routine.kernel, list(itertools.chain(*arguments))
+        store = self.store
+        kernel = routine.kernel
+        inputs = list(itertools.chain(*arguments))
         for cut in kernel.cuts:
-            if cut.callee.function is supplied_gradient:
-                assert gradient_for is not None
-                inputs += self.evaluate(routine, cut.carried, inputs, device)
-                inputs += gradient_for(routine, cut, inputs)
-            else:
-                values = self.evaluate(routine, [*cut.carried, *cut.arguments], inputs, device)
-                inputs += values[: len(cut.carried)]
-                inputs += self.call_external(cut, cut.callee, values[len(cut.carried) :], device)
-            store.release(inputs[k] for k in routine.expired[cut])
-        found = dict(known or {})
-        call = kernel.call(tuple(k for k in routine.computed if k not in found), routine.donors)
+            self._run_cut(routine, cut, inputs, device, gradient_for)
+        computed = dict(known or {})
+        call = kernel.call(tuple(k for k in routine.computed if k not in computed), routine.donors)
         outputs = [inputs[kernel.forwarded[k]] if k in kernel.forwarded else None for k in routine.outputs]
         store.hold(filter(None, outputs))
         # Inputs that are given up without being read are freed before the results are allocated.
@@ -181,13 +168,32 @@ class Runner:
         fresh = self._call(routine, call, inputs, device)
         donated = set(call.inputs[: call.donated])
         store.release(inputs[k] for k in routine.consumed if k in read and k not in donated)
-        found.update(zip(call.outputs, fresh, strict=True))
+        computed.update(zip(call.outputs, fresh, strict=True))
         for k in routine.outputs:
             if outputs[k] is None:
-                outputs[k] = buffer = found[kernel.first_equal[k]]
+                outputs[k] = buffer = computed[kernel.first_equal[k]]
                 buffer.holders += 1
         store.release(fresh)
         return [outputs[result.start : result.stop] for result in routine.results]  # type: ignore[misc]
+
+    def _run_cut(
+        self,
+        routine: Routine,
+        cut: Cut,
+        inputs: list[Buffer],
+        device: int,
+        gradient_for: GradientFunction | None,
+    ) -> None:
+        """Run one external call, and append its carried values and its results to ``inputs``."""
+        if cut.callee.function is supplied_gradient:
+            assert gradient_for is not None
+            inputs += self.evaluate(routine, cut.carried, inputs, device)
+            inputs += gradient_for(routine, cut, inputs)
+        else:
+            values = self.evaluate(routine, [*cut.carried, *cut.arguments], inputs, device)
+            inputs += values[: len(cut.carried)]
+            inputs += self.call_external(cut, cut.callee, values[len(cut.carried) :], device)
+        self.store.release(inputs[k] for k in routine.expired[cut])
 
     def call_external(
         self, cut: Cut, function: Callable[[list], list], arguments: Element, device: int
@@ -220,26 +226,21 @@ class Runner:
         kernel = routine.kernel
         # A side effect may need the result of an external call that has not run yet.
         call = kernel.call(kernel.computed(outputs), effects=not kernel.cuts)
-        found = dict(zip(call.outputs, self._call(routine, call, inputs, device), strict=True))
+        computed = dict(zip(call.outputs, self._call(routine, call, inputs, device), strict=True))
         held = self.store.hold(
-            inputs[kernel.forwarded[k]] if k in kernel.forwarded else found[kernel.first_equal[k]]
+            inputs[kernel.forwarded[k]] if k in kernel.forwarded else computed[kernel.first_equal[k]]
             for k in outputs
         )
-        self.store.release(found.values())
+        self.store.release(computed.values())
         return held
 
     def run_each(
         self, routine: Routine, rows: Sequence[Sequence[Element]], devices: Sequence[int]
     ) -> Iterator[list[Element]]:
-        """Call one compiled function for several workers, and yield the results of each call.
+        """Yield the results of a routine without supplied gradients for each row of arguments.
 
-        If an output depends only on inputs that are the same arrays in all calls, it is computed once per device. In DiLoCo, for
-        example, all workers then share one copy of the global parameters and of the outer momentum.
-
-        Args:
-            routine: The function to call. It must not call :func:`supplied_gradient`.
-            rows: The arguments of each call.
-            devices: The index of the device for each call.
+        An output whose inputs are the same in all rows is computed once per device. In DiLoCo, for example, all workers then
+        share the global parameters and the outer momentum.
         """
         flat = [list(itertools.chain(*row)) for row in rows]
         private = mask_of(
@@ -267,12 +268,13 @@ class Runner:
         """
         if not call.outputs:
             return []
-        store, arguments = self.store, [inputs[k] for k in call.inputs]
+        store = self.store
+        arguments = [inputs[k] for k in call.inputs]
         sizes = [routine.output_bytes[k] for k in call.outputs]
-        donated, read = arguments[: call.donated], arguments[call.donated :]
-        store.reserve(
-            device, sum(sizes) - sum(each.nbytes for each in donated if not each.is_shared), arguments
-        )
+        donated = arguments[: call.donated]
+        read = arguments[call.donated :]
+        reused_bytes = sum(buffer.nbytes for buffer in donated if not buffer.is_shared)
+        store.reserve(device, sum(sizes) - reused_bytes, arguments)
         self.wait(device)
         donated = store.exclusive(donated, device)
         values = store.values(donated + read, device)

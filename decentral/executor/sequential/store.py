@@ -168,7 +168,8 @@ class Store:
         if location not in self._local:
             return
         self.resident_bytes[location] += size
-        if (total := sum(self.resident_bytes)) > self.peak_bytes:
+        total = sum(self.resident_bytes)
+        if total > self.peak_bytes:
             self.peak_bytes = total
             self.on_peak(total)
         if location != HOST:
@@ -194,13 +195,7 @@ class Store:
                 del self._replicas[buffer.replica_of, buffer.owner]
 
     def put(self, place: Place, element: Element) -> None:
-        """Save a worker's state, a gradient or a message in the store, replacing any previous value.
-
-        Args:
-            place: The kind and the index of the value, such as ``("worker", 3)``.
-            element: The arrays of the value, as reference-counted buffers. The store takes them over, so the caller must not
-                release them.
-        """
+        """Replace the element at a place, taking over the caller's references to its buffers."""
         self.release(self.elements.pop(place, ()))
         self.elements[place] = element
 
@@ -328,31 +323,26 @@ class Store:
 
     def _move(self, buffer: Buffer, location: int) -> None:
         if not self.is_dry:
-            on_host = location == HOST
-            buffer.value = (
-                np.asarray(buffer.value) if on_host else jax.device_put(buffer.value, self.devices[location])
-            )
-        self.fetched_bytes += buffer.nbytes if buffer.location == HOST else 0
+            if location == HOST:
+                buffer.value = np.asarray(buffer.value)
+            else:
+                buffer.value = jax.device_put(buffer.value, self.devices[location])
+        if buffer.location == HOST:
+            self.fetched_bytes += buffer.nbytes
         self.resident_bytes[buffer.location] -= buffer.nbytes
         buffer.location = location
         self._add(location, buffer.nbytes)
 
     def reserve(self, device: int, size: int, needed: Collection[Buffer], after: float = -math.inf) -> bool:
-        """Free memory on a device by moving arrays to the host, and return whether enough memory is now available.
+        """Offload arrays until ``size`` bytes and the ``needed`` buffers fit, and return whether they do.
 
-        Args:
-            device: The index of the device.
-            size: The bytes that are about to be allocated on the device.
-            needed: The arrays (buffers) that are about to be used. They must fit on the device too, and are not moved to the
-                host.
-            after: The index of an event. States and messages that are needed at or before this event stay on the device.
+        Elements that are used at or before the event ``after`` stay on the device.
         """
         if self.capacity_bytes == math.inf or not self.is_local(device):
             return True
         kept = set(needed)
-        limit = (
-            self.capacity_bytes - size - sum(buffer.nbytes for buffer in kept if buffer.location != device)
-        )
+        incoming_bytes = sum(buffer.nbytes for buffer in kept if buffer.location != device)
+        limit = self.capacity_bytes - size - incoming_bytes
         if self.resident_bytes[device] <= limit:
             return True
         uses = sorted(((self.next_use(place), place) for place in self.elements), reverse=True)

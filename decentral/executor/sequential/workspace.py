@@ -28,25 +28,14 @@ HostGradient = Callable[[Any, int, Any, Any, Any], Any]
 
 @lru_cache(maxsize=KEPT_PROGRAMS)
 def _routines(program: Program, signature: Any) -> dict[Any, Routine]:
-    """Return the dictionary in which the sequential executor caches the JAX functions that it has traced.
-
-    There is one dictionary for each combination of a run configuration (``program``) and array shapes (``signature``). Runs that
-    agree in both get the same dictionary, so their functions are compiled only once.
-    """
+    """Return the cache of routines that runs with the same program and shapes share."""
     return {}
 
 
 class Workspace:
     """Turns JAX functions into routines, and runs them on the states in a :class:`Store`.
 
-    Args:
-        program: The static configuration of the run, with its event types and its problem.
-        context: The hyperparameters, random keys and data.
-        shapes: The shapes and dtypes of each type of state, such as one worker's state or one message.
-        store: The storage of the states, which the caller has to fill before the first event.
-        clock: The object that holds the trace and tracks when each state was last written.
-        gradient: A function that computes gradients separately from the rest of an event. If it is None, each gradient
-            computation is compiled as a part of its event.
+    The caller fills the store before the first event. Without ``gradient``, gradients are compiled into their events.
     """
 
     def __init__(
@@ -93,16 +82,9 @@ class Workspace:
         arguments: Sequence[Any],
         consumed: Mapping[int, int | None] | None = None,
     ) -> Routine:
-        """Return a JAX function as a :class:`Routine`, which can be called on stored states.
+        """Return ``function(context, *arguments)`` as a :class:`Routine`, cached under ``key``.
 
-        The function is traced only the first time that ``key`` is used. Later calls return the cached result.
-
-        Args:
-            key: The cache key.
-            function: A function ``function(context, *arguments)``, where ``context`` holds the run's data and hyperparameters.
-            arguments: The shapes and dtypes of the arguments after ``context``.
-            consumed: The arguments that the caller gives up, with ``context`` counted as argument 0. For example,
-                ``{1: 0, 4: None}`` means that result 0 may overwrite argument 1, and that argument 4 is simply released.
+        In ``consumed``, the context counts as argument 0.
         """
         if key not in self._routines:
             gradient = None if self._gradient is None else self._external_gradient
@@ -165,14 +147,9 @@ class Workspace:
         others: Sequence[Any] = (),
         consumed: Mapping[int, int | None] | None = None,
     ) -> Routine:
-        """Return the routine ``(context, scalars, state, *values)`` that computes one participant's part of an event.
+        """Return ``function(actor, *values)`` as a routine of ``(context, scalars, state, *values)``.
 
-        Args:
-            key: The cache key.
-            function: The computation, ``function(actor, *values)``.
-            bank: The bank of the participant's state, or an empty string if the computation reads none.
-            others: The shapes and dtypes of ``values``.
-            consumed: The arguments of the routine whose memory may be reused, as in :meth:`routine`.
+        ``bank`` is that of the state, or empty if none is read. ``others`` has the shapes of ``values``.
         """
         if key in self._routines:
             return self._routines[key]
@@ -212,18 +189,7 @@ class Workspace:
     def _compute_gradient(
         self, worker: int, device: int, routine: Routine, cut: Cut, inputs: list[Buffer]
     ) -> Element:
-        """Compute a gradient that an event needs, in a separate call before the rest of the event is executed.
-
-        Args:
-            worker: The worker, under whose index the data shard and the random key are cached.
-            device: The index of the device that computes the gradient.
-            routine: The function that computes the rest of the event. It supplies the parameters at which to differentiate.
-            cut: The external call that stands for the gradient.
-            inputs: The input arrays of ``routine``.
-
-        Returns:
-            The leaves of the gradient, as reference-counted arrays (buffers).
-        """
+        """Compute the gradient for which the external call ``cut`` of a routine stands."""
         store = self.store
         runner = self.runner
         point = runner.evaluate(routine, cut.argument(0), inputs, device)
