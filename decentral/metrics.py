@@ -1,7 +1,4 @@
-"""The properties of metrics that follow from their names, in particular whether lower or higher values are better.
-
-This module is the only source of that information. It does not import JAX.
-"""
+"""The titles of metrics, and whether lower or higher values are better. This module does not import JAX."""
 
 from __future__ import annotations
 
@@ -18,6 +15,27 @@ _BETTER = {
 _SUFFIX = r"(_workers|_worst|_stored)?"
 DECIDING = ("suboptimality", "validation_loss", "loss", "validation_accuracy")
 """The default metrics for ranking runs, in order of preference. The first one that was recorded is used."""
+
+METRICS = {
+    "validation_loss": ("Validation loss of the averaged model", "loss"),
+    "validation_perplexity": ("Validation perplexity", "perplexity"),
+    "validation_accuracy": ("Validation accuracy", "accuracy"),
+    "train_perplexity": ("Training perplexity", "perplexity"),
+    "batch_loss": ("Mini-batch loss of the workers", "loss"),
+    "batch_gradient_norm": ("Mini-batch gradient norm", "norm"),
+    "loss": ("Loss of the averaged model", r"$f(\bar{x})$"),
+    "loss_workers": ("Loss of the workers", "mean of $f(x_i)$"),
+    "loss_worst": ("Loss of the worst worker", "max of $f(x_i)$"),
+    "suboptimality": ("Suboptimality of the averaged model", r"$f(\bar{x}) - f(x^{*})$"),
+    "squared_gradient_norm": ("Gradient of the averaged model", r"$\|\nabla f(\bar{x})\|^2$"),
+    "distance_to_optimum": ("Distance to the optimum", r"mean of $\|x_i - x^{*}\|^2$"),
+    "consensus_distance": ("Consensus distance", r"mean of $\|x_i - \bar{x}\|^2$"),
+    "consensus_distance_stored": ("Consensus distance, as stored", r"mean of $\|x_i - \bar{x}\|^2$"),
+    "train_accuracy": ("Training accuracy", "accuracy"),
+    "validation_accuracy_workers": ("Validation accuracy of the workers", "mean accuracy"),
+    "validation_accuracy_worst": ("Validation accuracy of the worst worker", "lowest accuracy"),
+}
+"""The panel title and the axis label of each metric. Any other metric has its key as its title."""
 
 
 def better_direction(metric: str) -> str | None:

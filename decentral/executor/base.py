@@ -118,9 +118,11 @@ class RunLayout:
     @property
     def state_banks(self) -> dict[str, int]:
         """The number of states in each bank, over all seeds."""
-        trace = self.trace
-        names = ("worker", "server") if self.served else dict(trace.banks) or (self.holder,)
-        return {name: trace.persistent[name] * self.replicas for name in names}
+        if self.served:
+            names = ["worker", "server"]
+        else:
+            names = [name for name, _ in self.trace.banks] or [self.holder]
+        return {name: self.trace.persistent[name] * self.replicas for name in names}
 
     @property
     def roots(self) -> list[jax.Array]:

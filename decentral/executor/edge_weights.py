@@ -11,7 +11,7 @@ import numpy as np
 
 
 class EdgeWeights(NamedTuple):
-    """The edge weights of the communication graphs of all replicas (seeds), as a sparse matrix with one row per worker.
+    """The edge weights of all replicas (seeds), with one sparse row per worker.
 
     The matrix is stored in compressed sparse row format, so that compiled code can look up a weight by binary search.
 

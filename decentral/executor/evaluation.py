@@ -320,7 +320,7 @@ def _pipeline_states(stages, count: int, initial_model_states, banks):
 
 
 def _split(leaf, parts: int):
-    """Reshape an array's first axis into ``parts`` equal parts. Unlike a reshape with -1, this works for empty arrays."""
+    """Split the first axis into equal parts, even if the array is empty."""
     return leaf.reshape(parts, len(leaf) // parts, *leaf.shape[1:])
 
 
@@ -344,7 +344,7 @@ def _mean(x, members):
 
 
 def _spread(x, center, members=None):
-    """Return the mean squared distance mean_i ||x_i - center||^2 of stacked pytrees from a center, summed over all leaves."""
+    """Return mean_i ||x_i - center||^2 for stacked pytrees."""
     parts = jax.tree.map(
         lambda leaf, c: ((leaf - c) ** 2).reshape(leaf.shape[0], -1).sum(1).mean(where=members), x, center
     )

@@ -30,7 +30,7 @@ __all__ = ["INSTRUCTIONS"]
 
 
 class Actor(NamedTuple):
-    """A worker, server or pipeline stage that takes part in one event, with its state, its algorithm and its gradient oracle.
+    """A worker, server or pipeline stage that takes part in one event.
 
     The functions that compute events receive one ``Actor`` per participant. A replica is the set of workers of one seed.
 
@@ -151,7 +151,7 @@ def offer_message(actor: Actor) -> tuple[PyTree, PyTree]:
 
 
 def apply_message(actor: Actor, state, theirs, mine):
-    """Decode the incoming message and the worker's own message, and return the state after the algorithm's ``receive``."""
+    """Decode both messages, and return the state after the algorithm's ``receive``."""
     algorithm = actor.algorithm
     weight = 1.0
     if isinstance(theirs, FromWorker) and actor.weight_to is not None:

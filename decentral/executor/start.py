@@ -143,7 +143,7 @@ def initial_state(algorithm: Any, name: str, params: PyTree, key: jax.Array) -> 
 
 
 def server_key(key: jax.Array, number: Any) -> jax.Array:
-    """Return the random key that initializes the server with index ``number``, derived from the first worker's ``key``."""
+    """Derive a server's initial key from that of the first worker."""
     return jax.random.fold_in(jax.random.fold_in(key, int(Draw.INITIAL_SERVER_STATE)), number)
 
 

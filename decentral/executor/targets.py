@@ -16,7 +16,7 @@ from decentral.trace.trace import Trace
 
 
 class Targets(NamedTuple):
-    """The reference values that metrics need: held-out samples, the workers to evaluate, and the optima if they are known."""
+    """The held-out samples, the workers to evaluate, and the known optima."""
 
     validation: PyTree
     recorded: Any

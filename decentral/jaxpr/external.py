@@ -21,7 +21,7 @@ from decentral.pytrees import PyTree
 
 
 def external_call(function: Callable, result_shapes: PyTree, *arguments: PyTree) -> PyTree:
-    """Return ``function(*arguments)`` for a Python function that JAX cannot trace, even if the arguments are being traced.
+    """Call a function that JAX cannot trace, on arguments that may be traced.
 
     The call works eagerly, under ``jax.eval_shape``, in the sequential executor, and under
     :func:`~decentral.executor.sequential.runner.jit_between_calls`. The last two skip it if its result is not used.
@@ -110,7 +110,7 @@ class Cut:
 
 
 def cut_at_calls(jaxpr: Jaxpr) -> tuple[Jaxpr, list[Cut]]:
-    """Turn the arguments of a program's external calls into additional outputs, and their results into additional inputs.
+    """Turn the arguments of external calls into outputs, and their results into inputs.
 
     The arguments of a call depend only on the original inputs and on those of earlier cuts. Unused calls are dropped.
     """

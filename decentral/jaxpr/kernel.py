@@ -48,7 +48,7 @@ class Call(NamedTuple):
 
 
 class Kernel:
-    """A function that JAX has traced once, together with a record of which input arrays each output array depends on.
+    """A traced function, with the inputs on which each output depends.
 
     The sequential executor uses this record to compute and copy only the arrays that an event changes.
 

@@ -11,7 +11,7 @@ from numpy.typing import ArrayLike
 
 from decentral.analysis.statistics import TIME_UNITS, axis_metric, mean_interval
 from decentral.errors import Conflict, InvalidInput, suggest
-from decentral.metrics import require_recorded
+from decentral.metrics import METRICS, require_recorded
 from decentral.plotting.canvas import add_legend, add_note
 from decentral.plotting.names import proper_name
 from decentral.plotting.style import STYLE, paper_style, styles
@@ -39,26 +39,6 @@ AXES = {
 """The label of each quantity that can be the horizontal axis of a plot."""
 _LABELS = AXES | {"minutes": "simulated time (min)", "hours": "simulated time (h)"}
 
-METRICS = {
-    "validation_loss": ("Validation loss of the averaged model", "loss"),
-    "validation_perplexity": ("Validation perplexity", "perplexity"),
-    "validation_accuracy": ("Validation accuracy", "accuracy"),
-    "train_perplexity": ("Training perplexity", "perplexity"),
-    "batch_loss": ("Mini-batch loss of the workers", "loss"),
-    "batch_gradient_norm": ("Mini-batch gradient norm", "norm"),
-    "loss": ("Loss of the averaged model", r"$f(\bar{x})$"),
-    "loss_workers": ("Loss of the workers", "mean of $f(x_i)$"),
-    "loss_worst": ("Loss of the worst worker", "max of $f(x_i)$"),
-    "suboptimality": ("Suboptimality of the averaged model", r"$f(\bar{x}) - f(x^{*})$"),
-    "squared_gradient_norm": ("Gradient of the averaged model", r"$\|\nabla f(\bar{x})\|^2$"),
-    "distance_to_optimum": ("Distance to the optimum", r"mean of $\|x_i - x^{*}\|^2$"),
-    "consensus_distance": ("Consensus distance", r"mean of $\|x_i - \bar{x}\|^2$"),
-    "consensus_distance_stored": ("Consensus distance, as stored", r"mean of $\|x_i - \bar{x}\|^2$"),
-    "train_accuracy": ("Training accuracy", "accuracy"),
-    "validation_accuracy_workers": ("Validation accuracy of the workers", "mean accuracy"),
-    "validation_accuracy_worst": ("Validation accuracy of the worst worker", "lowest accuracy"),
-}
-"""The panel title and the axis label of each metric. Any other metric has its key as its title."""
 
 _THIN = 0.8
 MOST_NAMES = 24

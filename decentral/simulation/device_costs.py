@@ -55,7 +55,7 @@ def optical_sketch(algorithm: Algorithm) -> Sketch | None:
 
 
 def for_any_model(algorithm: Algorithm) -> Algorithm:
-    """Replace learned optimizers, groups and optical sketches, which restrict the model, without changing message sizes."""
+    """Replace the parts of an algorithm that restrict the model, keeping its message sizes."""
     inner = getattr(algorithm, "inner", None)
     if isinstance(inner, Algorithm):
         return dataclasses.replace(algorithm, inner=for_any_model(inner))  # type: ignore[type-var]
@@ -304,7 +304,7 @@ def _as_stage(
 
 
 def _stage_scales(stages: Sequence[StageWorkload], largest: Estimate) -> tuple[float, ...]:
-    """Return each stage's time relative to the slowest. Its optimizer scales with its parameters, and the rest with its FLOPs."""
+    """Return each stage's time relative to the slowest."""
     optimizer_s = float(largest.parts["optimizer"])
     passes_s = float(sum(largest.parts.values())) - optimizer_s
     most_parameters = max(stage.parameters for stage in stages)

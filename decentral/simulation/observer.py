@@ -103,7 +103,7 @@ def _check_observable(setup: Setup) -> None:
 
 
 class _StopUnreachableError(Exception):
-    """An internal exception for a run that cannot reach its requested number of gradients because a state has diverged."""
+    """A divergence keeps the run from reaching its number of gradients."""
 
 
 class _SeedObserver:
@@ -355,9 +355,6 @@ def _identity(value: Any, enclosing: tuple = ()) -> Hashable:
 
     The key identifies the compiled form of a function that is passed to ``ctx.observe``. A protocol's event handler creates a new
     lambda each time it runs, so the function object itself cannot be the key.
-
-    Raises:
-        ProtocolError: The function captures a mutable object, such as a list, whose later changes compiled code would not see.
     """
     if isinstance(value, Node | Context | list | dict | set):
         what = "self" if isinstance(value, Node) else f"a {type(value).__name__}"

@@ -74,7 +74,7 @@ class RunOutcome:
 
     @property
     def diverged(self) -> np.ndarray:
-        """A boolean mask ``(replicas,)`` of the seeds that became NaN or infinite, or whose error grew by orders of magnitude."""
+        """A mask of the seeds that are :attr:`bad`, or whose error exploded."""
         return self.bad | np.array([increase is not None for increase in self._growths])
 
     @cached_property

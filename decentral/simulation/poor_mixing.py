@@ -102,7 +102,7 @@ def _share_of_connectivity(graph: Topology, duration: float, edges: np.ndarray, 
 
 
 def _is_significant(share: float, n: int, resistance: float) -> bool:
-    """Return whether a run's communication graph falls short of its expected connectivity by more than chance can explain.
+    """Return whether chance cannot explain so small a share of the expected connectivity.
 
     The probability of such a shortfall is at most ``n exp(-(1 - share + share log share) / resistance)``. This is the matrix
     Chernoff bound (Tropp, "User-friendly tail bounds for sums of random matrices", 2012, Theorem 1.1, not checked against the
@@ -144,7 +144,7 @@ def _starved(graph: Topology, realized: sp.csr_matrix, expected: sp.csr_matrix) 
 
 
 def _below_expectation(had: np.ndarray, due: np.ndarray) -> np.ndarray:
-    """Return the indices at which the actual exchange counts ``had`` are far below the expected counts ``due``, worst first."""
+    """Return the indices with far fewer exchanges than were due, worst first."""
     starved = np.flatnonzero((had < _STARVED_SHARE * due) & (due >= _FEWEST_EXPECTED))
     return starved[np.argsort(had[starved] / due[starved], kind="stable")]
 

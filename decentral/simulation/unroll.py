@@ -44,7 +44,7 @@ class Moment(NamedTuple):
 
 
 class Chunk(NamedTuple):
-    """The events between two evaluations of the metrics in a differentiable run, as padded arrays for nested ``lax.scan`` loops.
+    """The events between two evaluations, as padded arrays for nested scans.
 
     The leading axes of the arrays correspond to three loops, from the outermost to the innermost:
 

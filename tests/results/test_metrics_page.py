@@ -12,7 +12,8 @@ import pytest
 
 import decentral
 from decentral.analysis.tables import COLUMNS, column_of
-from decentral.plotting.metrics import AXES, METRICS
+from decentral.metrics import METRICS
+from decentral.plotting.metrics import AXES
 from decentral.problem import Tokens
 from decentral.results.table import PREFERRED
 from tests.helpers.paths import DATA, ROOT

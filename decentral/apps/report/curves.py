@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral.apps.report.page import json_floats
-from decentral.plotting.metrics import METRICS, log_axis, overview_panels
+from decentral.metrics import METRICS
+from decentral.plotting.metrics import log_axis, overview_panels
 from decentral.plotting.names import proper_name
 from decentral.plotting.style import styles
 

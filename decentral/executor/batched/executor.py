@@ -59,7 +59,7 @@ A small row takes as long as the launch of its operations, which is some tens of
 
 
 class BatchedExecutor(Executor):
-    """An executor that stacks all states and runs each batch of independent events with one gather, ``vmap`` and scatter.
+    """An executor that runs each row of events with one gather, ``vmap`` and scatter.
 
     Attributes:
         banks: The workers' states and the gradients and messages in flight, as one pytree per kind. The first axis of every leaf

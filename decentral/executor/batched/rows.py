@@ -95,7 +95,7 @@ def put(elements, index, values, gathered):
 
 
 def _after(index, gathered):
-    """Return ``index`` unchanged, but make it depend artificially on ``gathered``, so that XLA updates an array in place.
+    """Return ``index`` with an artificial dependency on ``gathered``.
 
     ``gathered`` holds values that were read from an array, and ``index`` is where the same array is about to be written. If the
     write does not depend on the read, XLA copies the whole array, in case the write happens first. That copy would take most of

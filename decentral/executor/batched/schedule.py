@@ -235,10 +235,7 @@ def _fill(places, of_events, code, first, last, of_rows):
 
 @dataclass(eq=False)
 class Carry:
-    """The counters that must be kept from one chunk to the next when a long trace of events is batched chunk by chunk.
-
-    Two of the arrays are indexed by *element*. The elements are all states that events can update: first the workers, servers and
-    pipeline stages, and then the storage positions for gradients and messages in transit.
+    """The counters that one window of a long trace passes to the next.
 
     Attributes:
         slots: The number of storage positions that the whole run needs, for each kind of gradient or message.
@@ -401,7 +398,7 @@ def _tables(trace: Trace) -> np.ndarray:
 
 
 def _gradients(trace: Trace) -> np.ndarray:
-    """Return the number of gradients that each all-reduce and mixing step applies, int64 of shape ``(group events,)``."""
+    """Return the number of gradients that each group event applies."""
     takes = np.array([op.is_reduction for op in trace.ops], bool)[trace.op[_is_group(trace)]]
     return trace.groups.sizes[_tables(trace)] * takes
 
@@ -424,7 +421,7 @@ def _numbered(sizes: np.ndarray) -> np.ndarray:
 
 
 class BatchShapes(NamedTuple):
-    """The array shapes for which the batched executor is compiled. Another run with these shapes needs no new compilation.
+    """The sizes with which another run can reuse the compiled code.
 
     Attributes:
         widths: The number of events of each type in one batch of independent events.
@@ -507,9 +504,6 @@ def _widen_single_accesses(trace: Trace, counts: np.ndarray, widths: np.ndarray)
 
 class _Accesses(NamedTuple):
     """The states that each event reads and writes, from which the scheduler derives the dependencies between events.
-
-    All states (workers, servers, pipeline stages, and gradients or messages in transit) are called elements and share one
-    numbering. An op is an event type, and ``arity`` is the largest number of operands of an event.
 
     Attributes:
         op: The op index of each event, uint8 of shape ``(events,)``.

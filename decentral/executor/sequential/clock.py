@@ -61,7 +61,7 @@ class EventClock:
 
     @property
     def last_write_s(self) -> np.ndarray:
-        """The time in seconds at which the state of each worker, server and pipeline stage was last written, in this order."""
+        """The time of the last write to each worker, server and stage, in this order."""
         return np.concatenate(list(self.written_s.values()))
 
     def tick(self, event: int) -> tuple[np.ndarray, np.ndarray]:

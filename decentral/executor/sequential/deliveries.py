@@ -58,12 +58,13 @@ def _next_readers(workspace: Workspace) -> np.ndarray:
     trace = workspace.clock.trace
     operands = workspace.clock.operands
     states = workspace.program.persistent
-    slots_of = [
-        []
-        if op.is_mark or op.is_group
-        else [k for k, operand in enumerate(op.operands) if operand.bank not in states]
-        for op in trace.ops
-    ]
+
+    def slot_positions(op: Op) -> list[int]:
+        if op.is_mark or op.is_group:
+            return []
+        return [position for position, operand in enumerate(op.operands) if operand.bank not in states]
+
+    slots_of = [slot_positions(op) for op in trace.ops]
     readers = np.full(operands.shape, _NO_READER)
     upcoming: dict[Place, int] = {}
     for event in reversed(range(len(trace))):

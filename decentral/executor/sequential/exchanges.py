@@ -79,6 +79,7 @@ class TwoSidedEvent:
             message, state = function(actor, *arguments)
             return message, as_stored(state, workspace.shapes[bank], self._op.name, bank)
 
+        # The new state (result 1) overwrites the old one (argument 2), and the values after it are released.
         consumed = {2: 1} | dict.fromkeys(range(3, 3 + len(values)))
         shapes = [value.shapes for value in values]
         routine = workspace.actor_routine((function, bank), compute, bank, shapes, consumed)

@@ -42,12 +42,15 @@ def gather(store: Store, views: Iterable[View], *, to_all: bool = True) -> list[
 
 def gather_numbers(store: Store, views: Sequence[View]) -> list[PyTree]:
     """Do the same as :func:`gather` for views of a few numbers, with one exchange between the ranks."""
-    own = {
+    local_values = {
         index: [buffer.value for buffer in view.buffers]
         for index, view in enumerate(views)
         if store.is_local(view.device)
     }
-    entries = [(index, [value.tolist() for value in values]) for index, values in jax.device_get(own).items()]
+    entries = [
+        (index, [value.tolist() for value in values])
+        for index, values in jax.device_get(local_values).items()
+    ]
     numbers = dict(itertools.chain(*ranks.all_gather(entries, "the metrics of the workers")))
     store.release(buffer for view in views for buffer in view.buffers)
     return [

@@ -50,7 +50,8 @@ def reduce_gradients(workspace: Workspace, op: Op, group: GroupEvent) -> None:
         return store.move_to(mean, device)
 
     others = [workspace.scalar_shapes()[0], shapes["gradient"] if op.closes_slots else None]
-    routine = workspace.actor_routine(op.name, update, "server", others, {2: 0, 4: None})
+    consumed = {2: 0, 4: None}  # The new state overwrites the old one, and the point is released.
+    routine = workspace.actor_routine(op.name, update, "server", others, consumed)
     arguments = [
         workspace.context,
         workspace.actor_scalars(group.replica * workspace.program.n_workers, group.elapsed[0], group.count),
@@ -90,7 +91,7 @@ def _mean_gradient(workspace: Workspace, group: GroupEvent, member: Routine, poi
         gradients.add(weight, gradient, device)
     store.release(itertools.chain(*points.values()))
     mean = gradients.total()
-    if mean[chained]:
+    if mean[chained]:  # Only the last model state of each worker counts.
         store.release(mean[chained])
         shares = np.bincount(group.sender, group.weight)
         final_states = WeightedSum(workspace, workspace.packing(packing.shapes.model_state))
@@ -134,6 +135,7 @@ class _CommunicationStep:
 
         self._send = workspace.actor_routine(("send", op.name), send, "worker", consumed={2: 1})
         self._packing = self._send.result_packings[0]
+        # The arguments 2 to 4 are the state, the sum and the own message, of which only the parts that are read are kept.
         self._merge = workspace.actor_routine(
             ("merge", op.name), merge, "worker", [self._packing] * 2, {2: 0, 3: None, 4: None}
         )

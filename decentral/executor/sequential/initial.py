@@ -21,6 +21,7 @@ from decentral.executor.sequential.workspace import Workspace, scalars
 from decentral.executor.start import checked_states, initial_state, server_key
 from decentral.model.pipeline import stage_banks
 from decentral.problem import Problem
+from decentral.pytrees import PyTree
 from decentral.trace.ops import RESET
 from decentral.trace.trace import Trace
 
@@ -139,13 +140,13 @@ def _put_given_states(layout: RunLayout, workspace: Workspace) -> None:
         for bank, count in counts.items()
     }
     if layout.served:
-        given = checked_states(layout.initial_states, like)
+        user_states = checked_states(layout.initial_states, like)
     else:
-        given = {layout.holder: checked_states(layout.initial_states, like[layout.holder])}
+        user_states = {layout.holder: checked_states(layout.initial_states, like[layout.holder])}
     for bank, count in counts.items():
         for index in range(count):
             place = (bank, index)
-            state = jax.tree.map(lambda leaf, k=index: np.array(leaf[k]), given[bank])
+            state = jax.tree.map(lambda leaf, k=index: np.array(leaf[k]), user_states[bank])
             arrays = workspace.packed(wrap_keys(state, layout.elements[bank]))
             element = workspace.store.adopt(arrays, _device_of(layout, workspace, place))
             _put_state(layout, workspace, place, element)
@@ -158,13 +159,8 @@ def stage_places(layout: RunLayout, model: int) -> dict[str, list[Place]]:
 
 
 def _model_gradient(
-    problems: Sequence[Problem], point: Any, shard: int, stream: Any, step: Any, device: Any
+    problems: Sequence[Problem], point: PyTree, shard: int, stream: Any, step: Any, device: Any
 ) -> Any:
-    """Compute one worker's mini-batch gradient at the parameters ``point``, for a problem that wraps a user's model.
-
-    ``problems`` has the problem of each seed. The integer ``shard`` identifies the worker's data: ``divmod(shard, n_workers)``
-    gives the index of the problem and the index of the worker. The other arguments are passed to the problem's
-    ``compute_gradient``.
-    """
+    """Compute a model's mini-batch gradient on a shard, which is counted over all seeds."""
     replica, worker = divmod(shard, len(problems[0].shards["count"]))
     return problems[replica].compute_gradient(point, worker, stream, step, device)  # type: ignore[attr-defined]

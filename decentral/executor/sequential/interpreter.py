@@ -21,6 +21,7 @@ from decentral.executor.sequential.groups import communicate, reduce_gradients
 from decentral.executor.sequential.store import HOST, START, Place, Store
 from decentral.executor.sequential.workspace import HostGradient, Workspace, scalars
 from decentral.trace.ops import RESET, Op
+from decentral.trace.trace import Trace
 
 LOOKAHEAD_EVENTS = 64
 """The number of events that are searched for the next state to prefetch."""
@@ -44,7 +45,7 @@ class EventInterpreter(Workspace):
         store.next_use = self._uses.next_use
 
     def advance(self, first: int, last: int) -> None:
-        """Execute the events with the indices ``first`` to ``last - 1`` in the current chunk of the trace, one at a time."""
+        """Execute the events ``first:last`` of the clock's trace."""
         trace = self.clock.trace
         may_offload = self.store.capacity_bytes < math.inf
         if may_offload and self._uses.trace is not trace:
@@ -148,7 +149,7 @@ class _Uses:
     """
 
     def __init__(self) -> None:
-        self.trace: Any = None
+        self.trace: Trace | None = None
         self.event = 0
         self.events: dict[Place, list[int]] = {}
 

@@ -19,6 +19,7 @@ from decentral.executor.sequential.store import Buffer, Element, Store, size_in_
 from decentral.jaxpr.external import Cut
 from decentral.jaxpr.kernel import Call, Kernel, mask_of, shapes_like
 from decentral.jaxpr.packing import Packing
+from decentral.pytrees import PyTree
 
 SMALLEST_DONATED_BYTES = 2**19
 """The size in bytes of the smallest array that is updated in place (donated to JAX).
@@ -30,7 +31,7 @@ MAX_QUEUED_CALLS = 64
 
 
 class Routine:
-    """A JAX function, such as the computation of one event, prepared for the executor that runs events one at a time.
+    """A JAX function that can be called on stored buffers.
 
     The function is traced once, and cut at its external calls. It sees pytrees of tensors, whereas the inputs and
     outputs of the kernel are the buffers that hold them.
@@ -56,7 +57,7 @@ class Routine:
         function: Callable,
         arguments: Sequence[Any],
         consumed: Mapping[int, int | None],
-        params: Any = None,
+        params: PyTree = None,
     ) -> None:
         packings = [
             argument if isinstance(argument, Packing) else Packing.of(argument, params)
@@ -114,7 +115,7 @@ GradientFunction = Callable[[Routine, Cut, list[Buffer]], Element]
 
 
 def jit_between_calls(function: Callable) -> Callable:
-    """Compile a function of pytrees like ``jax.jit``, but run its external calls in Python between the compiled parts."""
+    """Compile a function like ``jax.jit``, but run its external calls in Python."""
     routines: dict[Any, Routine] = {}
 
     def compiled(*arguments: Any) -> Any:

@@ -122,11 +122,11 @@ def magnitudes(store: Store, models: Sequence[Sequence[Place]]) -> np.ndarray:
     results = [_device_magnitudes([buffer.value for buffer in group]) for group in groups]
     for group, values in zip(groups, jax.device_get(results), strict=True):
         largest.update(zip(group, values.tolist(), strict=True))
-    own = [
+    of_this_rank = [
         max((largest.get(buffer, 0.0) for place in places for buffer in store.elements[place]), default=0.0)
         for places in models
     ]
-    return np.max(ranks.all_gather(own, "the check for divergence"), axis=0)
+    return np.max(ranks.all_gather(of_this_rank, "the check for divergence"), axis=0)
 
 
 def _has_local_floats(buffer: Buffer) -> bool:

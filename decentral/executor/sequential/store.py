@@ -17,6 +17,7 @@ import numpy as np
 
 from decentral.arrays import is_key
 from decentral.executor.sequential.transfers import Transfers, size_in_bytes
+from decentral.pytrees import PyTree
 
 Place = tuple[str, int]
 """The address of a state or message in the store: the name of its state array (bank) and its index in that array."""
@@ -144,7 +145,7 @@ class Store:
         self._add(device, sum(buffer.nbytes for buffer in buffers))
         return buffers
 
-    def adopt(self, tree: Any, owner: int | None = None) -> Element:
+    def adopt(self, tree: PyTree, owner: int | None = None) -> Element:
         """Wrap the arrays of a pytree in buffers that are never overwritten, since the caller may still use them.
 
         Without an ``owner``, all ranks must pass the same values. With one, the other ranks need only shapes.

@@ -72,12 +72,13 @@ class Transfers:
         received = iter(jax.device_put(arrays, self._shardings[target]))
         if self._rank_of[target] != self._rank:
             return [None] * len(shapes)
-        return [
-            wrap_keys(next(received), shape)
-            if shape.size
-            else jnp.zeros(shape.shape, shape.dtype, device=self._shardings[target])
-            for shape in shapes
-        ]
+        copies = []
+        for shape in shapes:
+            if shape.size:
+                copies.append(wrap_keys(next(received), shape))
+            else:
+                copies.append(jnp.zeros(shape.shape, shape.dtype, device=self._shardings[target]))
+        return copies
 
     def _placeholder(self, shape: Any, device: int) -> jax.Array:
         """Return an array without data that stands for an array on another rank's device."""

@@ -20,6 +20,7 @@ from decentral.jaxpr.external import Cut, external_call
 from decentral.jaxpr.kernel import shapes_like
 from decentral.jaxpr.packing import Packed, Packing
 from decentral.model.state import ModelTensors
+from decentral.pytrees import PyTree
 from decentral.trace.ops import Op
 
 HostGradient = Callable[[Any, int, Any, Any, Any], Any]
@@ -67,11 +68,11 @@ class Workspace:
         self.placement = Placement(clock.trace, len(store.devices), stage_kinds)
         self._sources: dict[Any, list[np.ndarray]] = {}
 
-    def packing(self, shapes: Any) -> Packing:
+    def packing(self, shapes: PyTree) -> Packing:
         """Return how the store's buffers hold a pytree of the given shapes."""
         return Packing.of(shapes, self.parameter_shapes)
 
-    def packed(self, tree: Any) -> list[Any]:
+    def packed(self, tree: PyTree) -> list[Any]:
         """Return the arrays in which the store holds a pytree of tensors."""
         return self.packing(tree).pack(tree)
 
@@ -98,7 +99,7 @@ class Workspace:
         return self._routines[key]
 
     def _external_gradient(
-        self, point: ModelTensors, shards: Any, shard: Any, stream: Any, count: Any
+        self, point: ModelTensors, shards: PyTree, shard: Any, stream: Any, count: Any
     ) -> Any:
         """Stand for the gradient oracle of a model, which takes and returns whole buffers."""
         packed = point._replace(
@@ -132,11 +133,13 @@ class Workspace:
 
         columns = [[shape] * len(op.operands) for shape in self.scalar_shapes()]
         states = [shapes[operand.bank] if operand.reads else None for operand in op.operands]
-        consumed = {
-            1 + len(columns) + k: k if operand.writes else None
-            for k, operand in enumerate(op.operands)
-            if operand.reads and (operand.writes or operand.closes)
-        }
+        first_state = 1 + len(columns)
+        consumed = {}
+        for position, operand in enumerate(op.operands):
+            if operand.reads and operand.writes:
+                consumed[first_state + position] = position
+            elif operand.reads and operand.closes:
+                consumed[first_state + position] = None
         return self.routine(op.name, compute, [*columns, *states], consumed)
 
     def actor_routine(
