@@ -17,6 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.data.prefetch import Prefetcher
 from decentral.errors import Conflict, InvalidInput, check_integer
 from decentral.model.state import ModelTensors
 from decentral.optimizer.base import Optimizer, as_optimizer
@@ -120,6 +121,8 @@ def _gradient_of(problem: Any) -> Callable:
         return jax.jit(
             lambda params, key, step: problem.gradient(params, problem.shards, jnp.int32(0), key, step)
         )
+
+    Prefetcher.invalidate_all()
 
     def gradient(params: PyTree, key: jax.Array, step: Any) -> PyTree:
         point = ModelTensors(params, problem.model.initial_state(), None, None)

@@ -17,7 +17,7 @@ from decentral.pytrees import PyTree
 CAPACITY_BYTES = 2**29
 """The limit on the host memory of one problem's prefetched batches."""
 LIFETIME_READS = 4096
-"""The number of other reads after which unused batches, such as those of a finished run, are dropped."""
+"""The number of other reads after which unused batches, such as those of a crashed worker, are dropped."""
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,16 @@ class _Pending(NamedTuple):
 class Prefetcher:
     """A cache of batches that are read before they are needed. Each background thread ends after one request."""
 
+    _current_generation = 0
+
+    @classmethod
+    def invalidate_all(cls) -> None:
+        """Discard every prefetched batch, because the user may have changed the data since the last run."""
+        # Cached programs hold prefetchers too, so a run cannot list those that it will use.
+        cls._current_generation += 1
+
     def __init__(self) -> None:
+        self._generation = self._current_generation
         self._pending: dict[tuple, _Pending] = {}
         self._reads = 0
         self._request_bytes = 0
@@ -81,6 +90,9 @@ class Prefetcher:
 
     def read(self, request: BatchRequest) -> list[PyTree]:
         """Return the micro-batches of a request, whether or not it has been started."""
+        if self._generation != self._current_generation:
+            self._pending.clear()
+            self._generation = self._current_generation
         pending = self._pending.pop(request.identity, None)
         batches = request.read() if pending is None else pending.batches.result()
         self._request_bytes = sum(leaf.nbytes for leaf in jax.tree.leaves(batches))

@@ -7,7 +7,7 @@ import cloudpickle
 import numpy as np
 import pytest
 
-from decentral import Problem
+from decentral import Gossip, Problem, Record, simulate
 from decentral.problem import Dataset, Tokens
 
 
@@ -84,3 +84,16 @@ def test_a_batch_survives_the_next_read_into_the_same_array():
     expected = np.array(batches)
     problem.batch(1, 0)
     np.testing.assert_array_equal(batches, expected)
+
+
+def test_a_run_does_not_use_batches_that_were_prefetched_before_it():
+    dataset = Logged(prefetch=True)
+    problem = make(dataset)
+    dataset.read = lambda indices, seed=0: np.ones((len(indices), 1))
+    problem.batch(0, 0)  # Like the last gradient of a run, this prefetches the next batch.
+    for thread in threading.enumerate():
+        if thread.name == "decentral-prefetch":
+            thread.join()
+    dataset.read = lambda indices, seed=0: np.zeros((len(indices), 1))
+    result = simulate(problem, "path", Gossip(0.1), stop=8.0, record=Record(count=1), executor="sequential")
+    np.testing.assert_array_equal(result.model(), 0)
