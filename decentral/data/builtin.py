@@ -64,10 +64,7 @@ class DataSet:
     def of(
         cls, features: np.ndarray, labels: np.ndarray, classes: int, validation_fraction: float, seed: int
     ) -> DataSet:
-        """Create a data set from labeled samples by splitting them at random into a training and a validation set.
-
-        ``validation_fraction`` is the fraction of the samples that goes to the validation set. It must be at least 0 and below 1.
-        """
+        """Split labeled samples at random into a training and a validation set."""
         train, test = split(len(labels), validation_fraction, seed)
         labels = labels.astype(np.int32)
         return cls(features[train], labels[train], features[test], labels[test], classes)
@@ -80,11 +77,9 @@ class DataSet:
     @property
     def validation(self) -> Pair | None:
         """The validation samples as ``(features, labels)``, or None if there are none."""
-        return (
-            self._as_inputs(self.validation_features, self.validation_labels)
-            if len(self.validation_labels)
-            else None
-        )
+        if not len(self.validation_labels):
+            return None
+        return self._as_inputs(self.validation_features, self.validation_labels)
 
     @property
     def training(self) -> Pair:
@@ -112,7 +107,8 @@ class DataSet:
 
     def mapped(self, function: Callable[[np.ndarray], np.ndarray]) -> DataSet:
         """Return a copy in which ``function`` has been applied to the training features and to the validation features."""
-        train, test = function(self.train_features), function(self.validation_features)
+        train = function(self.train_features)
+        test = function(self.validation_features)
         return replace(self, train_features=train, validation_features=test)
 
     def standardized(self) -> DataSet:
@@ -136,13 +132,7 @@ def split(total: int, validation_fraction: float, seed: int) -> tuple[np.ndarray
 
 
 def digits(*, validation_fraction: float = 0.2, scaling: str = "standard", seed: int = 0) -> DataSet:
-    """Load scikit-learn's 1,797 handwritten digits of shape ``(8, 8, 1)`` (Alpaydin and Kaynak 1998, UCI, CC BY 4.0).
-
-    Args:
-        validation_fraction: The fraction of the images that is held out for testing.
-        scaling: ``"standard"`` to standardize the pixel values, or ``"range"`` to divide them by their maximum.
-        seed: The seed of the split into training and test images.
-    """
+    """Load scikit-learn's 1,797 handwritten digits of shape ``(8, 8, 1)`` (Alpaydin and Kaynak 1998, UCI, CC BY 4.0)."""
     table = scikit_table("digits.csv.gz")
     return _images(table[:, :-1].reshape(-1, 8, 8, 1), table[:, -1], validation_fraction, scaling, seed)
 
@@ -194,7 +184,8 @@ def teacher(*, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
     N(0, 1 / fan_in). The label is the index of its largest output.
     """
     rng = random_generator(seed, "teacher")
-    first, second = rng.normal(size=(16, 32)) / 4.0, rng.normal(size=(32, 8)) / 32**0.5
+    first = rng.normal(size=(16, 32)) / 4.0
+    second = rng.normal(size=(32, 8)) / 32**0.5
     points = rng.normal(size=(20480, 16))
     return DataSet.of(points, (np.tanh(points @ first) @ second).argmax(1), 8, validation_fraction, seed)
 
@@ -212,8 +203,8 @@ def _images(
     pixels: np.ndarray, labels: np.ndarray, validation_fraction: float, scaling: str, seed: int
 ) -> DataSet:
     check_choice("problem.scaling", scaling, SCALINGS)
-    found = DataSet.of(pixels, labels, 10, validation_fraction, seed)
-    return found.mapped(lambda x: x / pixels.max()) if scaling == "range" else found.standardized()
+    dataset = DataSet.of(pixels, labels, 10, validation_fraction, seed)
+    return dataset.mapped(lambda x: x / pixels.max()) if scaling == "range" else dataset.standardized()
 
 
 @cache
@@ -232,18 +223,17 @@ def cifar10(*, path: str) -> DataSet:
 
     Only the *binary version* (cifar-10-binary.tar.gz, unpacked) is supported. Each of its records has one label byte and 3,072
     pixel bytes, starting with the red channel. The Python version is not read, because unpickling can execute arbitrary code.
-
-    Args:
-        path: The folder that contains the files ``data_batch_*.bin`` and ``test_batch.bin``.
     """
     folder = Path(path)
-    files = sorted(folder.glob("data_batch_*.bin"))
-    if not files or not (folder / "test_batch.bin").is_file():
+    batch_files = sorted(folder.glob("data_batch_*.bin"))
+    if not batch_files or not (folder / "test_batch.bin").is_file():
         raise InvalidInput(
-            "problem.path", path, "a folder with data_batch_1.bin, ... and test_batch.bin",
+            "problem.path",
+            path,
+            "a folder with data_batch_1.bin, ... and test_batch.bin",
             "Use the binary version of CIFAR-10 (cifar-10-binary.tar.gz), not the pickled Python version.",
-        )  # fmt: skip
-    features, labels = zip(*map(_cifar_records, files), strict=True)
+        )
+    features, labels = zip(*map(_cifar_records, batch_files), strict=True)
     train = np.concatenate(features), np.concatenate(labels)
     return DataSet(*train, *_cifar_records(folder / "test_batch.bin"), 10).standardized()
 
@@ -285,8 +275,8 @@ def libsvm(*, path: str, validation_fraction: float = 0.2, seed: int = 0) -> Dat
     """
     load = scikit_datasets().load_svmlight_file
     with files.reading(path, "problem.path", "a file in LIBSVM's format") as file:
-        plain = {".gz": gzip.open, ".bz2": bz2.open}.get(Path(path).suffix)
-        features, labels = load(plain(file) if plain else file)
+        decompress = {".gz": gzip.open, ".bz2": bz2.open}.get(Path(path).suffix)
+        features, labels = load(decompress(file) if decompress else file)
         if 8 * math.prod(features.shape) > max(2**30, DENSE * os.path.getsize(path)):
             raise ValueError(
                 f"{features.shape[0]} samples with {features.shape[1]:,} features each are too large for a dense array."
@@ -316,26 +306,23 @@ def labeled(
     validation_fraction: float | None = None,
     seed: int = 0,
 ) -> DataSet:
-    """Load or generate the built-in classification data set whose name is ``data``, such as ``"digits"``.
-
-    Setting ``path``, ``scaling`` or ``validation_fraction`` for a data set that does not use it raises ``InvalidInput``.
-    """
+    """Load or generate a built-in classification data set, rejecting options it does not use."""
     build = DATA[check_choice("problem.data", data, DATA)]
-    takes = inspect.signature(build).parameters
-    given = {"path": path, "validation_fraction": validation_fraction, "scaling": scaling}
-    for key, value in given.items():
-        if value is not None and key not in takes:
+    accepted = inspect.signature(build).parameters
+    options = {"path": path, "validation_fraction": validation_fraction, "scaling": scaling}
+    for key, value in options.items():
+        if value is not None and key not in accepted:
             message = (
                 f"The data set {data!r} does not use {key}, but it is set to {value!r}. Remove problem.{key}."
             )
             raise Conflict(f"problem.{key}", message, got=value)
-    if "path" in takes and path is None:
+    if "path" in accepted and path is None:
         raise Conflict(
             "problem.path",
             f"The data set {data!r} is read from local files. Set problem.path to their location.",
         )
-    arguments: dict[str, Any] = {key: value for key, value in given.items() if value is not None}
-    if "seed" in takes:
+    arguments: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
+    if "seed" in accepted:
         arguments["seed"] = seed
     return replace(build(**arguments), name=data)
 
@@ -361,16 +348,7 @@ def markov(
     (ignored), because their context is incomplete. The lowest possible expected loss is therefore the entropy rate. Non-IID
     partitions treat the most frequent token of a sequence as its class.
 
-    Args:
-        data: The name of the language. Only ``"markov"`` exists.
-        vocabulary: The number of distinct tokens, at least 2.
-        order: The number of preceding tokens on which a token depends. ``vocabulary**order`` must not exceed 2,048.
-        concentration: The parameter, at least 0.02, of the Dirichlet distribution from which the transition probabilities are
-            drawn. Smaller values make the language more predictable.
-        length: The number of tokens per sequence, at least ``order``.
-        sequences: The number of training sequences.
-        validation_sequences: The number of validation sequences.
-        seed: The seed of the transition probabilities and of the sequences.
+    The arguments are described in :func:`~decentral.problem.transformer`.
     """
     check_choice("problem.data", data, ["markov"])
     vocabulary = check_integer("problem.vocabulary", vocabulary, 2)
@@ -386,10 +364,10 @@ def markov(
             f"a Markov order (context length) for which vocabulary^order is at most {LARGEST:,}",
             "Reduce problem.order or problem.vocabulary.",
         )
-    drawn = random_generator(seed, "markov table").dirichlet(
+    transitions = random_generator(seed, "markov table").dirichlet(
         np.full(vocabulary, concentration), (vocabulary,) * order
     )
-    language = MarkovLanguage.of(drawn)
+    language = MarkovLanguage.of(transitions)
 
     def samples(number: int, purpose: str) -> tuple[np.ndarray, np.ndarray]:
         tokens = language.sequences(number, length + 1, random_generator(seed, purpose))
@@ -397,6 +375,7 @@ def markov(
         labels[:, : order - 1] = -1
         return tokens[:, :-1], labels
 
-    train, test = samples(sequences, "markov train"), samples(validation_sequences, "markov test")
-    frequent = (train[0][..., None] == np.arange(vocabulary)).sum(1).argmax(1)
-    return DataSet(*train, *test, vocabulary, name=data, kinds=frequent, language=language)
+    train = samples(sequences, "markov train")
+    test = samples(validation_sequences, "markov test")
+    most_frequent_token = (train[0][..., None] == np.arange(vocabulary)).sum(1).argmax(1)
+    return DataSet(*train, *test, vocabulary, name=data, kinds=most_frequent_token, language=language)

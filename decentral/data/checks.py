@@ -16,10 +16,7 @@ from decentral.host_memory import available_bytes
 
 
 def check_dtype(dtype: Any) -> np.dtype:
-    """Return ``dtype`` as a NumPy dtype, after checking that it is float32, or float64 with JAX's x64 mode enabled.
-
-    None selects the wider of the two that JAX currently supports.
-    """
+    """Validate a float32 or float64 dtype. None selects the widest that JAX has enabled."""
     if dtype is None:
         return np.dtype(jax.dtypes.canonicalize_dtype(np.float64))
     try:
@@ -39,37 +36,27 @@ def check_dtype(dtype: Any) -> np.dtype:
 
 
 def check_memory(name: str, got: object, n_bytes: float, advice: str) -> None:
-    """Raise ``InvalidInput`` if a problem of ``n_bytes`` bytes would not fit in the available memory.
-
-    The error blames the argument ``name``, whose value is ``got``, and ends with the sentence ``advice``.
-    """
-    if n_bytes > (free := available_bytes()):
-        need, have = n_bytes / 2**30, free / 2**30
+    """Reject the value ``got`` of the argument ``name`` if ``n_bytes`` exceed the free memory."""
+    free_bytes = available_bytes()
+    if n_bytes > free_bytes:
+        needed_gib = n_bytes / 2**30
+        free_gib = free_bytes / 2**30
         raise InvalidInput(
             name,
             got,
-            f"a value for which the problem fits in the {have:.1f} GiB of free memory",
-            f"The problem needs {need:.1f} GiB. {advice}",
+            f"a value for which the problem fits in the {free_gib:.1f} GiB of free memory",
+            f"The problem needs {needed_gib:.1f} GiB. {advice}",
         )
 
 
 def random_generator(seed: int, purpose: str, *counters: int) -> np.random.Generator:
-    """Return a reproducible NumPy random generator for one purpose, such as ``"partition"``.
-
-    Each combination of ``seed``, ``purpose`` and the integer ``counters`` (such as a worker index) gives an independent stream.
-    """
+    """Return an independent random stream for each seed, purpose and tuple of counters."""
     seed = check_integer("problem.seed", seed, 0)
     return np.random.default_rng([seed, zlib.crc32(purpose.encode()), *counters])
 
 
 def scikit_table(name: str) -> np.ndarray:
-    """Read a numeric CSV file that ships with scikit-learn.
-
-    The package itself is not imported, because the import takes a second.
-
-    Args:
-        name: The file name. The header line of an uncompressed file is skipped.
-    """
+    """Read a CSV file of scikit-learn without importing the package, which takes a second."""
     package = importlib.util.find_spec("sklearn")
     if package is None or package.origin is None:
         raise MissingExtra("This problem", "scikit-learn", "data")
@@ -87,16 +74,12 @@ def scikit_datasets() -> Any:
 
 
 def check_workers(counts: Sequence[int] | np.ndarray, advice: str) -> None:
-    """Raise ``InvalidInput`` if there are no workers, or if a worker has no samples.
-
-    ``counts`` holds each worker's number of samples. The message lists the empty workers and ends with the sentence ``advice``.
-    """
+    """Check that there are workers, and that none has a sample count of zero."""
     empty = [worker for worker, count in enumerate(counts) if count == 0]
     if empty or not len(counts):
         shown = ", ".join(map(str, empty[:10])) + (", ..." if len(empty) > 10 else "")
-        found = (
-            f"{len(empty)} of the {len(counts)} workers have none (worker {shown})"
-            if empty
-            else "the list of workers is empty"
-        )
-        raise Conflict("problem data", f"Every worker needs at least one sample, but {found}. {advice}")
+        if empty:
+            reason = f"{len(empty)} of the {len(counts)} workers have none (worker {shown})"
+        else:
+            reason = "the list of workers is empty"
+        raise Conflict("problem data", f"Every worker needs at least one sample, but {reason}. {advice}")

@@ -90,15 +90,13 @@ class Dataset(abc.ABC):
         return digest.hexdigest()
 
     def _scan(self) -> Iterator[PyTree]:
-        """Yield the batches that are used to validate and to hash the data set.
-
-        They cover all samples if the data set consists of arrays of up to 256 MiB, and otherwise 64 evenly spaced samples.
-        """
-        size, count = self.array_bytes, len(self)
-        if size is None or size > SCANNED_BYTES:
+        """Yield all samples of small arrays in batches, and a few samples of other data."""
+        n_bytes = self.array_bytes
+        count = len(self)
+        if n_bytes is None or n_bytes > SCANNED_BYTES:
             yield from (self.read(index[None]) for index in _spaced(count, SPACED_SAMPLES))
             return
-        step = max(1, _CHUNK_BYTES * count // max(size, 1))
+        step = max(1, _CHUNK_BYTES * count // max(n_bytes, 1))
         for first in range(0, count, step):
             yield self.read(np.arange(first, min(first + step, count)))
 
@@ -113,33 +111,32 @@ def _spaced(size: int, most: int) -> np.ndarray:
 
 
 def _checked(name: str, batch: PyTree, indices: np.ndarray) -> PyTree:
-    """Return a batch unchanged, after checking that it has no NaN, no infinity and no integer outside the range of int32.
-
-    The error names the data set ``name`` and the bad sample, whose index in the data set is taken from ``indices``.
-    """
+    """Return a batch after checking that its values are finite and its integers fit int32."""
 
     def check(where: str, leaf: np.ndarray) -> np.ndarray:
         if is_float(leaf):
-            good, allowed = np.isfinite(leaf), "finite numbers"
+            is_valid = np.isfinite(leaf)
+            allowed = "finite numbers"
         elif leaf.dtype.itemsize > 4:
-            good, allowed = (leaf >= -(2**31)) & (leaf < 2**31), "integers that fit int32"
+            is_valid = (leaf >= -(2**31)) & (leaf < 2**31)
+            allowed = "integers that fit int32"
         else:
             return leaf
-        if not good.all():
-            at = tuple(np.argwhere(~good)[0])
-            advice = f"Repair or remove sample {indices[at[0]]}." if leaf.shape[:1] == (len(indices),) else ""
-            raise InvalidInput(where, leaf[at].item(), allowed, advice)
+        if not is_valid.all():
+            position = tuple(np.argwhere(~is_valid)[0])
+            advice = (
+                f"Repair or remove sample {indices[position[0]]}."
+                if leaf.shape[:1] == (len(indices),)
+                else ""
+            )
+            raise InvalidInput(where, leaf[position].item(), allowed, advice)
         return leaf
 
     return map_columns(check, name, batch)
 
 
 def _token_count(dataset: Dataset) -> int | None:
-    """Return the sequence length of a language-modeling data set, or None if the data set does not look like one.
-
-    Up to 16 samples are inspected. They must all have a field ``input_ids`` of the same length. A data set with one label per
-    sequence gives None, because it is for text classification.
-    """
+    """Return the sequence length if a few samples look like language-modeling data."""
     lengths = set()
     for index in _spaced(len(dataset), 16):
         batch = dataset.read(index[None])
@@ -159,7 +156,8 @@ class Arrays(Dataset):
     """
 
     def __init__(self, columns: PyTree, name: str) -> None:
-        self.columns, self.name = columns, name
+        self.columns = columns
+        self.name = name
         lengths = {tuple(leaf.shape[:1]) for leaf in jax.tree.leaves(columns)}
         if len(lengths) != 1 or lengths == {()}:
             shapes = jax.tree.map(lambda leaf: tuple(leaf.shape), columns)
@@ -184,11 +182,9 @@ class Arrays(Dataset):
     @cached_property
     def array_bytes(self) -> int | None:  # type: ignore[override]  # noqa: D102
         leaves = jax.tree.leaves(self.columns)
-        return (
-            sum(leaf.nbytes for leaf in leaves)
-            if all(isinstance(leaf, np.ndarray) for leaf in leaves)
-            else None
-        )
+        if not all(isinstance(leaf, np.ndarray) for leaf in leaves):
+            return None
+        return sum(leaf.nbytes for leaf in leaves)
 
 
 def _should_prefetch(columns: list[Any]) -> bool:
@@ -200,11 +196,7 @@ def _should_prefetch(columns: list[Any]) -> bool:
 
 
 def as_column(name: str, value: Any) -> Any:
-    """Prepare one field of a data set, such as its labels, for reading samples by index.
-
-    Lists, CPU tensors and other arrays in main memory are converted to NumPy arrays. Arrays that a conversion would have to copy,
-    such as HDF5 arrays and GPU tensors, are returned unchanged. Their samples are read later, on demand.
-    """
+    """Convert a column to a NumPy array, unless it is in a file or a tensor would be copied."""
     if hasattr(value, "detach"):
         is_shared = value.device.type == "cpu" and str(value.dtype) != "torch.bfloat16"
     else:
@@ -216,7 +208,9 @@ class Indexable(Dataset):
     """A wrapper that reads batches from any object with ``__len__`` and ``__getitem__``, such as a PyTorch data set."""
 
     def __init__(self, source: Any, name: str, collate: Callable | None) -> None:
-        self.source, self.name, self.collate = source, name, collate
+        self.source = source
+        self.name = name
+        self.collate = collate
         self.tokens_per_sample = _token_count(self)
 
     def __len__(self) -> int:
@@ -242,15 +236,13 @@ class Indexable(Dataset):
 
 @contextlib.contextmanager
 def seeded_globally(seed: int) -> Iterator[None]:
-    """Return a context manager that seeds the global random generators of Python, NumPy and PyTorch.
-
-    This makes random data augmentation reproducible. The previous states of the generators are restored on exit.
-    """
+    """Temporarily seed the global random generators of Python, NumPy and PyTorch."""
     generators = [
         (random.getstate, random.setstate, random.seed),
         (np.random.get_state, np.random.set_state, np.random.seed),
     ]
-    if (torch := sys.modules.get("torch")) is not None:
+    torch = sys.modules.get("torch")
+    if torch is not None:
         default = torch.default_generator
         generators.append((default.get_state, default.set_state, default.manual_seed))
     # NumPy and PyTorch would draw the same numbers from the same seed.
@@ -263,13 +255,11 @@ def seeded_globally(seed: int) -> Iterator[None]:
 
 
 class _Rows:
-    """A view that turns data stored by field, such as ``{"x": inputs, "y": labels}``, into a sequence of single samples.
-
-    A user's ``collate`` function needs the samples in this form. The samples may differ in shape.
-    """
+    """A view of columns as the single samples that a ``collate`` function needs."""
 
     def __init__(self, columns: PyTree, name: str) -> None:
-        self.columns, self.name = columns, name
+        self.columns = columns
+        self.name = name
         lengths = map_columns(lambda _, column: len(column), name, columns)
         if len(set(jax.tree.leaves(lengths))) != 1:
             raise InvalidInput(
@@ -285,14 +275,7 @@ class _Rows:
 
 
 def holds_columns(data: Any, name: str) -> bool:
-    """Return whether the user's data can be read as whole arrays, instead of one sample at a time.
-
-    The result is True for an array, for nested lists of numbers, and for a container of fields such as ``(inputs, labels)``. It
-    is False for an object that returns one sample per index, such as a PyTorch data set or a list of arrays of equal shape.
-
-    Raises:
-        InvalidInput: The data have neither form, for example because they are a file path. The error calls them ``name``.
-    """
+    """Return whether data are read as arrays or sample by sample, rejecting other data."""
     allowed = "arrays, nested lists, Tokens, or an object with __len__ and __getitem__"
     if isinstance(data, str | os.PathLike):
         advice = (
@@ -319,13 +302,7 @@ def holds_columns(data: Any, name: str) -> bool:
 
 
 def as_dataset(data: Any, name: str, collate: Callable | None = None) -> Dataset:
-    """Wrap the user's data (arrays, nested lists or an indexable object) in a :class:`Dataset`.
-
-    ``name`` identifies the argument in error messages. ``collate`` is an optional function that makes a batch from samples.
-
-    Raises:
-        InvalidInput: The data cannot be read by index, or hold something other than finite numbers of one shape.
-    """
+    """Wrap arrays, nested lists or an indexable object in a :class:`Dataset`."""
     if collate is not None and (isinstance(data, Dataset) or not callable(collate)):
         raise Conflict(
             "problem.collate",
@@ -338,9 +315,10 @@ def as_dataset(data: Any, name: str, collate: Callable | None = None) -> Dataset
     if not holds_columns(data, name):
         return Indexable(data, name, collate)
     if collate is not None:
-        is_samples = isinstance(data, list) and not is_columns(data)
-        columns = tuple(data) if isinstance(data, list) and not is_samples else data
-        return Indexable(data if is_samples else _Rows(columns, name), name, collate)
+        if is_columns(data):
+            data = tuple(data)
+        samples = data if isinstance(data, list) else _Rows(data, name)
+        return Indexable(samples, name, collate)
     columns = as_columns(name, data, as_column)
     if isinstance(columns, np.ndarray) and columns.ndim == 1 and columns.dtype.kind in "iu":
         advice = "For next-token prediction, pass decentral.problem.Tokens(array, sequence_length)."

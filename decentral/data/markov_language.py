@@ -28,7 +28,8 @@ class MarkovLanguage(NamedTuple):
 
         ``table[a, ..., c, d]`` is the positive probability that token ``d`` follows the tokens ``a, ..., c``.
         """
-        vocabulary, order = table.shape[-1], table.ndim - 1
+        vocabulary = table.shape[-1]
+        order = table.ndim - 1
         size = vocabulary**order
         rows = table.reshape(size, vocabulary)
         # Token d leads from the context (a, b, ..., c) to the context (b, ..., c, d).
@@ -56,7 +57,8 @@ class MarkovLanguage(NamedTuple):
         In a Markov chain of order ``k``, each token depends on the ``k`` preceding tokens. The first ``k`` tokens of a sequence
         are drawn from the stationary distribution, so ``length`` must be at least ``k``.
         """
-        vocabulary, order = self.table.shape[-1], self.table.ndim - 1
+        vocabulary = self.table.shape[-1]
+        order = self.table.ndim - 1
         size = vocabulary**order
         cumulative = self.table.reshape(size, vocabulary).cumsum(1)
         context = rng.choice(size, number, p=self.contexts.ravel())

@@ -72,42 +72,50 @@ def partition(
     rng = np.random.default_rng(seed)
     check_choice("problem.partition", kind, PARTITIONS)
     check_alpha(kind, alpha)
-    labels, n = np.asarray(labels), check_integer("problem.n", n)
+    labels = np.asarray(labels)
+    n = check_integer("problem.n", n)
     order = rng.permutation(len(labels))
     if kind == "dirichlet" and len(labels) >= n:
-        smaller = "Use a smaller batch size (or a smaller at_least if you call partition directly)"
-        if check_integer("at_least", at_least) > len(labels) // n:
-            raise Conflict(
-                "problem.batch_size",
-                f"Every worker needs at least {at_least} samples, but {len(labels)} samples among {n} workers allow at most "
-                f"{len(labels) // n}. {smaller}, or use fewer workers.",
-                got=at_least,
-            )
-        members = [order[labels[order] == label] for label in np.unique(labels)]
-        totals = np.array([[len(indices)] for indices in members])
-        sizes = cuts = np.zeros(n, int)
-        for _ in range(DRAWS):
-            if sizes.min() >= at_least:
-                break
-            shares = np.cumsum(rng.dirichlet(np.full(n, alpha), len(members)), axis=1)
-            cuts = np.round(shares[:, :-1] * totals).astype(int)
-            sizes = np.diff(cuts, axis=1, prepend=0, append=totals).sum(0)
-        check_workers(
-            sizes,
-            f"The Dirichlet proportions were drawn {DRAWS:,} times. Increase alpha, or use fewer workers.",
-        )
-        if sizes.min() < at_least:
-            raise Conflict(
-                "problem.batch_size",
-                f"Every worker needs at least {at_least} samples, but none of {DRAWS:,} Dirichlet partitions of {len(labels)} "
-                f"samples among {n} workers achieved this. {smaller}, increase alpha, or use fewer workers.",
-                got=at_least,
-            )
-        pieces = [np.split(indices, points) for indices, points in zip(members, cuts, strict=True)]
-        return [np.concatenate(parts) for parts in zip(*pieces, strict=True)]
+        return _dirichlet_partition(labels, order, n, alpha, at_least, rng)
     if kind == "label":
         order = order[np.argsort(labels[order], kind="stable")]
     parts = np.array_split(order, n)
     advice = f"The data set has {len(labels)} training samples, so use at most that many workers."
     check_workers([len(part) for part in parts], advice)
     return parts
+
+
+def _dirichlet_partition(
+    labels: np.ndarray, order: np.ndarray, n: int, alpha: float, at_least: int, rng: np.random.Generator
+) -> list[np.ndarray]:
+    """Cut each class of the shuffled indices ``order`` at random until all workers have enough."""
+    advice = "Use a smaller batch size (or a smaller at_least if you call partition directly)"
+    if check_integer("at_least", at_least) > len(labels) // n:
+        raise Conflict(
+            "problem.batch_size",
+            f"Every worker needs at least {at_least} samples, but {len(labels)} samples among {n} workers allow at most "
+            f"{len(labels) // n}. {advice}, or use fewer workers.",
+            got=at_least,
+        )
+    class_indices = [order[labels[order] == label] for label in np.unique(labels)]
+    class_sizes = np.array([[len(indices)] for indices in class_indices])
+    worker_sizes = cuts = np.zeros(n, int)
+    for _ in range(DRAWS):
+        if worker_sizes.min() >= at_least:
+            break
+        shares = np.cumsum(rng.dirichlet(np.full(n, alpha), len(class_indices)), axis=1)
+        cuts = np.round(shares[:, :-1] * class_sizes).astype(int)
+        worker_sizes = np.diff(cuts, axis=1, prepend=0, append=class_sizes).sum(0)
+    check_workers(
+        worker_sizes,
+        f"The Dirichlet proportions were drawn {DRAWS:,} times. Increase alpha, or use fewer workers.",
+    )
+    if worker_sizes.min() < at_least:
+        raise Conflict(
+            "problem.batch_size",
+            f"Every worker needs at least {at_least} samples, but none of {DRAWS:,} Dirichlet partitions of {len(labels)} "
+            f"samples among {n} workers achieved this. {advice}, increase alpha, or use fewer workers.",
+            got=at_least,
+        )
+    pieces = [np.split(indices, points) for indices, points in zip(class_indices, cuts, strict=True)]
+    return [np.concatenate(parts) for parts in zip(*pieces, strict=True)]

@@ -13,16 +13,9 @@ ROUNDS = 32
 def batch_rows(
     sampling: str, batch_size: int, key: jax.Array, count: jax.Array, samples: jax.Array
 ) -> jax.Array:
-    """Return the indices of the samples in one mini-batch of a worker, as an int32 array ``(batch_size,)``.
+    """Return the int32 indices of mini-batch number ``count`` among a worker's ``samples``.
 
-    Args:
-        sampling: ``"replacement"`` draws the indices independently and uniformly. ``"shuffle"`` goes through the samples in a new
-            random order in every epoch. With ``b = samples // batch_size`` batches per epoch, it takes batch ``count % b`` of
-            epoch ``count // b``. The incomplete last batch is dropped, as with PyTorch's ``drop_last``.
-        batch_size: The number of samples in a batch. With ``"shuffle"`` it must not exceed ``samples``.
-        key: The worker's random key.
-        count: The number of gradients that the worker has computed before, as an unsigned integer. It may be traced.
-        samples: The number of samples that the worker has, as an int32. It may be traced.
+    Shuffling drops each epoch's incomplete last batch, so ``batch_size`` must not exceed ``samples``.
     """
     if sampling == "replacement":
         # The dtype is fixed: with the default one, switching x64 on would draw other samples.
@@ -41,13 +34,7 @@ def shuffled(key: jax.Array, positions: jax.Array, size: jax.Array) -> jax.Array
     for a random ``K``, and a hash of the pair decides whether the two are swapped. The cost does not depend on ``size``. The
     result is suitable for shuffling data, but not for cryptography.
 
-    Args:
-        key: The random key that determines the permutation.
-        positions: A uint32 array of indices below ``size``.
-        size: The length of the permutation, at least 1 and below ``2**31``. It may be traced.
-
-    Returns:
-        A uint32 array with the shape of ``positions``.
+    The positions are uint32. ``size`` is below ``2**31``, and may be traced.
     """
     size = jnp.asarray(size, jnp.uint32)
     bits = jax.random.bits(key, (2, ROUNDS), jnp.uint32)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from itertools import pairwise
+from operator import itemgetter
 from typing import Any
 
 import jax
@@ -41,15 +42,7 @@ _PASS_N = "To partition one data set over the workers, pass their number as n=."
 
 @dataclass(frozen=True)
 class Permuted:
-    """The indices of one worker's samples in an IID partition, which are computed on demand instead of being stored.
-
-    The partition shuffles the indices of the whole data set, and gives each worker a slice of the shuffled sequence.
-
-    Attributes:
-        positions: The worker's slice of the shuffled sequence.
-        size: The number of samples in the whole data set.
-        seed: The seed of the shuffle.
-    """
+    """A worker's slice of a shuffled ``range(size)``, which is computed on demand."""
 
     positions: range
     size: int
@@ -111,16 +104,12 @@ def _permutation(seed: int, size: int) -> np.ndarray:
 
 
 def make_shards(data: Any, n: int | None, partition: Any, seed: int, collate: Callable | None) -> list[Shard]:
-    """Distribute the training data, and return one ``Shard`` (a data set with sample indices) per worker.
-
-    The arguments are described in :class:`~decentral.problem.ModelProblem`.
-
-    Raises:
-        InvalidInput: The data or the partition are invalid, or a worker gets no samples.
-    """
-    n, data = None if n is None else check_integer("problem.n", n), listed_by_worker(data)
+    """Return one shard per worker. The arguments are those of ``ModelProblem``."""
+    if n is not None:
+        n = check_integer("problem.n", n)
+    data = listed_by_worker(data)
     if _is_by_worker(data, n, partition):
-        datasets = _datasets_of_workers(data, n, collate)
+        datasets = _as_datasets(_data_of_workers(data, n, collate), collate)
         shards = [Shard(dataset, range(len(dataset))) for dataset in datasets]
     elif isinstance(partition, str) and partition == "shared":
         dataset = as_dataset(data, "data", collate)
@@ -129,7 +118,8 @@ def make_shards(data: Any, n: int | None, partition: Any, seed: int, collate: Ca
         dataset = as_dataset(data, "data", collate)
         shards = [Shard(dataset, indices) for indices in _parts(len(dataset), n, partition, seed)]
     check_workers([len(shard) for shard in shards], "Give every worker data, or use fewer workers.")
-    if (size := max(len(shard.dataset) for shard in shards)) > MOST_SAMPLES:
+    size = max(len(shard.dataset) for shard in shards)
+    if size > MOST_SAMPLES:
         raise Conflict("data", f"The data set has {size} samples, but at most {MOST_SAMPLES} are supported.")
     return shards
 
@@ -142,9 +132,8 @@ def merged(shards: Sequence[Shard]) -> Shard:
     if any(shard.dataset is not dataset for shard in shards):
         return Shard(_Concatenated(shards), range(sum(map(len, shards))))
     if isinstance(parts[0], Permuted):
-        return Shard(
-            dataset, replace(parts[0], positions=range(parts[0].positions.start, parts[-1].positions.stop))
-        )
+        positions = range(parts[0].positions.start, parts[-1].positions.stop)
+        return Shard(dataset, replace(parts[0], positions=positions))
     are_ranges = all(isinstance(part, range) and part.step == 1 for part in parts)
     if are_ranges and all(left.stop == right.start for left, right in pairwise(parts)):
         return Shard(dataset, range(parts[0].start, parts[-1].stop))
@@ -165,8 +154,8 @@ class _Concatenated(Dataset):
     def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:
         owners = np.searchsorted(self._starts, indices, side="right") - 1
         parts = [
-            self._shards[k].read(indices[owners == k] - self._starts[k], seed ^ k)
-            for k in np.unique(owners).tolist()
+            self._shards[owner].read(indices[owners == owner] - self._starts[owner], seed ^ owner)
+            for owner in np.unique(owners).tolist()
         ]
         if len({tuple(leaf.shape[1:] for leaf in jax.tree.leaves(part)) for part in parts}) > 1:
             raise Conflict(
@@ -185,15 +174,7 @@ class _Concatenated(Dataset):
 
 
 def _is_by_worker(data: Any, n: int | None, partition: Any) -> bool:
-    """Return whether the user's data are already split by worker, rather than being one data set to partition.
-
-    The data count as already split in two cases:
-
-    - The user gave neither the number of workers ``n`` nor a ``partition``.
-    - The user gave only ``n``, and the data are a list of ``n`` entries.
-
-    ``InvalidInput`` is raised for a list that can be read in both ways, such as a list of two arrays of the same shape.
-    """
+    """Return whether the data are already split by worker, rejecting ambiguous lists."""
     if n is None and partition is None:
         return True
     if not isinstance(data, list) or not data or is_columns(data):
@@ -220,11 +201,8 @@ def _is_object(value: Any) -> bool:
     return leading_shape(value) is None and not is_record(value) and not isinstance(value, list)
 
 
-def _datasets_of_workers(data: Any, n: int | None, collate: Callable | None) -> list[Dataset]:
-    """Convert data that the user has already split by worker to a list with one ``Dataset`` per worker.
-
-    Data that look like a single unsplit data set raise ``InvalidInput``.
-    """
+def _data_of_workers(data: Any, n: int | None, collate: Callable | None) -> list:
+    """List each worker's data, rejecting what looks like a single data set."""
     allowed = "a list with one data set per worker, or arrays of the shape (workers, samples, ...)"
     if not is_list_of_workers(data):
         if not holds_columns(data, "data"):
@@ -235,10 +213,16 @@ def _datasets_of_workers(data: Any, n: int | None, collate: Callable | None) -> 
         leading = {leaf.shape[:2] for leaf in jax.tree.leaves(columns)}
         if len(leading) != 1 or max(leaf.ndim for leaf in jax.tree.leaves(columns)) <= 2:
             raise InvalidInput("data", jax.tree.map(np.shape, columns), allowed, _PASS_N)
-        data = [jax.tree.map(lambda leaf, k=k: leaf[k], columns) for k in range(leading.pop()[0])]
-    elif data and _is_sample(data[0], is_counted=n is not None or collate is not None):
+        n_workers = leading.pop()[0]
+        return [jax.tree.map(itemgetter(worker), columns) for worker in range(n_workers)]
+    if data and _is_sample(data[0], is_counted=n is not None or collate is not None):
         raise Conflict("data", f"Expected {allowed}, but data is a list of {len(data)} samples. {_PASS_N}")
-    names = [f"data[{k}]" for k in range(len(data))]
+    return data
+
+
+def _as_datasets(data: list, collate: Callable | None) -> list[Dataset]:
+    """Wrap each worker's data in a ``Dataset``, and check that their samples agree."""
+    names = [f"data[{worker}]" for worker in range(len(data))]
     if collate is None and all(map(holds_columns, data, names)):
         workers = [as_columns(name, part, as_column) for name, part in zip(names, data, strict=True)]
         sizes = [
@@ -256,32 +240,25 @@ def _datasets_of_workers(data: Any, n: int | None, collate: Callable | None) -> 
 
 
 def _is_sample(entry: Any, is_counted: bool) -> bool:
-    """Guess whether ``entry``, an element of the user's data list, is a single sample instead of one worker's data set.
+    """Guess whether an entry of the user's list is one sample instead of a worker's data.
 
-    The caller expects one data set per worker, and uses this guess to reject a plain list of samples.
-
-    An entry that contains a scalar, such as ``(image, label)``, is a sample. An entry that contains only vectors is ambiguous. It
-    could be one sequence of tokens, or a data set of scalars. Any other entry is a data set.
-
-    Args:
-        entry: The element of the list.
-        is_counted: Whether to read an ambiguous entry as a data set. The caller sets this if the user passed the number of
-            workers or a ``collate`` function.
+    Vectors alone could be a token sequence or a data set of scalars. ``is_counted`` selects the latter.
     """
     if leading_shape(entry) is None and not is_record(entry):
         return False
     ranks: list[int | None] = []
     fields = tuple(entry) if isinstance(entry, list) and is_record(entry) else entry
-    map_columns(
-        lambda _, field: ranks.append(None if (shape := leading_shape(field)) is None else len(shape)),
-        "",
-        fields,
-    )
+
+    def record_rank(_: str, field: Any) -> None:
+        shape = leading_shape(field)
+        ranks.append(None if shape is None else len(shape))
+
+    map_columns(record_rank, "", fields)
     return 0 in ranks or (not is_counted and set(ranks) == {1} and leading_shape(entry) != (0,))
 
 
 def _check_same_shapes(datasets: Sequence[tuple[str, Dataset]]) -> None:
-    """Check that all workers' samples have the same structure and shapes, by comparing the first sample of each worker."""
+    """Check that the first samples of all workers have the same structure and shapes."""
     samples = [(name, dataset.read(np.zeros(1, np.int64))) for name, dataset in datasets]
     shapes = [(name, jax.tree.map(lambda leaf: leaf.shape[1:], sample)) for name, sample in samples]
     for name, shape in shapes[1:]:
@@ -305,8 +282,13 @@ def _parts(size: int, n: int | None, partition: Any, seed: int) -> Sequence[np.n
             )
         kind = check_choice("problem.partition", "iid" if partition is None else partition, PARTITIONS)
         n = check_integer("problem.n", n)
-        ranges = [range(size * k // n, size * (k + 1) // n) for k in range(n)]
+        ranges = [range(size * worker // n, size * (worker + 1) // n) for worker in range(n)]
         return ranges if kind == "contiguous" else [Permuted(positions, size, seed) for positions in ranges]
+    return _explicit_parts(size, n, partition)
+
+
+def _explicit_parts(size: int, n: int | None, partition: Any) -> list[np.ndarray | range]:
+    """Validate a partition that lists the samples of each worker."""
     if not hasattr(partition, "__len__"):
         raise InvalidInput(
             "problem.partition", partition, "'iid', 'contiguous' or a list of each worker's indices"
@@ -324,19 +306,17 @@ def _parts(size: int, n: int | None, partition: Any, seed: int) -> Sequence[np.n
             "problem.partition",
             f"The partition has {len(partition)} entries, but there are n = {n} workers. Give one entry per worker, or omit n.",
         )
-    return [_indices(f"problem.partition[{k}]", given, size) for k, given in enumerate(partition)]
+    return [_indices(f"problem.partition[{worker}]", entry, size) for worker, entry in enumerate(partition)]
 
 
-def _indices(name: str, given: Any, size: int) -> np.ndarray | range:
-    """Validate one worker's entry of a user-defined partition, and return it as indices into a data set of ``size`` samples.
-
-    ``given`` is a sequence of indices, a set of indices or a boolean mask. ``name`` identifies it in error messages.
-    """
-    if isinstance(given, range):
-        indices, extremes = given, [*given[:1], *given[-1:]]
+def _indices(name: str, entry: Any, size: int) -> np.ndarray | range:
+    """Convert a worker's indices or boolean mask to valid indices below ``size``."""
+    if isinstance(entry, range):
+        indices = entry
+        extremes = [*entry[:1], *entry[-1:]]
     else:
         array = as_array(
-            name, sorted(given) if isinstance(given, Set) else given, "Give a flat list of indices."
+            name, sorted(entry) if isinstance(entry, Set) else entry, "Give a flat list of indices."
         )
         if array.dtype == bool and array.shape == (size,):
             array = np.flatnonzero(array)
@@ -346,7 +326,8 @@ def _indices(name: str, given: Any, size: int) -> np.ndarray | range:
                 f"Each worker's entry in the partition must be a list of sample indices or a boolean mask of length {size}, "
                 f"but this entry is an array of {array.dtype} with shape {array.shape}.",
             )
-        indices, extremes = array.astype(np.int64), [array.min(), array.max()] if array.size else []
+        indices = array.astype(np.int64)
+        extremes = [array.min(), array.max()] if array.size else []
     for index in extremes:
         if not 0 <= index < size:
             raise InvalidInput(name, int(index), f"sample indices from 0 to {size - 1}")

@@ -14,7 +14,8 @@ class Subset(Dataset):
     """A view of selected samples of another data set, which does not copy them."""
 
     def __init__(self, dataset: Dataset, indices: np.ndarray | range) -> None:
-        self._shard, self.tokens_per_sample = Shard(dataset, indices), dataset.tokens_per_sample
+        self._shard = Shard(dataset, indices)
+        self.tokens_per_sample = dataset.tokens_per_sample
         self.prefetch = dataset.prefetch
 
     def __len__(self) -> int:
@@ -30,17 +31,12 @@ class Subset(Dataset):
 
 
 def training_size(samples: int, validation_fraction: float) -> int:
-    """Return the number of samples that remain for training after a validation set is held out.
-
-    The validation set takes the share ``validation_fraction`` of all ``samples``, but at least one sample.
-
-    Raises:
-        InvalidInput: The fraction is not strictly between 0 and 1, or no sample remains.
-    """
+    """Return the number of training samples, after holding out at least one for validation."""
     fraction = check_number(
         "problem.validation_fraction", validation_fraction, high=1.0, above=True, below=True
     )
-    if (size := samples - max(1, round(fraction * samples))) < 1:
+    size = samples - max(1, round(fraction * samples))
+    if size < 1:
         raise Conflict(
             "problem.data",
             f"The data have {samples} samples, and validation_fraction = {fraction:g} leaves none for training. "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -37,15 +38,14 @@ def stack_padded(parts: Sequence[PyTree], length: int) -> PyTree:
 
 def chunk_rows(total: int) -> np.ndarray:
     """Arrange ``range(total)`` in equal chunks of at most ``AT_ONCE``, repeating the last index to fill them."""
-    chunks = -(-total // AT_ONCE)
-    return np.minimum(np.arange(chunks * -(-total // chunks), dtype=np.int32), total - 1).reshape(chunks, -1)
+    chunks = math.ceil(total / AT_ONCE)
+    chunk_size = math.ceil(total / chunks)
+    rows = np.arange(chunks * chunk_size, dtype=np.int32)
+    return np.minimum(rows, total - 1).reshape(chunks, chunk_size)
 
 
 def in_chunks(function: Callable[[PyTree], Any], samples: PyTree) -> Any:
-    """Apply a batched function to all samples, a chunk at a time to limit memory, and return one result per sample.
-
-    The chunks have equal sizes of at most ``AT_ONCE`` (256) samples. The last one is padded with copies of the last sample.
-    """
+    """Apply a batched function to all samples, a chunk at a time to limit memory."""
     total = jax.tree.leaves(samples)[0].shape[0]
     rows = chunk_rows(total)
     values = jax.lax.map(
@@ -55,17 +55,7 @@ def in_chunks(function: Callable[[PyTree], Any], samples: PyTree) -> Any:
 
 
 def stacked_shards(data: PyTree | list[PyTree], dtype: np.dtype) -> PyTree:
-    """Pack the data of all workers into stacked arrays, in the format of ``FiniteSum.shards``.
-
-    Args:
-        data: A list with one pytree of arrays per worker, whose first axis runs over that worker's samples. It may also be a
-            single pytree of arrays of shape ``(workers, samples, ...)``.
-        dtype: The dtype to which floating-point arrays are cast. 64-bit integers are always cast to int32.
-
-    Returns:
-        A dict with two entries. ``"samples"`` is a pytree of arrays of shape ``(workers, samples, ...)``, in which smaller data
-        sets are padded to the size of the largest. ``"count"`` holds each worker's number of samples without the padding.
-    """
+    """Pack the data of all workers into stacked arrays, in the format of ``FiniteSum.shards``."""
     data = listed_by_worker(data)
     if not is_list_of_workers(data):
         samples = check_samples("data", as_columns("data", data), dtype, n_axes=2)
@@ -109,14 +99,16 @@ def check_samples(name: str, tree: PyTree, dtype: np.dtype, n_axes: int) -> PyTr
     paths = jax.tree_util.tree_flatten_with_path(tree)[0]
     shapes = {f"{name}{jax.tree_util.keystr(path)}": np.shape(leaf) for path, leaf in paths}
     axes = "(n_workers, samples, ...)" if n_axes == 2 else "(samples, ...)"
-    leads = {shape[:n_axes] for shape in shapes.values()}
-    lead = next(iter(leads), ())
-    if len(leads) != 1 or len(lead) != n_axes or 0 in lead:
-        raise InvalidInput(
-            name, shapes, f"arrays with the same non-empty leading axes {axes}",
-            "If the workers have unequal numbers of samples, pass a list with one dict per worker, such as "
-            "[{'x': x0, 'y': y0}, {'x': x1, 'y': y1}, ...]." if n_axes == 2 else "",
-        )  # fmt: skip
+    leading_shapes = {shape[:n_axes] for shape in shapes.values()}
+    leading_shape = next(iter(leading_shapes), ())
+    if len(leading_shapes) != 1 or len(leading_shape) != n_axes or 0 in leading_shape:
+        advice = ""
+        if n_axes == 2:
+            advice = (
+                "If the workers have unequal numbers of samples, pass a list with one dict per worker, such as "
+                "[{'x': x0, 'y': y0}, {'x': x1, 'y': y1}, ...]."
+            )
+        raise InvalidInput(name, shapes, f"arrays with the same non-empty leading axes {axes}", advice)
 
     def cast(path: tuple, leaf: object) -> np.ndarray:
         array = np.asarray(leaf)

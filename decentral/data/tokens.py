@@ -61,18 +61,17 @@ class Tokens(Dataset):
         self, source: Any, sequence_length: int, dtype: Any = None, *, vocabulary_size: int | None = None
     ) -> None:
         self.tokens_per_sample = self.sequence_length = check_integer("sequence_length", sequence_length)
-        self.vocabulary_size = (
-            None if vocabulary_size is None else check_integer("vocabulary_size", vocabulary_size)
-        )
+        if vocabulary_size is not None:
+            vocabulary_size = check_integer("vocabulary_size", vocabulary_size)
+        self.vocabulary_size = vocabulary_size
         dtype = None if dtype is None else _check_dtype(dtype)
         paths = source if isinstance(source, list | tuple) else [source]
         self._parts: list[Any]
         if paths and all(isinstance(path, str | os.PathLike) for path in paths):
             self._parts = [_token_file(path, dtype) for path in paths]
         else:
-            self._parts = [
-                _check_sequence(as_array("source", source, "Concatenate the documents."), "the array")
-            ]
+            array = as_array("source", source, "Concatenate the documents.")
+            self._parts = [_check_sequence(array, "the array")]
         counts = [max(len(part) - 1, 0) // self.sequence_length for part in self._parts]
         self._starts = np.cumsum([0, *counts])
         if not len(self):
@@ -102,23 +101,25 @@ class Tokens(Dataset):
             The int64 arrays ``(inputs, targets)``, each of shape ``(batch_size, sequence_length)``. The targets are the inputs
             shifted by one token.
         """
-        indices, length = np.asarray(indices, np.int64), self.sequence_length
+        indices = np.asarray(indices, np.int64)
+        length = self.sequence_length
         if ((indices < 0) | (indices >= len(self))).any():
             raise InvalidInput("indices", indices, f"sample indices from 0 to {len(self) - 1}")
         windows = np.empty((len(indices), length + 1), np.int64)
         owners = np.searchsorted(self._starts, indices, side="right") - 1
         for owner in np.unique(owners):
-            part, chosen = self._parts[owner], owners == owner
-            positions = (indices[chosen, None] - self._starts[owner]) * length + np.arange(length + 1)
-            windows[chosen] = tokens = part[positions]
+            part = self._parts[owner]
+            is_in_part = owners == owner
+            positions = (indices[is_in_part, None] - self._starts[owner]) * length + np.arange(length + 1)
+            windows[is_in_part] = tokens = part[positions]
             limit = self.vocabulary_size or 2**31
             if tokens.min() < 0 or int(tokens.max()) >= limit:
-                at = tuple(np.argwhere((windows[chosen] < 0) | (windows[chosen] >= limit))[0])
+                invalid = tuple(np.argwhere((windows[is_in_part] < 0) | (windows[is_in_part] >= limit))[0])
                 advice = (
-                    f"The invalid token is at position {positions[at]} of {getattr(part, 'path', 'the array')}. "
+                    f"The invalid token is at position {positions[invalid]} of {getattr(part, 'path', 'the array')}. "
                     "Check the tokenizer and dtype."
                 )
-                raise InvalidInput("source", int(tokens[at]), f"tokens from 0 to {limit - 1}", advice)
+                raise InvalidInput("source", int(tokens[invalid]), f"tokens from 0 to {limit - 1}", advice)
         return windows[:, :-1].copy(), windows[:, 1:].copy()
 
     def largest_token(self) -> int:
@@ -166,14 +167,16 @@ def _check_dtype(dtype: Any) -> np.dtype:
 
 def _check_sequence(tokens: Any, what: str) -> Any:
     if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
-        found = f"{what} holds {tokens.dtype} with the shape {tokens.shape}"
-        raise Conflict("source", f"The tokens must be a one-dimensional sequence of integers, but {found}.")
+        description = f"{what} holds {tokens.dtype} with the shape {tokens.shape}"
+        raise Conflict(
+            "source", f"The tokens must be a one-dimensional sequence of integers, but {description}."
+        )
     return tokens
 
 
-def _token_file(given: str | os.PathLike, dtype: np.dtype | None) -> _TokenFile:
-    """Open a token file, after detecting its format (raw, ``.npy`` or llm.c) from its first bytes and checking its size."""
-    path = os.fspath(given)
+def _token_file(source: str | os.PathLike, dtype: np.dtype | None) -> _TokenFile:
+    """Open a raw, ``.npy`` or llm.c file of tokens, detecting the format from its first bytes."""
+    path = os.fspath(source)
     if "*" in path and not os.path.exists(path):
         raise InvalidInput(
             "source",
@@ -182,49 +185,51 @@ def _token_file(given: str | os.PathLike, dtype: np.dtype | None) -> _TokenFile:
             "Wildcards in a path are not expanded. Pass sorted(glob.glob(pattern)).",
         )
     with files.reading(path, "source", _ALLOWED) as file:
-        head, size = file.read(4 * _HEADER_BYTES), os.fstat(file.fileno()).st_size
-    if not size or head.startswith(_ARCHIVES):
-        advice = (
-            "This file is an archive or is compressed. Load its tokens into a NumPy array, and save them with array.tofile(path)."
-            if size
-            else "This file is empty."
-        )
+        head = file.read(4 * _HEADER_BYTES)
+        size = os.fstat(file.fileno()).st_size
+    if not size:
+        raise InvalidInput("source", path, _ALLOWED, "This file is empty.")
+    if head.startswith(_ARCHIVES):
+        advice = "This file is an archive or is compressed. Load its tokens into a NumPy array, and save them with array.tofile(path)."
         raise InvalidInput("source", path, _ALLOWED, advice)
+    magic = int.from_bytes(head[:4], "little")
     if head.startswith(b"\x93NUMPY"):
         with files.blaming(path, "source", _ALLOWED, "{error}."):
             array = np.load(path, mmap_mode="r")
         _check_sequence(array, path)
-        stored, offset, count = array.dtype, array.offset, len(array)
-    elif (magic := int.from_bytes(head[:4], "little")) in _HEADER_DTYPES:
-        stored, offset = np.dtype(_HEADER_DTYPES[magic]), _HEADER_BYTES
+        stored_dtype = array.dtype
+        offset = array.offset
+        count = len(array)
+    elif magic in _HEADER_DTYPES:
+        stored_dtype = np.dtype(_HEADER_DTYPES[magic])
+        offset = _HEADER_BYTES
         count = int.from_bytes(head[8:12], "little")
-        if size != (expected := offset + count * stored.itemsize):
+        expected = offset + count * stored_dtype.itemsize
+        if size != expected:
             message = f"The file {path} has {size} bytes, but its header implies {expected}. The download may be incomplete."
             raise Conflict("source", message, got=path)
     else:
         if dtype is None:
             _check_is_uint16(path, head)
-        stored, offset = dtype or np.dtype("uint16"), 0
-        count, rest = divmod(size, stored.itemsize)
+        stored_dtype = dtype or np.dtype("uint16")
+        offset = 0
+        count, rest = divmod(size, stored_dtype.itemsize)
         if rest:
-            allowed = f"a file whose size is a multiple of {stored.itemsize} bytes, for tokens of {stored}"
+            allowed = f"a file whose size is a multiple of {stored_dtype.itemsize} bytes, for tokens of {stored_dtype}"
             raise InvalidInput(
                 "source",
                 path,
                 allowed,
                 f"It has {size} bytes. Check that dtype is correct and that the file is complete.",
             )
-    if dtype is not None and dtype != stored:
-        message = f"The header of {path} states that its tokens are {stored}, but dtype is {dtype.name!r}. Remove dtype."
+    if dtype is not None and dtype != stored_dtype:
+        message = f"The header of {path} states that its tokens are {stored_dtype}, but dtype is {dtype.name!r}. Remove dtype."
         raise Conflict("dtype", message, got=dtype.name)
-    return _TokenFile(os.path.abspath(path), stored, offset, count)
+    return _TokenFile(os.path.abspath(path), stored_dtype, offset, count)
 
 
 def _check_is_uint16(path: str, head: bytes) -> None:
-    """Raise ``InvalidInput`` if a file that is assumed to hold uint16 tokens seems to hold text or wider integers.
-
-    Such a file would otherwise be read as meaningless tokens. Only ``head``, the first bytes of the file, is inspected.
-    """
+    """Reject a file whose first bytes look like text or like integers wider than uint16."""
     if len(head) < 64:
         return
     otherwise = "If the file really holds uint16 tokens, pass dtype='uint16' to skip this check."
