@@ -345,9 +345,12 @@ class Problem(abc.ABC):
         check_choice("algorithm.oracle", kind, ("gradient", "dual"))
         if kind == "gradient":
             return self.gradient
-        return lambda dual, shards, worker, key, count: self.dual_gradient(
-            dual, take(*self._now(shards, worker, count))
-        )
+
+        def dual_oracle(dual, shards, worker, key, count):
+            data, index = self._now(shards, worker, count)
+            return self.dual_gradient(dual, take(data, index))
+
+        return dual_oracle
 
     def evaluate(self, params: PyTree, samples: PyTree) -> dict[str, jax.Array]:
         """Evaluate a model on a set of samples, such as the validation set.
@@ -388,17 +391,7 @@ class Problem(abc.ABC):
         return shards
 
     def _now(self, shards: PyTree, worker: jax.Array, count: jax.Array) -> tuple[PyTree, jax.Array]:
-        """Locate the data on which a worker currently trains. Problems whose data change during training override this method.
-
-        Args:
-            shards: The data of all workers, as a pytree of arrays whose first axis is the worker axis.
-            worker: The index of the worker.
-            count: The number of gradients that the worker has computed so far.
-
-        Returns:
-            A pair ``(data, index)``. Indexing the first axis of the arrays in ``data`` with ``index`` gives the worker's current
-            samples. This default implementation returns ``(shards, worker)``.
-        """
+        """Return the data that a worker uses after ``count`` gradients, and its index in them."""
         return shards, worker
 
     def layer_outputs(self, params: PyTree) -> Mapping[str, Any]:
@@ -454,8 +447,9 @@ class Problem(abc.ABC):
         if self.optimum is None:
             return None
         with jax.enable_x64(True):
-            losses = jax.jit(lambda x, shards: jax.lax.map(lambda shard: self.loss(x, shard), shards))
-            return float(self.mean(np.asarray(losses(self.optimum, to_float64(self.shards))), self.shards))
+            losses_at = jax.jit(lambda x, shards: jax.lax.map(lambda shard: self.loss(x, shard), shards))
+            losses = np.asarray(losses_at(self.optimum, to_float64(self.shards)))
+            return float(self.mean(losses, self.shards))
 
     from_loss = _Constructor()
     """Create a problem from a JAX loss on mini-batches. This is :func:`decentral.problem.from_loss`."""
@@ -517,36 +511,24 @@ def _concatenate(leaves: tuple[jax.Array, ...]) -> jax.Array:
 
 def to_float64(tree: PyTree) -> PyTree:
     """Convert the leaves of a pytree to NumPy arrays, and cast the floating-point ones to float64."""
-    return jax.tree.map(
-        lambda leaf: (
-            np.asarray(leaf, np.float64) if jnp.issubdtype(leaf.dtype, jnp.floating) else np.asarray(leaf)
-        ),
-        tree,
-    )
+
+    def convert(leaf: jax.Array) -> np.ndarray:
+        if jnp.issubdtype(leaf.dtype, jnp.floating):
+            return np.asarray(leaf, np.float64)
+        return np.asarray(leaf)
+
+    return jax.tree.map(convert, tree)
 
 
 def take(tree: PyTree, worker: jax.Array) -> PyTree:
-    """Select one worker's entry from a pytree of arrays whose first axis is the worker axis.
-
-    An index beyond the end selects the last entry.
-    """
+    """Select one worker's entry of every leaf. An index beyond the end selects the last."""
     return jax.tree.map(lambda leaf: leaf.at[worker].get(mode="clip"), tree)
 
 
 def starting_point(
     initial: str | np.ndarray, shape: tuple[int, ...], dtype: np.dtype
 ) -> tuple[Callable, bool]:
-    """Turn the ``initial`` argument of a problem into a function that draws initial parameters.
-
-    Args:
-        initial: ``"zeros"``, ``"common"`` (one N(0, I) draw for all workers), ``"per_worker"`` (an independent N(0, I) draw
-            for each worker), or an array that all workers start from.
-        shape: The shape of one worker's parameters.
-        dtype: The dtype of the parameters.
-
-    Returns:
-        The function ``start(key) -> params``, and whether each worker gets its own key.
-    """
+    """Return the function ``key -> params``, and whether each worker gets its own key."""
     if not isinstance(initial, str):
         point = np.asarray(initial, dtype)
         if point.shape != shape or not np.isfinite(point).all():

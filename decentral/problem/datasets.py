@@ -55,7 +55,8 @@ def breast_cancer(
     """
     table = scikit_table("breast_cancer.csv")
     data = sets.DataSet.of(table[:, :-1], 2 * table[:, -1] - 1, 2, validation_fraction, seed)
-    mean, deviation = data.train_features.mean(axis=0), data.train_features.std(axis=0)
+    mean = data.train_features.mean(axis=0)
+    deviation = data.train_features.std(axis=0)
     data = data.mapped(lambda x: with_intercept((x - mean) / deviation))
     return logistic_from_arrays(
         *_partitioned(data, n, partition, alpha, seed),
@@ -132,9 +133,6 @@ def digits(
 
 
 def _partitioned(data: sets.DataSet, n: int, kind: str, alpha: float, seed: int) -> tuple[list, list]:
-    """Split a data set among ``n`` workers, and return a list of the workers' features and a list of their labels.
-
-    ``kind`` is the type of partition: ``"iid"``, ``"label"`` or ``"dirichlet"``.
-    """
+    """Return a list of the workers' features and a list of their labels."""
     parts = data.partitioned(n, check_choice("problem.partition", kind, PARTITIONS), seed, alpha)
     return [features for features, _ in parts], [labels for _, labels in parts]

@@ -81,11 +81,7 @@ class Drifting(FiniteSum):
 
 
 def _before(shard: PyTree) -> PyTree:
-    """Return a worker's original data, for a problem whose data may change during training (data drift).
-
-    With drift, the worker's ``shard`` stores both the original and the changed data. Without drift, it stores only the original
-    data, and is returned unchanged.
-    """
+    """Return a worker's original data, whether or not ``shard`` also holds the changed data."""
     return take(shard["data"], jnp.int32(0)) if "data" in shard else shard
 
 
@@ -129,13 +125,26 @@ def drifting(
             does not apply to these samples.
     """
     inner = made("problem.inner", inner, PROBLEMS, Problem)
+    inner = _check_can_drift(inner)
+    if check_integer("problem.worker", worker, 0) >= inner.n_workers:
+        raise InvalidInput("problem.worker", worker, f"a worker index from 0 to {inner.n_workers - 1}")
+    check_integer("problem.after", after, 0)
+    drift = _Drift(worker, inner.n_workers, after, change, seed, inner.dtype)
+    if isinstance(inner, ModelProblem):
+        problem = inner.with_data(drift(inner.data))
+        problem.drift = drift
+        problem.name = f"drifting_{inner.name}"
+        return problem
+    return _drifting_finite_sum(inner, drift)
+
+
+def _check_can_drift(inner: Problem) -> FiniteSum | ModelProblem:
     has_samples = isinstance(inner, FiniteSum | ModelProblem)
     if not has_samples or len(jax.tree.leaves(inner.shards)[0]) < inner.n_workers // inner.workers_per_model:
-        reason = (
-            "all workers share their data"
-            if has_samples
-            else f"the given problem is a {type(inner).__name__}"
-        )
+        if has_samples:
+            reason = "all workers share their data"
+        else:
+            reason = f"the given problem is a {type(inner).__name__}"
         raise Conflict(
             "problem.inner",
             "A data drift changes the samples of one worker during training. Each worker must therefore have its own "
@@ -149,31 +158,27 @@ def drifting(
             "The given problem was already created by drifting(), and a second data drift cannot be added to it. "
             "Pass a problem without drift.",
         )
-    if check_integer("problem.worker", worker, 0) >= inner.n_workers:
-        raise InvalidInput("problem.worker", worker, f"a worker index from 0 to {inner.n_workers - 1}")
-    check_integer("problem.after", after, 0)
-    drift = _Drift(worker, inner.n_workers, after, change, seed, inner.dtype)
-    if isinstance(inner, ModelProblem):
-        problem = inner.with_data(drift(inner.data))
-        problem.drift = drift
-        problem.name = f"drifting_{inner.name}"
-        return problem
-    row = worker // inner.workers_per_model
-    samples, count = inner.shards["samples"], int(inner.shards["count"][row])
+    return inner
+
+
+def _drifting_finite_sum(inner: FiniteSum, drift: _Drift) -> Drifting:
+    row = drift.worker // inner.workers_per_model
+    samples = inner.shards["samples"]
+    count = int(inner.shards["count"][row])
     before = jax.tree.map(lambda leaf: np.asarray(leaf[row, :count]), samples)
     changed = drift.applied_to(before, samples)
 
-    def both(leaf, new):
+    def stack_versions(leaf, new):
         twice = np.repeat(np.asarray(leaf)[:, None], 2, axis=1)
         twice[row, 1] = pad(new, twice.shape[2])
         return jnp.asarray(twice)
 
     data = {
-        "samples": jax.tree.map(both, samples, changed),
+        "samples": jax.tree.map(stack_versions, samples, changed),
         "count": jnp.repeat(inner.shards["count"][:, None], 2, axis=1),
     }
     since = np.full(len(inner.shards["count"]), np.iinfo(np.uint32).max, np.uint32)
-    since[row] = after
+    since[row] = drift.after
     shards = {"data": data, "since": jnp.asarray(since)}
     problem = object.__new__(_drifting(type(inner)))
     fields = {field.name: getattr(inner, field.name) for field in dataclasses.fields(inner)}
@@ -199,9 +204,8 @@ class _Drift:
             raise Conflict("problem.inner", message)
         row = self.worker * len(data) // self.n_workers
         parts = [shard.read_all() for shard in data]
-        changed = Arrays(
-            self.applied_to(parts[row], stack_padded(parts, max(map(len, data)))), "problem.change"
-        )
+        all_samples = stack_padded(parts, max(map(len, data)))
+        changed = Arrays(self.applied_to(parts[row], all_samples), "problem.change")
         shards = [Shard(shard.dataset, shard.indices) for shard in data]
         shards[row] = Shard(
             data[row].dataset, data[row].indices, Shard(changed, range(len(changed))), self.after
@@ -225,45 +229,57 @@ class _Drift:
         return check_samples("problem.change", changed, self.dtype, n_axes=1)
 
 
-def _changed(own: Any, change: str, all_samples: Any, rng: np.random.Generator) -> PyTree:
-    if isinstance(own, tuple) and len(own) == 2:
-        named = [dict(zip("xy", pair, strict=True)) for pair in (own, all_samples)]
+def _changed(samples: PyTree, change: str, all_samples: PyTree, rng: np.random.Generator) -> PyTree:
+    if isinstance(samples, tuple) and len(samples) == 2:
+        named = [dict(zip("xy", pair, strict=True)) for pair in (samples, all_samples)]
         changed = _changed(named[0], change, named[1], rng)
-        return jax.tree.structure(own).unflatten(jax.tree.leaves(changed))
+        return jax.tree.structure(samples).unflatten(jax.tree.leaves(changed))
     names = ("target", "y", "labels", "label") if change == "labels" else ("features", "x")
-    part = next((name for name in names if isinstance(own, dict) and name in own), names[0])
-    if not isinstance(own, dict) or part not in own:
-        found = sorted(own) if isinstance(own, dict) else type(own).__name__
+    field = next((name for name in names if isinstance(samples, dict) and name in samples), names[0])
+    if not isinstance(samples, dict) or field not in samples:
+        contents = sorted(samples) if isinstance(samples, dict) else type(samples).__name__
         raise Conflict(
             "problem.change",
-            f"A data drift with change = {change!r} modifies the field {part!r} of each sample, but these samples have no such "
-            f"field. They consist of {found}. Set change to a function (samples, rng) -> samples instead.",
+            f"A data drift with change = {change!r} modifies the field {field!r} of each sample, but these samples have no such "
+            f"field. They consist of {contents}. Set change to a function (samples, rng) -> samples instead.",
             got=change,
         )
-    values, scale = own[part], np.asarray(all_samples[part])
-    if change != "labels":
-        if not np.issubdtype(values.dtype, np.floating):
-            message = (
-                f"A data drift with change = {change!r} needs floating-point features, but the features have the dtype "
-                f"{values.dtype}. Set change to 'labels' instead."
-            )
-            raise Conflict("problem.change", message, got=change)
-        shape = values.shape[1:] if change == "features" else values.shape
-        new = rng.standard_normal(shape) * scale.std()
-        return own | {part: values + new if change == "features" else new}
-    scale = scale[scale != IGNORED_LABEL]
-    if np.issubdtype(values.dtype, np.floating) or scale.min() < -1 or np.isin(scale, (-1, 1)).all():
-        return own | {part: -values}
-    classes = int(scale.max()) + 1
-    if classes < 2:
+    all_values = np.asarray(all_samples[field])
+    if change == "labels":
+        return samples | {field: _changed_labels(samples[field], all_values, rng)}
+    return samples | {field: _changed_features(samples[field], change, all_values, rng)}
+
+
+def _changed_features(
+    values: np.ndarray, change: str, all_values: np.ndarray, rng: np.random.Generator
+) -> np.ndarray:
+    """Shift all samples by one random vector, or replace them with noise."""
+    if not np.issubdtype(values.dtype, np.floating):
         message = (
-            f"A data drift with change = {change!r} permutes the classes, so it needs at least 2, but the data have only one. "
-            "Set change to 'features' or 'noise'."
+            f"A data drift with change = {change!r} needs floating-point features, but the features have the dtype "
+            f"{values.dtype}. Set change to 'labels' instead."
         )
         raise Conflict("problem.change", message, got=change)
+    if change == "features":
+        return values + rng.standard_normal(values.shape[1:]) * all_values.std()
+    return rng.standard_normal(values.shape) * all_values.std()
+
+
+def _changed_labels(values: np.ndarray, all_values: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+    """Negate regression targets and signs, or permute classes."""
+    labels = all_values[all_values != IGNORED_LABEL]
+    if np.issubdtype(values.dtype, np.floating) or labels.min() < -1 or np.isin(labels, (-1, 1)).all():
+        return -values
+    classes = int(labels.max()) + 1
+    if classes < 2:
+        message = (
+            "A data drift with change = 'labels' permutes the classes, so it needs at least 2, but the data have only one. "
+            "Set change to 'features' or 'noise'."
+        )
+        raise Conflict("problem.change", message, got="labels")
     # A random cyclic permutation maps every class to a different one.
     order = rng.permutation(classes)
-    other = np.empty(classes, values.dtype)
-    other[order] = np.roll(order, 1)
+    new_label = np.empty(classes, values.dtype)
+    new_label[order] = np.roll(order, 1)
     # A negative label marks an ignored position.
-    return own | {part: np.where(values < 0, values, other[np.maximum(values, 0)])}
+    return np.where(values < 0, values, new_label[np.maximum(values, 0)])

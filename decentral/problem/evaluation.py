@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import jax
@@ -56,8 +57,8 @@ class _Split(NamedTuple):
     """
 
     stacks: list[PyTree]
-    source_of: Any
-    weights: Any
+    source_of: jax.Array | np.ndarray
+    weights: jax.Array | np.ndarray
 
 
 class _Share(NamedTuple):
@@ -74,17 +75,23 @@ class _Share(NamedTuple):
         """Return the results of all parts in order."""
         return [results] if self.parts == 1 else ranks.all_gather(results, "an evaluation")
 
+    def complete(self, columns: PyTree) -> PyTree:
+        """Fill in the rows that other ranks have computed, in arrays with one row per batch."""
+        if self.parts == 1:
+            return columns
+        leaves, structure = jax.tree.flatten(columns)
+        rows_by_rank = self.exchange([leaf[self.of(len(leaf))].tolist() for leaf in leaves])
+        completed = []
+        for leaf, *rows in zip(leaves, *rows_by_rank, strict=True):
+            completed.append(np.array(list(itertools.chain(*rows)), leaf.dtype))
+        return structure.unflatten(completed)
+
 
 class Evaluator:
-    """The computation of a problem's metrics.
+    """The computation of a problem's metrics on ``"train"``, ``"validation"`` or ``ALL_TRAINING``.
 
-    Args:
-        model: The model to evaluate.
-        sources: The samples of the splits ``"train"``, ``"validation"`` and ``ALL_TRAINING``.
-        batch_size: The number of samples that are evaluated at once.
-        is_compiled: Whether to keep the samples on the device and evaluate them in one call.
-        has_perplexity: Whether the labels are tokens.
-        derived: A function that computes further metrics from the means on the validation set, or None.
+    With ``is_compiled``, the samples stay on the device and are evaluated in one call. ``derived`` computes
+    further metrics from the means on the validation set.
     """
 
     def __init__(
@@ -129,10 +136,10 @@ class Evaluator:
             return self._fetched(means)
         if is_stacked:
             count = len(jax.tree.leaves(params)[0])
-            models = (jax.tree.map(lambda leaf, k=k: leaf[k], (params, state)) for k in range(count))
-            results = [
-                self.metrics(own_params, own_state, splits, device) for own_params, own_state in models
-            ]
+            results = []
+            for index in range(count):
+                model_params, model_state = jax.tree.map(itemgetter(index), (params, state))
+                results.append(self.metrics(model_params, model_state, splits, device))
             return {name: np.array([result[name] for result in results]) for name in results[0]}
         return self.batchwise_metrics(params, state, splits, device)
 
@@ -196,13 +203,7 @@ class Evaluator:
         splits, frozen = self._inputs([split], device)
         data = splits[split]
         parts = jax.device_get(self._compiled_batches(params, state, data.stacks, frozen, share))
-        if share.parts > 1:
-            leaves, structure = jax.tree.flatten(parts)
-            of_ranks = share.exchange([leaf[share.of(len(leaf))].tolist() for leaf in leaves])
-            parts = structure.unflatten(
-                np.array(list(itertools.chain(*rows)), leaf.dtype)
-                for leaf, *rows in zip(leaves, *of_ranks, strict=True)
-            )
+        parts = share.complete(parts)
         columns = jax.tree.map(lambda *leaves: np.concatenate(leaves).ravel()[: len(data.source_of)], *parts)
         return _combined_quickly(columns, data.source_of, data.weights)
 
@@ -213,17 +214,17 @@ class Evaluator:
         params, state = jax.device_put((params, state), device)
         params, state = self.model.for_evaluation((params, state))
         batches = list(self._batch_rows(split))
-        source_of = [number for number, _ in batches]
-        own = []
-        for number, rows in batches[share.of(len(batches))]:
-            batch = self.sources[split][number].shard.read(rows)
-            jax.block_until_ready(own[-1:])
-            own.append(self.model.evaluate(params, state, batch, device))
-        numbers = [
+        source_of = [source for source, _ in batches]
+        batch_means = []
+        for source, rows in batches[share.of(len(batches))]:
+            batch = self.sources[split][source].shard.read(rows)
+            jax.block_until_ready(batch_means[-1:])
+            batch_means.append(self.model.evaluate(params, state, batch, device))
+        local_results = [
             {name: (float(mean.value), float(mean.weight)) for name, mean in result.items()}
-            for result in jax.device_get(own)
+            for result in jax.device_get(batch_means)
         ]
-        results = list(itertools.chain(*share.exchange(numbers)))
+        results = list(itertools.chain(*share.exchange(local_results)))
         columns = {}
         for name in {name for result in results for name in result}:
             means = [WeightedMean(*result.get(name, (0.0, 0.0))) for result in results]
@@ -249,10 +250,10 @@ class Evaluator:
             stacks = [jax.tree.map(lambda *leaves: np.concatenate(leaves)[rows], *parts)]
         else:
             by_shape: dict[tuple, list[tuple[int, PyTree]]] = {}
-            for number, rows in self._batch_rows(split):
-                batch = sources[number].shard.read(rows)
-                by_shape.setdefault(signature(batch), []).append((number, model.as_input(batch)))
-            source_of = [number for group in by_shape.values() for number, _ in group]
+            for index, rows in self._batch_rows(split):
+                batch = sources[index].shard.read(rows)
+                by_shape.setdefault(signature(batch), []).append((index, model.as_input(batch)))
+            source_of = [index for group in by_shape.values() for index, _ in group]
             stacks = [
                 jax.tree.map(lambda *leaves: np.stack(leaves), *(batch for _, batch in group))
                 for group in by_shape.values()
@@ -304,14 +305,16 @@ def _share_of_batches(
         shapes = jax.eval_shape(of_batch, 0)
         zeros = jax.tree.map(lambda leaf: jnp.zeros((batches, *leaf.shape), leaf.dtype), shapes)
         # The bounds are traced, so that every rank of every job runs the same program.
-        own = share.of(batches)
-        return jax.lax.fori_loop(own.start, own.stop, fill, zeros)
+        local_range = share.of(batches)
+        return jax.lax.fori_loop(local_range.start, local_range.stop, fill, zeros)
 
     return [of_stack(stack) for stack in stacks]
 
 
 def _combined(
-    columns: Mapping[str, WeightedMean], source_of: jax.Array, source_weights: jax.Array
+    columns: Mapping[str, WeightedMean],
+    source_of: jax.Array | np.ndarray,
+    source_weights: jax.Array | np.ndarray,
 ) -> dict[str, jax.Array]:
     """Average the batches of each source, and then the sources that have any weight."""
     # Perplexities of batches combine by their geometric mean.
@@ -334,7 +337,8 @@ _combined_quickly = jax.jit(_combined, compiler_options=QUICK_COMPILATION)
 def _squared_gradient_norm(
     model: Any, params: PyTree, state: PyTree, splits: Mapping[str, _Split], frozen: PyTree
 ) -> jax.Array:
-    gradient = jax.grad(lambda params: _means(model, params, state, splits[ALL_TRAINING], frozen)["loss"])(
-        params
-    )
+    def loss(params: PyTree) -> jax.Array:
+        return _means(model, params, state, splits[ALL_TRAINING], frozen)["loss"]
+
+    gradient = jax.grad(loss)(params)
     return jnp.asarray(sum(jnp.sum(leaf**2) for leaf in jax.tree.leaves(gradient)))

@@ -19,7 +19,7 @@ from decentral.data.stacked import check_samples, in_chunks, stacked_shards
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.model.mup import check_roles
 from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
-from decentral.problem.optimum import LARGEST, Minimizer
+from decentral.problem.optimum import LARGEST, Minimizer, Minimum
 from decentral.pytrees import PyTree
 
 
@@ -138,7 +138,7 @@ class FiniteSum(Problem):
             params: The model parameters.
             shard: The data of one worker, that is, its slice of every array in the problem's attribute ``shards``.
         """
-        losses = self._each(self.sample_loss, params, shard["samples"])
+        losses = self._per_sample(self.sample_loss, params, shard["samples"])
         total = jnp.vdot(present(losses, shard["count"]), losses, precision="highest")
         return total / shard["count"].astype(losses.dtype)
 
@@ -154,7 +154,7 @@ class FiniteSum(Problem):
             key: The worker's JAX random key, which is the same for all its gradients.
             count: The number of gradients that the worker has computed before.
         """
-        return jax.grad(self._sampled(shards, worker, key, count))(params)
+        return jax.grad(self._batch_loss(shards, worker, key, count))(params)
 
     def value_and_gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
@@ -168,21 +168,18 @@ class FiniteSum(Problem):
             key: The worker's JAX random key, which is the same for all its gradients.
             count: The number of gradients that the worker has computed before.
         """
-        return jax.value_and_grad(self._sampled(shards, worker, key, count))(params)
+        return jax.value_and_grad(self._batch_loss(shards, worker, key, count))(params)
 
-    def _sampled(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> Callable:
-        """Return a function ``params -> loss`` that evaluates the loss on the samples for a worker's next gradient.
-
-        ``count`` is the number of gradients that the worker has computed before.
-        """
+    def _batch_loss(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> Callable:
+        """Return the function ``params -> loss`` on the samples of a worker's next gradient."""
         if self.batch_size is None:
             shard = take(*self._now(shards, worker, count))
             return lambda x: self.loss(x, shard)
-        batch = self._drawn(shards, worker, key, count)
+        batch = self._mini_batch(shards, worker, key, count)
         return lambda x: jnp.mean(jax.vmap(self.sample_loss, (None, 0))(x, batch))
 
-    def _drawn(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> PyTree:
-        """Return the mini-batch for a worker's next gradient, given that the worker has computed ``count`` gradients so far."""
+    def _mini_batch(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> PyTree:
+        """Return the mini-batch that a worker uses after ``count`` gradients."""
         assert self.batch_size is not None
         shards, row = self._now(shards, worker, count)
         rows = batch_rows(self.sampling, self.batch_size, key, count, take(shards["count"], row))
@@ -204,35 +201,35 @@ class FiniteSum(Problem):
 
         return {
             name: jnp.mean(value.astype(self.dtype))
-            for name, value in self._each(values, params, samples).items()
+            for name, value in self._per_sample(values, params, samples).items()
         }
 
     def _scores(self, params: PyTree, sample: PyTree) -> dict[str, jax.Array]:
         return {} if self.sample_scores is None else self.sample_scores(params, sample)
 
-    def _each(self, function: Callable[[PyTree, PyTree], Any], params: PyTree, samples: PyTree) -> Any:
+    def _per_sample(self, function: Callable[[PyTree, PyTree], Any], params: PyTree, samples: PyTree) -> Any:
         """Return ``function(params, sample)`` for every sample, stacked along the first axis."""
         of_many = jax.vmap(partial(function, params))
         return in_chunks(of_many, samples) if self.is_deep else of_many(samples)
 
     def train_metrics(self, params: PyTree, shard: PyTree) -> dict[str, tuple[jax.Array, jax.Array]]:
-        number, weight = shard["count"].astype(self.dtype), partial(present, count=shard["count"])
-        scores = {
-            name: value.astype(self.dtype)
-            for name, value in self._each(self._scores, params, shard["samples"]).items()
-        }
-        return {
-            name: (jnp.vdot(weight(value), value, precision="highest"), number)
-            for name, value in scores.items()
-        }
+        count = shard["count"].astype(self.dtype)
+        metrics = {}
+        for name, scores in self._per_sample(self._scores, params, shard["samples"]).items():
+            values = scores.astype(self.dtype)
+            total = jnp.vdot(present(values, shard["count"]), values, precision="highest")
+            metrics[name] = (total, count)
+        return metrics
 
     @cached_property
     def _constants(self) -> tuple[float | None, float | None]:
         weights = self._row_weights(np.ones(self.n_workers))
-        mu, smooth = self.constants()
-        return None if mu is None else float(np.min(weights * mu)), (
-            None if smooth is None else float(np.max(weights * smooth))
-        )
+        mu, L = self.constants()
+        if mu is not None:
+            mu = float(np.min(weights * mu))
+        if L is not None:
+            L = float(np.max(weights * L))
+        return mu, L
 
     @property
     def mu(self) -> float | None:
@@ -250,7 +247,7 @@ class FiniteSum(Problem):
         unique. Without regularization, for example, the minimum is not attained if the classes are separable, and it is not
         unique if there are fewer samples than features.
         """
-        return None if self._at_equal_rates is None else self._at_equal_rates[0]
+        return None if self._at_equal_rates is None else self._at_equal_rates.params
 
     def weighted_optimum(self, rates: np.ndarray) -> PyTree | None:
         """Return the minimizer of a reweighted objective, in which worker ``i``'s term is multiplied by ``rates[i]``.
@@ -265,22 +262,22 @@ class FiniteSum(Problem):
         """
         if np.ptp(rates) == 0:
             return self.optimum
-        found = self._minimum(rates)
-        return None if found is None else found[0]
+        minimum = self._minimum(rates)
+        return None if minimum is None else minimum.params
 
-    def _minimum(self, rates: np.ndarray) -> tuple[PyTree, float] | None:
+    def _minimum(self, rates: np.ndarray) -> Minimum | None:
         if self._minimizer is None:
             return None
         # Unequal rates move the minimizer only a little, so the unweighted optimum is a good starting point.
-        near = None if np.ptp(rates) == 0 else self.optimum
-        if near is None:
+        start = None if np.ptp(rates) == 0 else self.optimum
+        if start is None:
             zeros = jax.tree.map(np.zeros_like, self.start(jax.random.key(0)))
             return self._minimizer.minimum(zeros, self._row_weights(rates))
         # The faster method is exact in float32, but not to the last digits of float64. It needs a unique minimizer, which
         # remains if no worker drops out or if every f_i is strongly convex.
         is_fast = self.dtype == np.float32 and (np.min(rates) > 0 or bool(self.mu))
-        near_weights = self._row_weights(np.ones(self.n_workers)) if is_fast else None
-        return self._minimizer.minimum(near, self._row_weights(rates), near_weights)
+        start_weights = self._row_weights(np.ones(self.n_workers)) if is_fast else None
+        return self._minimizer.minimum(start, self._row_weights(rates), start_weights)
 
     @cached_property
     def _minimizer(self) -> Minimizer | None:
@@ -293,18 +290,14 @@ class FiniteSum(Problem):
 
     @cached_property
     def optimal_value(self) -> float | None:
-        return None if self._at_equal_rates is None else self._at_equal_rates[1]
+        return None if self._at_equal_rates is None else self._at_equal_rates.value
 
     @cached_property
-    def _at_equal_rates(self) -> tuple[PyTree, float] | None:
+    def _at_equal_rates(self) -> Minimum | None:
         return self._minimum(np.ones(self.n_workers))
 
     def _row_weights(self, rates: np.ndarray) -> np.ndarray:
-        """Return the weight of each worker's loss in the objective, multiplied by an extra factor ``rates[i]`` for worker i.
-
-        The result normally has one entry per worker. If all workers share one data set, they all have the same loss. The result
-        then has a single entry for that data set, and ``rates`` is ignored.
-        """
+        """Return each shard's weight in the objective, multiplied by its worker's rate."""
         # Data that all workers share are stored as a single shard, which has the whole weight.
         weights = np.asarray(rates, np.float64) if self.sharing is None else np.ones(1)
         of_objective = self.worker_weights(self.shards)
@@ -312,11 +305,7 @@ class FiniteSum(Problem):
 
 
 def present(values: jax.Array, count: jax.Array) -> jax.Array:
-    """Return a mask that is 1 for a worker's real samples and 0 for its padding samples.
-
-    All workers' data sets are padded at the end to the same size. ``count`` is this worker's number of real samples. ``values``
-    is a vector over the padded data set, such as the loss of each sample. It only determines the mask's length and dtype.
-    """
+    """Return a mask like ``values`` that is 1 for ``count`` real samples and 0 for padding."""
     # A dot product with this mask is faster than a sum with ``where``. The padding cannot add NaN to the product, because it
     # consists of copies of a real sample.
     return (jnp.arange(values.shape[0], dtype=jnp.int32) < count).astype(values.dtype)
@@ -421,19 +410,10 @@ def from_sample_loss(
             "Pass a function key -> params, or set initial_per_worker to False.",
             got=True,
         )
-    drawn = params if is_function else lambda key: params
-    leaves = jax.tree.leaves(jax.eval_shape(drawn, jax.random.key(0)) if is_function else params)
-    leaves = leaves if is_function else [np.asarray(leaf) for leaf in leaves]
-    if not leaves or not all(jnp.issubdtype(leaf.dtype, jnp.floating) for leaf in leaves):
-        raise InvalidInput(
-            "params", [str(leaf.dtype) for leaf in leaves], "a pytree of floating-point arrays"
-        )
-    widest = np.result_type(*(leaf.dtype for leaf in leaves))
-    dtype = check_dtype(dtype or jax.dtypes.canonicalize_dtype(widest))
-    if not is_function and not all(np.isfinite(leaf).all() for leaf in leaves):
-        raise Conflict("params", "The initial parameters contain NaN or infinity. All values must be finite.")
+    draw_params = params if is_function else lambda key: params
+    dtype = _checked_parameter_dtype(params, dtype, is_function=is_function)
     if roles is not None:
-        check_roles(roles, jax.eval_shape(drawn, jax.random.key(0)))
+        check_roles(roles, jax.eval_shape(draw_params, jax.random.key(0)))
     if mu is not None:
         check_number("mu", mu)
     if L is not None:
@@ -442,7 +422,7 @@ def from_sample_loss(
         **data_fields(data, validation, dtype, batch_size, weights, sampling),
         name=name,
         sample_loss=loss,
-        start=lambda key: jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), drawn(key)),
+        start=lambda key: jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), draw_params(key)),
         initial_per_worker=initial_per_worker,
         sharing=sharing,
         sample_scores=named_scores(accuracy, scores),
@@ -461,57 +441,70 @@ def from_sample_loss(
             "Pass the data of a single worker, or remove sharing.",
             got=sharing,
         )
-    shapes = jax.eval_shape(problem.start, jax.random.key(0)), shapes_of(problem.shards)
+    shapes = jax.eval_shape(problem.start, jax.random.key(0))
+    sample = jax.tree.map(
+        lambda leaf: jax.ShapeDtypeStruct(leaf.shape[2:], leaf.dtype), problem.shards["samples"]
+    )
     for what, function in (("loss", loss), ("accuracy", accuracy)):
         if function is not None:
-            check_scalar(what, jax.eval_shape(function, *shapes), "sample")
+            _check_scalar(what, jax.eval_shape(function, shapes, sample))
     return problem
 
 
-def shapes_of(shards: PyTree, *leading: int) -> PyTree:
-    """Return the shapes and dtypes of one training sample, as a pytree of ``jax.ShapeDtypeStruct``.
+def _checked_parameter_dtype(params: PyTree, dtype: Any, *, is_function: bool) -> np.dtype:
+    """Validate the initial parameters, and return the dtype in which they are stored."""
+    if is_function:
+        leaves = jax.tree.leaves(jax.eval_shape(params, jax.random.key(0)))
+    else:
+        leaves = [np.asarray(leaf) for leaf in jax.tree.leaves(params)]
+    if not leaves or not all(jnp.issubdtype(leaf.dtype, jnp.floating) for leaf in leaves):
+        raise InvalidInput(
+            "params", [str(leaf.dtype) for leaf in leaves], "a pytree of floating-point arrays"
+        )
+    widest = np.result_type(*(leaf.dtype for leaf in leaves))
+    dtype = check_dtype(dtype or jax.dtypes.canonicalize_dtype(widest))
+    if not is_function and not all(np.isfinite(leaf).all() for leaf in leaves):
+        raise Conflict("params", "The initial parameters contain NaN or infinity. All values must be finite.")
+    return dtype
 
-    ``shards`` holds the data of all workers. The integers ``*leading`` are prepended to each shape. For example,
-    ``shapes_of(shards, 32)`` gives the shapes of a batch of 32 samples.
-    """
-    samples = shards["samples"]
-    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leading + leaf.shape[2:], leaf.dtype), samples)
 
-
-def check_scalar(name: str, returned: Any, per: str) -> None:
-    """Raise ``InvalidInput`` unless ``returned``, the output of the user's function ``name``, is a scalar.
-
-    The output of ``"loss"`` must also be floating-point. ``per`` is ``"sample"`` or ``"batch"``, for the error message.
-    """
+def _check_scalar(name: str, returned: PyTree) -> None:
+    """Check that the user's function ``name`` has returned a scalar."""
     scalar = getattr(returned, "shape", None) == ()
     if not scalar or (name == "loss" and not jnp.issubdtype(returned.dtype, jnp.floating)):
         expected = "floating-point scalar" if name == "loss" else "scalar"
         raise Conflict(
-            name, f"The {name} function must return one {expected} per {per}, but it returns {returned}."
+            name, f"The {name} function must return one {expected} per sample, but it returns {returned}."
         )
 
 
 def named_scores(accuracy: Callable | None, scores: Callable | None = None) -> Callable | None:
-    """Combine the user's functions ``accuracy`` and ``scores`` into one function that returns a dict of metrics.
-
-    Either function may be None. If both are, the result is None.
-    """
+    """Combine ``accuracy`` and ``scores`` into one function that returns a dict."""
     if accuracy is None:
         return scores
-    return lambda *at: (scores(*at) if scores else {}) | {"accuracy": accuracy(*at)}
+
+    def all_scores(params: PyTree, sample: PyTree) -> dict[str, jax.Array]:
+        others = scores(params, sample) if scores else {}
+        return others | {"accuracy": accuracy(params, sample)}
+
+    return all_scores
 
 
 def data_fields(
     data: PyTree, validation: PyTree, dtype: np.dtype, batch_size: int | None, weights: str, sampling: str
 ) -> dict[str, Any]:
-    """Validate the data arguments of :func:`from_sample_loss`, and return them as keyword arguments for ``FiniteSum``."""
+    """Validate a problem's data arguments, and return them as fields of ``FiniteSum``."""
     shards = stacked_shards(data, dtype)
     if validation is not None:
         validation = as_columns("validation", validation)
         validation = jax.tree.map(jnp.asarray, check_samples("validation", validation, dtype, n_axes=1))
     if batch_size is not None:
-        which, pick = ("smallest", np.min) if sampling == "shuffle" else ("largest", np.max)
-        most = int(pick(shards["count"]))
+        if sampling == "shuffle":
+            which = "smallest"
+            most = int(np.min(shards["count"]))
+        else:
+            which = "largest"
+            most = int(np.max(shards["count"]))
         if check_integer("problem.batch_size", batch_size) > most:
             allowed = f"an integer from 1 to {most}, which is the size of the {which} worker's data set"
             raise InvalidInput("problem.batch_size", batch_size, allowed, "Use a smaller batch size.")

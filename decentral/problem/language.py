@@ -92,7 +92,9 @@ def language_model(
         19210240
     """
     check_choice("problem.partition", partition, PARTITIONS)
-    sources = {"problem.data": data} | ({} if validation is None else {"problem.validation": validation})
+    sources = {"problem.data": data}
+    if validation is not None:
+        sources["problem.validation"] = validation
     if len({_holds_tokens(path, token_dtype) for path in sources.values()}) > 1:
         raise Conflict(
             "problem.validation",
@@ -138,11 +140,7 @@ def _holds_tokens(path: str | None, dtype: str | None) -> bool:
 def _tokens(
     name: str, path: str | None, sequence_length: int, dtype: str | None, vocabulary_size: int | None
 ) -> Tokens:
-    """Open the text file or token file at ``path`` as a ``Tokens`` data set for :func:`language_model`.
-
-    If ``path`` is None, the text of Python's reference manual is used. ``name`` is the setting that gave the path, for error
-    messages.
-    """
+    """Open a text or token file, or by default Python's manual. Errors blame ``name``."""
     if path is None and dtype is not None:
         message = (
             f"token_dtype = {dtype!r} describes a token file, but no file is given. "
@@ -169,7 +167,7 @@ def _tokens(
 
 @cache
 def _python_manual() -> np.ndarray:
-    """Return the default training text, which is the documentation that Python's ``help()`` shows, as UTF-8 bytes."""
+    """Return the text of Python's ``help()`` as UTF-8 bytes."""
     try:
         topics = importlib.import_module("pydoc_data.topics").topics
     except ImportError:

@@ -38,15 +38,13 @@ def logistic_of(margin: jax.Array) -> jax.Array:
 
 @logistic_of.defjvp
 def _logistic_of_jvp(primals: tuple, tangents: tuple) -> tuple[jax.Array, jax.Array]:
-    (margin,), (tangent,) = primals, tangents
+    (margin,) = primals
+    (tangent,) = tangents
     return logistic_of(margin), -jax.nn.sigmoid(-margin) * tangent
 
 
 def squared_residual(params: jax.Array, sample: PyTree) -> jax.Array:
-    """Return the squared error ``(features . params - target)^2`` of a linear model on one sample.
-
-    The error is not multiplied by 1/2. This follows the published code of the algorithm DADAO.
-    """
+    """Return one sample's squared error, without a factor 1/2 as in DADAO's code."""
     return jnp.square(precise_matmul(sample["features"], params) - sample["target"])
 
 
@@ -56,7 +54,8 @@ def least_squares_dual(dual: jax.Array, shard: PyTree) -> jax.Array:
     For the worker's feature matrix ``D`` and targets ``b`` with ``m`` samples, this is the minimizer of ``(1/m) ||D x - b||^2 -
     <dual, x>``. It is found by solving ``(2/m) D^T D x = dual + (2/m) D^T b``.
     """
-    features, target = shard["samples"]["features"], shard["samples"]["target"]
+    features = shard["samples"]["features"]
+    target = shard["samples"]["target"]
     weighted = features.T * (2.0 * present(target, shard["count"]) / shard["count"].astype(features.dtype))
     return jnp.linalg.solve(precise_matmul(weighted, features), dual + precise_matmul(weighted, target))
 
@@ -82,10 +81,7 @@ def softmax_loss(params: jax.Array, sample: PyTree, l2: float) -> jax.Array:
 
 
 def softmax_accuracy(params: jax.Array, sample: PyTree) -> jax.Array:
-    """Return 1 if a linear softmax classifier predicts the label of one sample correctly, and 0 otherwise.
-
-    If the sample holds several feature vectors with one label each, the result is the fraction of correct predictions.
-    """
+    """Return the fraction of one sample's labels that are predicted correctly."""
     return jnp.mean(classification_accuracy(precise_matmul(sample["features"], params), sample["target"]))
 
 
@@ -206,37 +202,25 @@ def _linear(
     dtype: Any = None,
     initial: str | np.ndarray = "zeros",
 ) -> FiniteSum:
-    """Create the finite-sum problem of a linear model. Least squares, logistic and softmax regression share this code.
+    """Create the finite-sum problem of a linear model.
 
-    These arguments define the model:
-
-    - ``loss`` is the function ``(params, sample) -> scalar``, including the regularization.
-    - ``accuracy`` is the corresponding function for a classifier's accuracy, or None for least squares.
-    - ``curvature`` is an upper bound on the second derivative of the loss with respect to the prediction. It determines the
-      smoothness constant ``L``. For least squares the bound is exact, so it also determines the strong convexity constant ``mu``.
-    - ``columns`` is the number of classes in softmax regression, or None for the other models.
+    ``curvature`` bounds the second derivative of the loss with respect to the prediction, and is exact for
+    least squares. ``columns`` is the number of classes in softmax regression.
     """
     dtype = check_dtype(dtype)
-    classes = columns is not None
+    has_classes = columns is not None
 
-    def samples(a: Any, b: Any) -> dict[str, np.ndarray]:
-        a, b = as_array("features", a), as_array("targets", b)
-        return {"features": np.asarray(a, dtype), "target": np.asarray(b, np.int32 if classes else dtype)}
+    def samples(inputs: Any, outputs: Any) -> dict[str, np.ndarray]:
+        inputs = as_array("features", inputs)
+        outputs = as_array("targets", outputs)
+        return {
+            "features": np.asarray(inputs, dtype),
+            "target": np.asarray(outputs, np.int32 if has_classes else dtype),
+        }
 
     if isinstance(features, list):
-        if len(features) != len(targets):
-            raise Conflict(
-                "targets",
-                f"There are features for {len(features)} workers, but targets for {len(targets)}. "
-                "Pass one array of each per worker.",
-            )
-        if features and len(leading_shape(features[0]) or ()) == 1 and len(features[0]):
-            raise Conflict(
-                "features",
-                f"The list holds {len(features)} single samples, but it must hold one matrix (m_i, d) per worker, with that "
-                "worker's samples as rows. Split the samples among the workers with decentral.problem.partition.",
-            )
-        data = [samples(a, b) for a, b in zip(features, targets, strict=True)]
+        _check_one_matrix_per_worker(features, targets)
+        data = [samples(inputs, outputs) for inputs, outputs in zip(features, targets, strict=True)]
         features = [worker["features"] for worker in data]
     else:
         data = samples(features, targets)
@@ -252,13 +236,14 @@ def _linear(
             "shapes (n, m, d) and (n, m), for n workers with m samples of d features",
         )
     d = shards["samples"]["features"].shape[-1]
-    start, per_worker = starting_point(initial, (d, columns) if classes else (d,), dtype)
+    start, per_worker = starting_point(initial, (d, columns) if has_classes else (d,), dtype)
 
     def constants() -> tuple[Any, Any]:
         # Use the host arrays, because a closure over the shards would keep them in device memory.
         smallest, largest = gram_eigenvalues(features)
         # Only a quadratic loss contributes to mu. The curvature of the classification losses vanishes for large margins.
-        return (curvature * smallest if accuracy is None else 0.0) + l2, curvature * largest + l2
+        convexity = curvature * smallest if accuracy is None else 0.0
+        return convexity + l2, curvature * largest + l2
 
     return FiniteSum(
         **fields,
@@ -272,18 +257,30 @@ def _linear(
     )
 
 
-def gram_eigenvalues(features: Iterable[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-    """Return the smallest and the largest eigenvalue of ``D_i^T D_i / m_i`` for each worker's feature matrix ``D_i``.
+def _check_one_matrix_per_worker(features: list, targets: Arrays) -> None:
+    if len(features) != len(targets):
+        raise Conflict(
+            "targets",
+            f"There are features for {len(features)} workers, but targets for {len(targets)}. "
+            "Pass one array of each per worker.",
+        )
+    if features and len(leading_shape(features[0]) or ()) == 1 and len(features[0]):
+        raise Conflict(
+            "features",
+            f"The list holds {len(features)} single samples, but it must hold one matrix (m_i, d) per worker, with that "
+            "worker's samples as rows. Split the samples among the workers with decentral.problem.partition.",
+        )
 
-    The matrices have shapes ``(m_i, d)``. The result is two float64 arrays with one entry per worker.
-    """
-    found = []
-    for a in features:
-        a = a.astype(np.float64)
-        eigenvalues = np.linalg.eigvalsh(a.T @ a / len(a))
+
+def gram_eigenvalues(features: Iterable[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
+    """Return the extreme eigenvalues of ``D^T D / m`` for each feature matrix ``(m, d)``."""
+    extremes = []
+    for matrix in features:
+        matrix = matrix.astype(np.float64)
+        eigenvalues = np.linalg.eigvalsh(matrix.T @ matrix / len(matrix))
         # A rank-deficient matrix has a tiny eigenvalue due to rounding, which is set to 0.
-        found.append((eigenvalues[0] * (eigenvalues[0] > 1e-12 * eigenvalues[-1]), eigenvalues[-1]))
-    smallest, largest = np.array(found).T
+        extremes.append((eigenvalues[0] * (eigenvalues[0] > 1e-12 * eigenvalues[-1]), eigenvalues[-1]))
+    smallest, largest = np.array(extremes).T
     return smallest, largest
 
 

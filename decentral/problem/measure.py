@@ -55,9 +55,8 @@ def gradient_noise(
         def squares(draw: jax.Array) -> jax.Array:
             keys = jax.vmap(lambda i: jax.random.fold_in(key, i))(chosen)
             drawn = jax.vmap(problem.gradient, (None, None, 0, 0, None))(params, shards, chosen, keys, draw)
-            return share * _sum(
-                jax.tree.map(lambda u, v: jnp.square(u - v).reshape(len(u), -1).sum(1), drawn, exact)
-            )
+            errors = jax.tree.map(lambda u, v: jnp.square(u - v).reshape(len(u), -1).sum(1), drawn, exact)
+            return share * _sum(errors)
 
         # Draws beyond the end of a table of recorded noise are NaN, and are skipped.
         return jnp.nanmean(jax.lax.map(squares, jnp.arange(draws, dtype=jnp.uint32)))
@@ -81,22 +80,24 @@ def heterogeneity(problem: Problem, params: PyTree) -> float:
 
     def spread(params: PyTree, shards: PyTree) -> jax.Array:
         def add(carry: tuple, weighted: tuple) -> tuple[tuple, None]:
-            (mean, squares, total), (weight, shard) = carry, weighted
-            total += weight
+            mean, squares, total_weight = carry
+            weight, shard = weighted
+            total_weight += weight
             gradient = problem.full_gradient(params, shard)
-            change = jax.tree.map(jnp.subtract, gradient, mean)
-            mean = jax.tree.map(lambda m, c: m + (weight * c / total).astype(c.dtype), mean, change)
-            rest = jax.tree.map(jnp.subtract, gradient, mean)
-            squares += weight * _sum(jax.tree.map(lambda u, v: jnp.sum(u * v), change, rest))
-            return (mean, squares, total), None
+            from_old_mean = jax.tree.map(jnp.subtract, gradient, mean)
+            mean = jax.tree.map(
+                lambda m, c: m + (weight * c / total_weight).astype(c.dtype), mean, from_old_mean
+            )
+            from_new_mean = jax.tree.map(jnp.subtract, gradient, mean)
+            squares += weight * _sum(jax.tree.map(lambda u, v: jnp.sum(u * v), from_old_mean, from_new_mean))
+            return (mean, squares, total_weight), None
 
         rows = jax.tree.leaves(shards)[0].shape[0]  # This is 1 if all workers share their data.
         weights = problem.worker_weights(shards)
         weights = jnp.ones(rows, problem.dtype) if weights is None else weights.astype(problem.dtype)
         zero = jnp.zeros((), problem.dtype)
-        (_, squares, _), _ = jax.lax.scan(
-            add, (jax.tree.map(jnp.zeros_like, params), zero, zero), (weights, shards)
-        )
+        initial = (jax.tree.map(jnp.zeros_like, params), zero, zero)
+        (_, squares, _), _ = jax.lax.scan(add, initial, (weights, shards))
         return squares / rows
 
     return float(_compiled(problem, "heterogeneity", spread)(params, problem.device_shards))

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -17,28 +17,27 @@ from decentral.cache import kept
 from decentral.problem.base import to_float64
 from decentral.pytrees import PyTree
 
-LARGEST = (
-    2000  # The largest number of parameters for which the optimum is computed, because the Hessian is dense.
-)
+LARGEST = 2000
+"""The most parameters for which the optimum is computed, because the Hessian is dense."""
 ITERATIONS = 100
 
 
+class Minimum(NamedTuple):
+    """The unique minimizer of an objective and its value there, in float64."""
+
+    params: PyTree
+    value: float
+
+
 class Minimizer:
-    """A solver for the exact minimum of a weighted mean of the workers' convex objectives, with cached results.
+    """A cached solver for the minimum of the convex ``mean_i w_i loss(x, shard_i)``.
 
-    It minimizes ``f(x) = mean_i w_i loss(x, shard_i)``, where ``shard_i`` is the data of worker ``i``.
-
-    The weights ``w_i`` can change from call to call without a new compilation. This is useful for asynchronous runs, in which a
-    worker that computes more gradients effectively has a larger weight.
-
-    Args:
-        loss: The local objective ``loss(params, shard)``, which must be convex and twice differentiable.
-        like: Example parameters, of which only the structure and the shapes are used.
-        shards: The data of all workers, as a pytree of arrays whose first axis is the worker axis.
+    ``like`` has the shapes of the parameters. The weights can change without a new compilation.
     """
 
     def __init__(self, loss: Callable[[PyTree, PyTree], jax.Array], like: PyTree, shards: PyTree) -> None:
-        self._shards, self._factors = shards, {}
+        self._shards = shards
+        self._factors = {}
         with jax.enable_x64(True):
             flat, unravel = ravel_pytree(to_float64(like))
             self._unravel = unravel
@@ -53,19 +52,11 @@ class Minimizer:
 
     def minimum(
         self, start: PyTree, weights: np.ndarray, start_weights: np.ndarray | None = None
-    ) -> tuple[PyTree, float] | None:
-        """Minimize the weighted mean of the workers' objectives.
+    ) -> Minimum | None:
+        """Return the minimum for the workers' ``weights``, or None if there is no unique one.
 
-        Args:
-            start: The parameters from which the search starts.
-            weights: The nonnegative weight of each worker, of shape ``(workers,)``.
-            start_weights: An optional hint for a warm start. If ``start`` is the solution of an earlier call, pass that call's
-                weights here. The solver then tries BFGS before Newton's method. BFGS is much faster, but it is accurate only to
-                about 13 digits, and it assumes that the minimizer is unique.
-
-        Returns:
-            The pair ``(minimizer, minimum value)`` in float64. The result is None if no minimum is attained, or if a nearly
-            singular Hessian shows that the minimizer is not unique.
+        If ``start`` is the minimizer for ``start_weights``, BFGS is tried before Newton's method. It is much
+        faster, but is accurate to only about 13 digits, and assumes that the minimizer is unique.
         """
         with jax.enable_x64(True):
             x = np.asarray(ravel_pytree(to_float64(start))[0])
@@ -73,18 +64,18 @@ class Minimizer:
             def solve() -> np.ndarray:
                 mean = partial(self._mean, shards=jax.device_put(to_float64(self._shards)))
                 if start_weights is not None:
-                    found = _bfgs(
-                        partial(mean, weights=weights, order=1), x, self._factor(mean, x, start_weights)
-                    )
-                    if found is not None:
-                        return found
+                    factor = self._factor(mean, x, start_weights)
+                    solution = _bfgs(partial(mean, weights=weights, order=1), x, factor)
+                    if solution is not None:
+                        return solution
                 return _newton(partial(mean, weights=weights), x)
 
             arguments = [array.tobytes().hex() for array in (x, weights, start_weights) if array is not None]
-            found = kept(" ".join([self._key, *arguments]), solve)
-            if not found.size:
+            solution = kept(" ".join([self._key, *arguments]), solve)
+            if not solution.size:
                 return None
-            return jax.tree.map(np.asarray, self._unravel(jnp.asarray(found[1:]))), float(found[0])
+            params = jax.tree.map(np.asarray, self._unravel(jnp.asarray(solution[1:])))
+            return Minimum(params, float(solution[0]))
 
     def _factor(self, mean: Callable, x: np.ndarray, weights: np.ndarray) -> tuple[np.ndarray, bool]:
         """Return the Cholesky factor of the weighted objective's Hessian at ``x``. The most recent factor is cached."""
@@ -97,25 +88,18 @@ class Minimizer:
 
 
 def _bfgs(evaluate: Callable, x: np.ndarray, factor: tuple[np.ndarray, bool]) -> np.ndarray | None:
-    """Minimize a function with BFGS (Nocedal and Wright, Numerical Optimization, algorithm 7.4).
+    """Return ``[minimum value, *minimizer]``, or None if BFGS does not converge.
 
-    There is no line search. A line search compares function values, and rounding errors hide their differences long before the
-    iterate is accurate.
-
-    Args:
-        evaluate: The function that returns the value and the gradient at a point.
-        x: The starting point.
-        factor: The Cholesky factor of the initial approximation of the Hessian.
-
-    Returns:
-        The flat array ``[minimum value, *minimizer]``, or None if the iteration does not converge.
+    This is algorithm 7.4 of Nocedal and Wright, Numerical Optimization, with the Cholesky ``factor`` of an
+    initial Hessian. There is no line search, because rounding hides the differences of function values.
     """
     import scipy.linalg
 
     value, gradient = map(np.asarray, evaluate(x))
     history = []
     for _ in range(ITERATIONS):
-        step, coefficients = -gradient, []
+        step = -gradient
+        coefficients = []
         for s, y in reversed(history):
             coefficients.append(s @ step / (s @ y))
             step = step - coefficients[-1] * y
@@ -124,7 +108,8 @@ def _bfgs(evaluate: Callable, x: np.ndarray, factor: tuple[np.ndarray, bool]) ->
             step = step + (coefficient - y @ step / (s @ y)) * s
         if np.linalg.norm(step) <= 1e-14 * np.linalg.norm(x):
             return np.append(value, x)
-        x, previous = x + step, gradient
+        x = x + step
+        previous = gradient
         value, gradient = map(np.asarray, evaluate(x))
         if not (np.isfinite(value) and np.isfinite(gradient).all() and step @ (gradient - previous) > 0):
             return None
@@ -151,11 +136,12 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
         return float(value), *map(np.asarray, derivatives)
 
     value, gradient, hessian = evaluate(x)
-    at_start, largest = abs(value), np.linalg.eigvalsh(hessian)[-1]
+    initial_magnitude = abs(value)
+    largest_eigenvalue = np.linalg.eigvalsh(hessian)[-1]
 
     def singular(hessian: np.ndarray) -> bool:
         # The smallest eigenvalue is compared with the largest eigenvalue at the starting point.
-        return not np.linalg.eigvalsh(hessian)[0] > 1e-12 * largest
+        return not np.linalg.eigvalsh(hessian)[0] > 1e-12 * largest_eigenvalue
 
     if singular(hessian):
         return no_minimum
@@ -164,7 +150,8 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
         evaluate, x, args=1, jac=True, method="L-BFGS-B", options={"ftol": 0.0, "gtol": 1e-9}
     ).x
     if np.all(np.isfinite(near)):
-        x, (value, gradient, hessian) = near, evaluate(near)
+        x = near
+        value, gradient, hessian = evaluate(near)
     for _ in range(ITERATIONS):
         try:
             factor = scipy.linalg.cho_factor(hessian)
@@ -172,28 +159,34 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
         except (np.linalg.LinAlgError, ValueError):  # The Hessian is not positive definite or not finite.
             return no_minimum
         decrement = -gradient @ step
-        if decrement <= 1e-9 * max(abs(value), at_start):
+        if decrement <= 1e-9 * max(abs(value), initial_magnitude):
             # Differences of f are now lost in rounding, so take full steps until the gradient stops shrinking.
-            while np.linalg.norm(new := evaluate(x + step, 1)[1]) < np.linalg.norm(gradient):
-                x, gradient = x + step, new
+            while True:
+                _, next_gradient = evaluate(x + step, 1)
+                if not np.linalg.norm(next_gradient) < np.linalg.norm(gradient):
+                    break
+                x = x + step
+                gradient = next_gradient
                 step = -scipy.linalg.cho_solve(factor, gradient)
-            return no_minimum if singular(hessian) else np.append(evaluate(x, 1)[0], x)
+            if singular(hessian):
+                return no_minimum
+            value, _ = evaluate(x, 1)
+            return np.append(value, x)
         for size in 0.5 ** np.arange(30):
-            new = evaluate(x + size * step)
-            if new[0] <= value - 1e-4 * size * decrement:
+            trial = evaluate(x + size * step)
+            if trial[0] <= value - 1e-4 * size * decrement:
                 break
         else:
             return no_minimum
-        x, (value, gradient, hessian) = x + size * step, new
+        x = x + size * step
+        value, gradient, hessian = trial
     return no_minimum
 
 
 def _mean(loss: Callable) -> Callable:
-    """Return a function that computes the weighted mean of the workers' losses, and optionally its derivatives.
+    """Return a function for the weighted mean loss and its derivatives up to ``order``.
 
-    The function takes ``(x, shards, weights, order)``: the parameters, the data of all workers, the workers' weights, and the
-    order of differentiation. Order 0 gives the value, order 1 adds the gradient, and order 2 adds the Hessian. The workers are
-    processed one at a time to save memory.
+    The workers are processed one at a time to save memory.
     """
 
     def mean(x: jax.Array, shards: PyTree, weights: jax.Array, order: int) -> tuple[jax.Array, ...]:
@@ -203,15 +196,15 @@ def _mean(loss: Callable) -> Callable:
             value_and_grad = jax.value_and_grad(lambda x: loss(x, shard))
             if order == 1:
                 return value_and_grad(x)
-            at, change = jax.linearize(value_and_grad, x)
-            return *at, jax.vmap(change)(jnp.eye(x.size, dtype=x.dtype))[1]
+            value_and_gradient, derivative = jax.linearize(value_and_grad, x)
+            return *value_and_gradient, jax.vmap(derivative)(jnp.eye(x.size, dtype=x.dtype))[1]
 
         n = jax.tree.leaves(shards)[0].shape[0]
         first = jax.tree.map(lambda leaf: leaf[0], shards)
         zeros = jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), jax.eval_shape(parts, x, first))
 
-        def add(total: PyTree, one: PyTree) -> tuple[PyTree, None]:
-            shard, weight = one
+        def add(total: PyTree, weighted_shard: PyTree) -> tuple[PyTree, None]:
+            shard, weight = weighted_shard
             return jax.tree.map(lambda t, part: t + weight * part, total, parts(x, shard)), None
 
         total, _ = jax.lax.scan(add, zeros, (shards, weights))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -73,9 +74,8 @@ def pipeline_stages(problem: Any, count: int, *, distinct: bool) -> Stages:
         return dataclasses.replace(stages, labels=range(count))
     if problem.roles is None:
         return stages
-    return dataclasses.replace(
-        stages, labels=[tuple(jax.tree.leaves(roles)) for roles in stages.params.split(problem.roles)]
-    )
+    labels = [tuple(jax.tree.leaves(roles)) for roles in stages.params.split(problem.roles)]
+    return dataclasses.replace(stages, labels=labels)
 
 
 def check_same_stages(problems: Sequence[Any]) -> None:
@@ -107,6 +107,7 @@ def example_batch(problem: Any, samples: int | None = None) -> PyTree:
     batch = problem._example_batch
     if samples and problem.stages.takes_any_batch_size:
         shards = dict.fromkeys(problem.data)
-        parts = [shard.read(np.arange(min(len(shard), -(-samples // len(shards))))) for shard in shards]
+        per_shard = math.ceil(samples / len(shards))
+        parts = [shard.read(np.arange(min(len(shard), per_shard))) for shard in shards]
         batch = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
     return jax.tree.map(lambda leaf, shape: jnp.asarray(leaf, shape.dtype), batch, problem.stages.batch)

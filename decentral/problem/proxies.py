@@ -14,7 +14,8 @@ from decentral.errors import check_integer, check_number
 from decentral.problem.base import Problem, take
 from decentral.pytrees import PyTree
 
-OUTPUTS, TEACHER_WIDTH = 4, 64
+OUTPUTS = 4
+TEACHER_WIDTH = 64
 SMALLEST_SCALE = 0.03
 """The scale of the proxy's inputs in their weakest direction, relative to the strongest.
 
@@ -47,7 +48,8 @@ class Proxy(Problem):
 
     @cached_property
     def _data(self) -> tuple[np.ndarray, np.ndarray]:
-        random, d = np.random.default_rng(0), self.width // 2
+        random = np.random.default_rng(0)
+        d = self.width // 2
         white = random.normal(size=(4 * self.width, d))
         hidden = np.tanh(white @ random.normal(size=(d, TEACHER_WIDTH)) * 2 / np.sqrt(d))
         labels = hidden @ random.normal(size=(TEACHER_WIDTH, OUTPUTS)) / 6

@@ -77,48 +77,12 @@ class Quadratic(Problem):
             InvalidInput: The shapes do not match, a value is not finite, or a matrix is not symmetric.
         """
         dtype = check_dtype(dtype)
-        matrices, centers = np.asarray(matrices), np.asarray(centers)
-        if centers.ndim != 2 or 0 in centers.shape or not np.isfinite(centers).all():
-            raise Conflict(
-                "problem.centers",
-                "The centers of the workers' quadratics must be a non-empty array (n, d), for n workers and d parameters, "
-                f"without NaN or infinity. The given shape is {centers.shape}.",
-            )
+        matrices = np.asarray(matrices)
+        centers = np.asarray(centers)
+        _check_objectives(matrices, centers)
         n, d = centers.shape
-        if matrices.shape not in ((n, d, d), (n, d), (n,)) or not np.isfinite(matrices).all():
-            raise Conflict(
-                "problem.matrices",
-                f"For centers of shape {(n, d)}, the matrices must have shape {(n, d, d)}, {(n, d)} or {(n,)} "
-                f"and contain no NaN or infinity. The given shape is {matrices.shape}.",
-            )
-        if matrices.ndim == 3:
-            asymmetry = np.abs(matrices - matrices.swapaxes(1, 2)).max(axis=(1, 2))
-            if (asymmetry > 1e-6 * np.abs(matrices).max()).any():
-                worker = int(asymmetry.argmax())
-                raise Conflict(
-                    "problem.matrices",
-                    f"The matrix of worker {worker} is not symmetric. Replace each matrix A by (A + A.T) / 2.",
-                )
         shards = {"matrix": jnp.asarray(matrices, dtype), "center": jnp.asarray(centers, dtype)}
-        scale = np.asarray(noise, np.float64)
-        if scale.shape not in ((), (n,)) or not np.isfinite(scale).all() or (scale < 0).any():
-            raise InvalidInput(
-                "problem.noise", noise, f"a finite nonnegative number, or an array of {n} such numbers"
-            )
-        if noise_table is not None:
-            noise_table = np.asarray(noise_table)
-            if scale.any():
-                message = f"noise = {noise!r} and noise_table cannot be combined. Set noise to 0, or remove noise_table."
-                raise Conflict("problem.noise", message, got=noise)
-            if noise_table.ndim != 3 or noise_table.shape[::2] != (n, d):
-                raise Conflict(
-                    "problem.noise_table",
-                    f"The table must have shape ({n}, K, {d}) for K gradients per worker, but its shape is {noise_table.shape}.",
-                )
-            end = np.full((n, 1, d), np.nan)
-            shards["noise_table"] = jnp.asarray(np.concatenate([noise_table, end], axis=1), dtype)
-        elif scale.any():
-            shards["noise_scale"] = jnp.asarray(np.broadcast_to(scale, (n,)), dtype)
+        shards |= _noise_shards(noise, noise_table, n, d, dtype)
         start, per_worker = starting_point(initial, (d,), dtype)
         return cls(name, shards, dtype, start, per_worker)
 
@@ -147,7 +111,8 @@ class Quadratic(Problem):
         )
 
     def full_gradient(self, params: jax.Array, shard: PyTree) -> jax.Array:
-        matrix, offset = shard["matrix"], params - shard["center"]
+        matrix = shard["matrix"]
+        offset = params - shard["center"]
         return precise_matmul(matrix, offset) if matrix.ndim == 2 else matrix * offset
 
     @property
@@ -185,9 +150,8 @@ class Quadratic(Problem):
         """
         exact = self.full_gradient(params, take({k: shards[k] for k in ("matrix", "center")}, worker))
         if "noise_table" in shards:
-            return exact + shards["noise_table"].at[worker, jnp.asarray(count).astype(jnp.int32)].get(
-                mode="clip"
-            )
+            step = jnp.asarray(count).astype(jnp.int32)
+            return exact + shards["noise_table"].at[worker, step].get(mode="clip")
         if "noise_scale" in shards:
             noise = jax.random.normal(jax.random.fold_in(key, count), exact.shape, exact.dtype)
             return exact + take(shards["noise_scale"], worker) * noise
@@ -220,7 +184,8 @@ class Quadratic(Problem):
         Returns:
             The minimizer of shape ``(d,)``, or None if the Hessian of the weighted sum is not positive definite.
         """
-        matrices, centers = (np.asarray(self.shards[k], np.float64) for k in ("matrix", "center"))
+        matrices = np.asarray(self.shards["matrix"], np.float64)
+        centers = np.asarray(self.shards["center"], np.float64)
         weights = np.asarray(rates, np.float64)
         if matrices.ndim == 3:
             total = np.einsum("n,nij->ij", weights, matrices)
@@ -231,6 +196,57 @@ class Quadratic(Problem):
         diagonals = weights[:, None] * (matrices if matrices.ndim == 2 else matrices[:, None])
         total = diagonals.sum(axis=0)
         return (diagonals * centers).sum(axis=0) / total if (total > 0).all() else None
+
+
+def _check_objectives(matrices: np.ndarray, centers: np.ndarray) -> None:
+    if centers.ndim != 2 or 0 in centers.shape or not np.isfinite(centers).all():
+        raise Conflict(
+            "problem.centers",
+            "The centers of the workers' quadratics must be a non-empty array (n, d), for n workers and d parameters, "
+            f"without NaN or infinity. The given shape is {centers.shape}.",
+        )
+    n, d = centers.shape
+    if matrices.shape not in ((n, d, d), (n, d), (n,)) or not np.isfinite(matrices).all():
+        raise Conflict(
+            "problem.matrices",
+            f"For centers of shape {(n, d)}, the matrices must have shape {(n, d, d)}, {(n, d)} or {(n,)} "
+            f"and contain no NaN or infinity. The given shape is {matrices.shape}.",
+        )
+    if matrices.ndim == 3:
+        asymmetry = np.abs(matrices - matrices.swapaxes(1, 2)).max(axis=(1, 2))
+        if (asymmetry > 1e-6 * np.abs(matrices).max()).any():
+            worker = int(asymmetry.argmax())
+            raise Conflict(
+                "problem.matrices",
+                f"The matrix of worker {worker} is not symmetric. Replace each matrix A by (A + A.T) / 2.",
+            )
+
+
+def _noise_shards(
+    noise: float | np.ndarray, noise_table: np.ndarray | None, n: int, d: int, dtype: np.dtype
+) -> dict[str, jax.Array]:
+    """Validate the gradient noise, and return its entry of ``Quadratic.shards`` if any."""
+    shards = {}
+    scale = np.asarray(noise, np.float64)
+    if scale.shape not in ((), (n,)) or not np.isfinite(scale).all() or (scale < 0).any():
+        raise InvalidInput(
+            "problem.noise", noise, f"a finite nonnegative number, or an array of {n} such numbers"
+        )
+    if noise_table is not None:
+        noise_table = np.asarray(noise_table)
+        if scale.any():
+            message = f"noise = {noise!r} and noise_table cannot be combined. Set noise to 0, or remove noise_table."
+            raise Conflict("problem.noise", message, got=noise)
+        if noise_table.ndim != 3 or noise_table.shape[::2] != (n, d):
+            raise Conflict(
+                "problem.noise_table",
+                f"The table must have shape ({n}, K, {d}) for K gradients per worker, but its shape is {noise_table.shape}.",
+            )
+        end = np.full((n, 1, d), np.nan)
+        shards["noise_table"] = jnp.asarray(np.concatenate([noise_table, end], axis=1), dtype)
+    elif scale.any():
+        shards["noise_scale"] = jnp.asarray(np.broadcast_to(scale, (n,)), dtype)
+    return shards
 
 
 def quadratic(
@@ -284,14 +300,16 @@ def quadratic(
         >>> round(problem.mu, 3), round(problem.L, 3), problem.optimum.shape
         (0.1, 1.0, (5,))
     """
-    n, d, width = check_integer("problem.n", n), check_integer("problem.d", d), check_dtype(dtype).itemsize
+    n = check_integer("problem.n", n)
+    d = check_integer("problem.d", d)
+    value_bytes = check_dtype(dtype).itemsize
     kappa = check_number("problem.condition_number", condition_number, low=1.0)
     spread = check_number("problem.heterogeneity", heterogeneity)
     check_number("problem.noise", noise)
     check_choice("problem.structure", structure, ("dense", "diagonal", "scalar"))
     shape = {"dense": (n, d, d), "diagonal": (n, d), "scalar": (n,)}[structure]
     # The arrays exist twice: in float64 while they are generated, and in the dtype of the run.
-    n_bytes = (math.prod(shape) + n * d) * (8.0 + width)
+    n_bytes = (math.prod(shape) + n * d) * (8.0 + value_bytes)
     check_memory(
         "problem.d", d, n_bytes, "Use fewer workers, a smaller d, or structure = 'diagonal' or 'scalar'."
     )

@@ -120,10 +120,12 @@ def logistic(
 
 
 def _arrays(n: int, m: int, d: int, dtype: str | None) -> tuple[np.ndarray, np.ndarray]:
-    width = check_dtype(dtype).itemsize
+    value_bytes = check_dtype(dtype).itemsize
     for name, value in (("n", n), ("samples_per_worker", m), ("d", d)):
         check_integer(f"problem.{name}", value)
-    check_memory("problem.n", n, 2 * n * m * (d + 1) * width, "Use fewer workers, fewer samples or float32.")
+    check_memory(
+        "problem.n", n, 2 * n * m * (d + 1) * value_bytes, "Use fewer workers, fewer samples or float32."
+    )
     return np.empty((n, m, d), dtype), np.empty((n, m), dtype)
 
 

@@ -27,7 +27,9 @@ class _Standardized(Dataset):
     """Labeled images whose pixels are standardized when they are read, so that a memory-mapped file is not copied."""
 
     def __init__(self, source: Dataset, mean: np.ndarray, deviation: np.ndarray) -> None:
-        self.source, self.mean, self.deviation = source, mean, deviation
+        self.source = source
+        self.mean = mean
+        self.deviation = deviation
         self.prefetch = source.prefetch
 
     def __len__(self) -> int:
@@ -114,39 +116,31 @@ def image_classifier(
     check_integer("problem.batch_size", batch_size)
     if data is None and labels is None:
         table = scikit_table("digits.csv.gz")
-        images, targets = table[:, :-1].reshape(-1, 8, 8, 1).astype(np.uint8), table[:, -1].astype(np.int32)
+        images = table[:, :-1].reshape(-1, 8, 8, 1).astype(np.uint8)
+        targets = table[:, -1].astype(np.int32)
     else:
         images, targets = _labeled_images("problem.data", data, "problem.labels", labels)
-    training, classes = Arrays((images, targets), "problem.data"), int(targets.max()) + 1
+    training = Arrays((images, targets), "problem.data")
+    classes = int(targets.max()) + 1
     if classes < 2:
         raise Conflict("problem.data", "All labels are 0, but classification needs at least two classes.")
     if validation is None and validation_labels is None:
         order = random_generator(seed, "validation split").permutation(len(targets))
-        kept, others = map(np.sort, np.split(order, [training_size(len(targets), validation_fraction)]))
-        training, validation_set, targets = Subset(training, kept), Subset(training, others), targets[kept]
+        size = training_size(len(targets), validation_fraction)
+        training_rows = np.sort(order[:size])
+        validation_set = Subset(training, np.sort(order[size:]))
+        training = Subset(training, training_rows)
+        targets = targets[training_rows]
     else:
-        validation_data = _labeled_images(
+        validation_images, validation_targets = _labeled_images(
             "problem.validation", validation, "problem.validation_labels", validation_labels
         )
-        # Another dtype usually means another range of pixel values, such as 0 to 1 instead of 0 to 255.
-        forms = [
-            f"{'float' if x.dtype.kind == 'f' else x.dtype} images of shape {x.shape[1:]}"
-            for x in (validation_data[0], images)
-        ]
-        if forms[0] != forms[1]:
-            message = f"The validation set has {forms[0]}, but the training set has {forms[1]}. Store both in the same format."
-            raise Conflict("problem.validation", message)
-        validation_set, classes = (
-            Arrays(validation_data, "problem.validation"),
-            max(classes, int(validation_data[1].max()) + 1),
-        )
-    spaced = np.unique(np.arange(_STATISTICS_SAMPLES) * len(training) // _STATISTICS_SAMPLES)
-    pixels = training.read(spaced)[0]
-    mean, deviation = pixels.mean((0, 1, 2), np.float64), pixels.std((0, 1, 2), np.float64)
-    training, validation_set = (
-        _Standardized(each, mean, np.where(deviation > 0, deviation, 1.0))
-        for each in (training, validation_set)
-    )
+        _check_same_format(validation_images, images)
+        validation_set = Arrays((validation_images, validation_targets), "problem.validation")
+        classes = max(classes, int(validation_targets.max()) + 1)
+    mean, deviation = _channel_statistics(training)
+    training = _Standardized(training, mean, deviation)
+    validation_set = _Standardized(validation_set, mean, deviation)
     parts = partitions.partition(
         targets, n, partition, random_generator(seed, "partition"), alpha, at_least=batch_size
     )
@@ -167,13 +161,33 @@ def image_classifier(
     )
 
 
+def _check_same_format(validation: np.ndarray, training: np.ndarray) -> None:
+    def describe(images: np.ndarray) -> str:
+        # Another dtype usually means another range of pixel values, such as 0 to 1 instead of 0 to 255.
+        dtype = "float" if images.dtype.kind == "f" else images.dtype
+        return f"{dtype} images of shape {images.shape[1:]}"
+
+    if describe(validation) != describe(training):
+        raise Conflict(
+            "problem.validation",
+            f"The validation set has {describe(validation)}, but the training set has {describe(training)}. "
+            "Store both in the same format.",
+        )
+
+
+def _channel_statistics(dataset: Dataset) -> tuple[np.ndarray, np.ndarray]:
+    """Estimate each color's mean and standard deviation, which is 1 for a constant color."""
+    rows = np.unique(np.arange(_STATISTICS_SAMPLES) * len(dataset) // _STATISTICS_SAMPLES)
+    pixels, _ = dataset.read(rows)
+    mean = pixels.mean((0, 1, 2), np.float64)
+    deviation = pixels.std((0, 1, 2), np.float64)
+    return mean, np.where(deviation > 0, deviation, 1.0)
+
+
 def _labeled_images(
     name: str, path: str | None, labels_name: str, labels_path: str | None
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Load images ``(samples, height, width, colors)`` and their int32 labels from an ``.npz`` file or two ``.npy`` files.
-
-    ``name`` and ``labels_name`` are the settings that gave ``path`` and ``labels_path``, for error messages.
-    """
+    """Load images ``(samples, height, width, colors)`` and their int32 labels."""
     allowed = "an .npz file with the arrays images and labels, or a .npy file of images"
     suffix = os.path.splitext(path or "")[1].lower()
     if path is None or suffix not in (".npz", ".npy"):
@@ -190,7 +204,8 @@ def _labeled_images(
         keys = next((pair for pair in ARRAY_NAMES if set(pair) <= set(stored)), None)
         if keys is None:
             raise InvalidInput(name, str(path), allowed, f"This file holds the arrays {stored} instead.")
-        arrays, labels_name = files.read_arrays(path, name, allowed, only=keys), name
+        arrays = files.read_arrays(path, name, allowed, only=keys)
+        labels_name = name
         images, labels = (arrays[key] for key in keys)
     else:
         allowed_labels = f"a .npy file with the labels of {path}"
@@ -205,9 +220,9 @@ def _labeled_images(
     return _checked_images(name, images), _checked_labels(labels_name, labels, len(images))
 
 
-def _checked_images(name: str, given: np.ndarray) -> np.ndarray:
+def _checked_images(name: str, array: np.ndarray) -> np.ndarray:
     """Validate an array of images, and return a view of it with the shape ``(samples, height, width, colors)``."""
-    images = given[..., None] if given.ndim == 3 else given
+    images = array[..., None] if array.ndim == 3 else array
     if images.ndim == 4 and images.shape[1] <= MOST_COLORS < images.shape[3]:
         images = np.moveaxis(images, 1, 3)
     if (
@@ -219,23 +234,22 @@ def _checked_images(name: str, given: np.ndarray) -> np.ndarray:
         raise Conflict(
             name,
             f"The images must be a numeric array (samples, height, width), with an optional axis of at most {MOST_COLORS} "
-            f"color channels, but they are {given.dtype} with the shape {given.shape}.",
+            f"color channels, but they are {array.dtype} with the shape {array.shape}.",
         )
     return images
 
 
 def _checked_labels(name: str, labels: np.ndarray, count: int) -> np.ndarray:
     if labels.shape not in ((count,), (count, 1)) or labels.dtype.kind not in "biuf":
-        found = f"{labels.dtype} with the shape {labels.shape}"
+        description = f"{labels.dtype} with the shape {labels.shape}"
         raise Conflict(
-            name, f"Each of the {count} images needs one integer label, but the labels are {found}."
+            name, f"Each of the {count} images needs one integer label, but the labels are {description}."
         )
     values = labels.reshape(-1).astype(np.float64)
-    if not (good := (values >= 0) & (values < MOST_CLASSES) & (values == np.floor(values))).all():
-        index = int(np.argmin(good))
-        allowed, advice = (
-            f"integer labels from 0 to {MOST_CLASSES - 1}",
-            f"Correct the label of image {index}.",
-        )
+    is_valid = (values >= 0) & (values < MOST_CLASSES) & (values == np.floor(values))
+    if not is_valid.all():
+        index = int(np.argmin(is_valid))
+        allowed = f"integer labels from 0 to {MOST_CLASSES - 1}"
+        advice = f"Correct the label of image {index}."
         raise InvalidInput(name, labels.flat[index].item(), allowed, advice)
     return values.astype(np.int32)
