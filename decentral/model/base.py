@@ -239,21 +239,12 @@ def scaled(params: PyTree, factors: PyTree) -> PyTree:
 
 
 def micro_batch_key(key: jax.Array, index: Any) -> jax.Array:
-    """Derive the random key of micro-batch number ``index`` from the random key of the whole accumulated gradient.
-
-    Micro-batch 0 uses ``key`` itself.
-    """
+    """Derive a micro-batch's key from its gradient's. Micro-batch 0 uses ``key`` itself."""
     return jnp.where(index == 0, key, jax.random.fold_in(key, index))
 
 
 def check_compute_dtype(value: Any) -> np.dtype | None:
-    """Validate the argument ``compute_dtype``, the precision of the forward and backward pass, and return it as a dtype.
-
-    None, which means the dtype of the parameters, is returned unchanged.
-
-    Raises:
-        InvalidInput: The value is not bfloat16, float32 or None.
-    """
+    """Validate the precision of the passes. None stands for the parameters' dtype."""
     if value is None:
         return None
     name = value if isinstance(value, str) else getattr(value, "__name__", str(value).removeprefix("torch."))

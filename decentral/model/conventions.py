@@ -34,12 +34,9 @@ def accepted(function: Callable, **arguments: Any) -> dict[str, Any]:
 
 
 def mode_arguments(train: bool) -> dict[str, bool]:
-    """Return the keyword arguments with which JAX models commonly switch between training and evaluation mode.
-
-    If ``train`` is True, the result selects training mode, for example with ``train=True`` and ``deterministic=False``. Otherwise
-    it selects evaluation mode.
-    """
-    training, evaluation = ["train", "training", "is_training"], ["deterministic", "use_running_average"]
+    """Return the keywords with which JAX models commonly select training or evaluation."""
+    training = ["train", "training", "is_training"]
+    evaluation = ["deterministic", "use_running_average"]
     return dict.fromkeys(training, train) | dict.fromkeys(evaluation, not train)
 
 
@@ -47,13 +44,7 @@ def mode_arguments(train: bool) -> dict[str, bool]:
 
 
 def inputs_and_labels(batch: Any) -> tuple[Any, Any]:
-    """Split a batch into its inputs and its integer labels, as the default cross-entropy loss needs them.
-
-    The batch is a pair ``(x, y)`` or a dictionary with the keys ``"x"`` and ``"y"``. It may hold NumPy, JAX or PyTorch arrays.
-
-    Raises:
-        InvalidInput: The batch is neither a classification batch nor a batch of token sequences.
-    """
+    """Split a pair or a dict of ``x`` and ``y`` into inputs and integer labels."""
     pair = (batch["x"], batch["y"]) if isinstance(batch, Mapping) and set(batch) == {"x", "y"} else batch
     if isinstance(pair, tuple | list) and len(pair) == 2 and all(hasattr(part, "dtype") for part in pair):
         inputs, labels = pair
@@ -96,13 +87,13 @@ def classification_metrics(logits: Any, labels: Any) -> dict[str, WeightedMean]:
     """
     check_logits(logits, labels)
     labels = jnp.asarray(labels, jnp.int32)
-    counts = labels != IGNORED_LABEL
+    is_labeled = labels != IGNORED_LABEL
     scores = jax.nn.log_softmax(logits.astype(jnp.promote_types(logits.dtype, jnp.float32)))
     # A negative index would wrap around instead of being out of range.
-    indices = jnp.where(counts, jnp.where(labels < 0, scores.shape[-1], labels), 0)
+    indices = jnp.where(is_labeled, jnp.where(labels < 0, scores.shape[-1], labels), 0)
     losses = -jnp.take_along_axis(scores, indices[..., None], -1, mode="fill")[..., 0]
-    weight = counts.sum(dtype=scores.dtype)
-    loss = WeightedMean(share_of(losses.sum(where=counts), weight), weight)
+    weight = is_labeled.sum(dtype=scores.dtype)
+    loss = WeightedMean(share_of(losses.sum(where=is_labeled), weight), weight)
     correct = (logits.argmax(-1) == labels).sum(dtype=scores.dtype)
     return {"loss": loss, "accuracy": WeightedMean(share_of(correct, weight), weight), LOG_PERPLEXITY: loss}
 
@@ -124,11 +115,7 @@ def named_leaves(tree: PyTree, is_leaf: Callable | None = None) -> dict[str, Any
 
 
 def with_leaves(tree: PyTree, values: Mapping[str, Any], is_leaf: Callable | None = None) -> PyTree:
-    """Return a copy of a pytree in which some leaves are replaced.
-
-    ``values`` maps the dotted path of a leaf, such as ``"layers.0.weight"``, to its new value. A leaf whose path is missing or
-    maps to None is kept.
-    """
+    """Replace the leaves whose dotted paths have a value other than None in ``values``."""
     leaves = [
         leaf if values.get(name) is None else values[name]
         for name, leaf in named_leaves(tree, is_leaf).items()
@@ -137,21 +124,14 @@ def with_leaves(tree: PyTree, values: Mapping[str, Any], is_leaf: Callable | Non
 
 
 def matching(option: str, patterns: Any, names: Iterable[str]) -> set[str]:
-    """Return the set of parameter or buffer names that match the user's ``patterns``.
-
-    Args:
-        option: The name of the user's argument, such as ``"frozen"``, for the error message.
-        patterns: A shell-style pattern, a list of patterns, a function ``name -> bool``, or None to select nothing.
-        names: The names to choose from.
-
-    Raises:
-        InvalidInput: A pattern matches nothing, or ``patterns`` has another type.
-    """
+    """Return the names that shell-style patterns or a predicate select. Errors blame ``option``."""
     names = list(names)
     if inspect.isroutine(patterns):
         return set(filter(patterns, names))
-    listed = [] if patterns is None else patterns if isinstance(patterns, list | tuple | set) else [patterns]
-    found = set()
+    if patterns is None:
+        return set()
+    listed = patterns if isinstance(patterns, list | tuple | set) else [patterns]
+    selected = set()
     for pattern in listed:
         matches = [name for name in names if isinstance(pattern, str) and fnmatch.fnmatchcase(name, pattern)]
         if not matches:
@@ -161,25 +141,16 @@ def matching(option: str, patterns: Any, names: Iterable[str]) -> set[str]:
                 "shell-style patterns that each match an array of the model, or a function that maps an array's name to a bool",
                 f"This value matches no array. The model's array names include {names[:8]}.",
             )
-        found.update(matches)
-    return found
+        selected.update(matches)
+    return selected
 
 
 def named_model(
     run: Callable, params: Mapping[str, Any], state: Mapping[str, Any], frozen: Any, **options: Any
 ) -> JaxModel:
-    """Create a :class:`JaxModel` from a function that runs a model and from the model's named arrays.
+    """Create a model from named arrays, of which the patterns ``frozen`` are not trained.
 
-    The adapters for Flax and Equinox share this code. It separates the parameters to train from the frozen ones.
-
-    Args:
-        run: The function ``run(params, state, batch, key, train) -> (output, state)``. Its ``params`` include the frozen ones.
-            The output is the loss if ``train`` is True, and the loss or the metrics otherwise.
-        params: A dict of all parameters by name.
-        state: A dict of the non-trainable arrays by name, such as batch statistics.
-        frozen: The names of the parameters that are not trained, given as a shell-style pattern, a list of patterns or a function
-            ``name -> bool``. With None, all parameters are trained.
-        **options: The arguments ``dtype`` and ``compute_dtype`` of :class:`JaxModel`.
+    ``run(params, state, batch, key, train)`` receives all parameters, and returns ``(loss or metrics, state)``.
     """
     fixed = matching("frozen", frozen, params)
     if len(fixed) == len(params):
@@ -207,17 +178,7 @@ def named_model(
 
 
 def check_match(saved: Any, arrays: Mapping[str, Any], required: Iterable[str], advice: str = "") -> None:
-    """Check that the trained arrays from a simulation result can be loaded into the user's model.
-
-    Args:
-        saved: The trained parameters or the non-trainable state from the result, by name.
-        arrays: The corresponding arrays (parameters or state) of the user's model, by name.
-        required: The names that must be present in ``saved``.
-        advice: A sentence for the error message if a required array is missing.
-
-    Raises:
-        InvalidInput: A name is missing on either side, or the shapes differ.
-    """
+    """Check that ``saved`` arrays fit a model's ``arrays`` and include the ``required`` names."""
     use_same = "Pass a model with the architecture that was trained."
     if not isinstance(saved, Mapping):
         message = (
@@ -246,11 +207,7 @@ def check_match(saved: Any, arrays: Mapping[str, Any], required: Iterable[str], 
 
 
 def loaded(saved: Any, arrays: Mapping[str, Any]) -> dict[str, jax.Array]:
-    """Prepare trained arrays for loading into the user's model, by casting them to the dtypes that the model uses.
-
-    ``saved`` holds the trained arrays and ``arrays`` holds the model's current ones, both as dictionaries by name.
-    ``InvalidInput`` is raised if their names or shapes differ. Frozen parameters, which are saved as None, are left out.
-    """
+    """Cast saved arrays to the dtypes of a model's ``arrays``, leaving out frozen ones."""
     saved = {} if saved is None else saved
     check_match(saved, arrays, arrays)
     return {
@@ -259,14 +216,7 @@ def loaded(saved: Any, arrays: Mapping[str, Any]) -> dict[str, jax.Array]:
 
 
 def check_function(name: str, function: Any, *arguments: str, optional: tuple[str, ...] = ()) -> None:
-    """Raise :class:`~decentral.InvalidInput` if a user's function, such as a loss, has the wrong signature.
-
-    Args:
-        name: The name of the function in the error message.
-        function: The function to check. None is always accepted.
-        *arguments: The names of the positional arguments that the function must accept.
-        optional: The names of the keyword arguments that the function may also take.
-    """
+    """Check that a user's function, if given, takes ``arguments`` and at most ``optional``."""
     if function is None:
         return
     try:

@@ -18,17 +18,7 @@ def make_model(
     model: Any, loss: Any, evaluate: Any, state: Any, frozen: Any, stages: Any = None, **options: Any
 ) -> JaxModel:
     """Wrap an Equinox model and its loss in a ``JaxModel``. :func:`~decentral.problem.from_equinox` describes the arguments."""
-    if not isinstance(model, eqx.Module):
-        advice = "eqx.nn.make_with_state returns a pair. Pass its first part as the model, and its second part as state=."
-        raise InvalidInput(
-            "model", type(model).__name__, "an equinox.Module", advice * isinstance(model, tuple)
-        )
-    is_stateful = any(map(_is_index, jax.tree.leaves(model, _is_index)))
-    if not isinstance(state, eqx.nn.State) and (is_stateful or state is not None):
-        advice = "Create the model with eqx.nn.make_with_state, and pass the state as state=."
-        raise InvalidInput(
-            "state", type(state).__name__, "an eqx.nn.State for a model with stateful layers", advice
-        )
+    _check_model(model, state)
     arguments = ("model", "batch") if state is None else ("model", "state", "batch")
     conventions.check_function("loss", loss, *arguments, optional=("key",))
     conventions.check_function("evaluate", evaluate, *arguments, optional=("key",))
@@ -69,6 +59,20 @@ def make_model(
     return with_stages(adapted, equinox_layers.model_layers(model, stages, assemble))
 
 
+def _check_model(model: object, state: object) -> None:
+    if not isinstance(model, eqx.Module):
+        advice = "eqx.nn.make_with_state returns a pair. Pass its first part as the model, and its second part as state=."
+        raise InvalidInput(
+            "model", type(model).__name__, "an equinox.Module", advice if isinstance(model, tuple) else ""
+        )
+    is_stateful = any(map(_is_index, jax.tree.leaves(model, _is_index)))
+    if not isinstance(state, eqx.nn.State) and (is_stateful or state is not None):
+        advice = "Create the model with eqx.nn.make_with_state, and pass the state as state=."
+        raise InvalidInput(
+            "state", type(state).__name__, "an eqx.nn.State for a model with stateful layers", advice
+        )
+
+
 def load_into(model: Any, params: Any, state: Any) -> Any:
     """Return a copy of an Equinox model that holds the trained parameters ``params``.
 
@@ -76,9 +80,9 @@ def load_into(model: Any, params: Any, state: Any) -> Any:
     """
     if isinstance(model, tuple):
         module, model_state = model
-        return load_into(module, params, None), with_leaves(
-            model_state, loaded(state, named_leaves(model_state))
-        )
+        module = load_into(module, params, None)
+        arrays = loaded(state, named_leaves(model_state))
+        return module, with_leaves(model_state, arrays)
     if state:
         raise Conflict(
             "model",

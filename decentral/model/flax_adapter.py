@@ -106,15 +106,18 @@ def _nnx_variables(module: nnx.Module) -> dict[str, nnx.Variable]:
 
 def _nnx_arrays(variables: Mapping[str, nnx.Variable]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Split the variables of a Flax NNX module into two dicts of arrays by name: parameters and non-trainable state."""
-    params, state = {}, {}
+    params = {}
+    state = {}
     for name, variable in variables.items():
         if not isinstance(variable, nnx.RngState | nnx.Intermediate) and variable.get_value() is not None:
-            (params if isinstance(variable, nnx.Param) else state)[name] = jnp.asarray(variable.get_value())
+            arrays = params if isinstance(variable, nnx.Param) else state
+            arrays[name] = jnp.asarray(variable.get_value())
     return params, state
 
 
 def _nnx_parts(module: nnx.Module, output: Callable) -> tuple[Callable, dict, dict]:
-    training, evaluation = nnx.clone(module), nnx.clone(module)
+    training = nnx.clone(module)
+    evaluation = nnx.clone(module)
     layers = [node for _, node in nnx.iter_graph(training) if isinstance(node, nnx.Module)]
     flags = [(layer, flag) for layer in layers for flag in _EVALUATION_FLAGS if hasattr(layer, flag)]
     # If only some layers are in evaluation mode, the user has put them there on purpose.

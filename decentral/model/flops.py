@@ -130,7 +130,8 @@ def _product(equation: Any, *, weights_first: bool) -> Product:
         # A transposed convolution does not multiply the zeros that it inserts.
         inputs = right.size / channels / math.prod(options["lhs_dilation"])
         return Product(result.size / channels, inputs, channels)
-    if ragged := options.get("ragged_dot_dimension_numbers"):
+    ragged = options.get("ragged_dot_dimension_numbers")
+    if ragged:
         contracted, batched = ragged.dot_dimension_numbers
         groups = ragged.rhs_group_dimensions
     else:

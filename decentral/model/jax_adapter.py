@@ -69,23 +69,22 @@ class JaxModel(Model):
         _check_signature("loss", loss, ("params", "state", "batch", "key"), frozen)
         if evaluate is not None:
             _check_signature("evaluate", evaluate, ("params", "state", "batch"), frozen)
-        self._loss, self._evaluate = loss, evaluate
+        self._loss = loss
+        self._evaluate = evaluate
         # A model that is a pytree may be callable too, as in Equinox.
         self._draw = params if callable(params) and jax.tree.leaves(params) == [params] else None
         self.draws_initial_params = self._draw is not None
-        shapes = (
-            jax.eval_shape(self._draw, jax.random.key(0)) if self._draw else jax.tree.map(_as_array, params)
-        )
-        found = [leaf.dtype for leaf in jax.tree.leaves(shapes)]
-        if not found or not all(jnp.issubdtype(each, jnp.floating) for each in found):
-            advice = "Move values that are not trained, such as counters, from params to the argument state or frozen."
-            raise InvalidInput("params", sorted(set(map(str, found))), "floating-point arrays", advice)
-        widest = max(found, key=lambda each: each.itemsize)
+        if self._draw:
+            shapes = jax.eval_shape(self._draw, jax.random.key(0))
+        else:
+            shapes = jax.tree.map(_as_array, params)
+        widest = _widest_dtype(shapes)
         if compute_dtype is None and widest == jnp.bfloat16:
             compute_dtype = "bfloat16"
         # Small updates would vanish in 16-bit parameters, so the master copy has at least 32 bits.
         default = jax.dtypes.canonicalize_dtype(widest) if widest.itemsize > 2 else np.float32
-        self.dtype, self.compute_dtype = check_dtype(dtype or default), check_compute_dtype(compute_dtype)
+        self.dtype = check_dtype(dtype or default)
+        self.compute_dtype = check_compute_dtype(compute_dtype)
         self._params = None if self._draw else _cast(shapes, self.dtype)
         if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(self._params)):
             raise Conflict(
@@ -198,10 +197,9 @@ class JaxModel(Model):
         return share_of(jnp.vdot(weights, loss.value), weights.sum())
 
     def _call(self, function: Callable, params: PyTree, state: PyTree, batch: PyTree, *rest: Any) -> Any:
-        """Call the user's loss or evaluation function as ``function(params, state, batch, *rest)``, and return its result.
+        """Call a user's function in ``compute_dtype``.
 
-        The parameters and the batch are first cast to the model's ``compute_dtype``. The last entry of ``rest`` must be the
-        frozen (untrained) parameters. It is dropped if the model has none, because the user's function then does not expect it.
+        ``rest`` ends with the frozen parameters, which are dropped if the model has none.
         """
         params, batch = _cast((params, batch), self.compute_dtype or self.dtype)
         return function(params, state, batch, *(rest[:-1] if self.frozen is None else rest))
@@ -216,23 +214,22 @@ class JaxModel(Model):
                 "loss",
                 f"The loss function must return (loss, state), but it returns {_described(returned)}. {advice}",
             )
-        loss, new = returned
+        loss, new_state = returned
         self._has_weighted_loss = isinstance(loss, WeightedMean)
         loss = losses.weighted(loss, losses.sample_count(batch))
         if not _is_scalar(loss.value) or not jnp.issubdtype(jnp.result_type(loss.value), jnp.floating):
             message = f"The loss must be a floating-point scalar, but it is {_described(loss.value)}."
             raise Conflict("loss", f"{message} {losses.RETURN_A_MEAN}")
-        if jax.tree.map(jnp.shape, new) != jax.tree.map(jnp.shape, state) and (
-            jax.tree.leaves(new) or jax.tree.leaves(state)
-        ):
+        has_state = jax.tree.leaves(new_state) or jax.tree.leaves(state)
+        if has_state and jax.tree.map(jnp.shape, new_state) != jax.tree.map(jnp.shape, state):
             raise Conflict(
                 "state",
-                f"The loss receives the state {_described(state)}, but returns the state {_described(new)}. "
+                f"The loss receives the state {_described(state)}, but returns the state {_described(new_state)}. "
                 "Both must have the same structure and shapes. Pass the initial state as state=.",
             )
         stored = [
             value if is_key(old) else jnp.asarray(value, old.dtype)
-            for value, old in zip(jax.tree.leaves(new), jax.tree.leaves(state), strict=True)
+            for value, old in zip(jax.tree.leaves(new_state), jax.tree.leaves(state), strict=True)
         ]
         return self._as_result(loss), jax.tree.structure(state).unflatten(stored)
 
@@ -268,10 +265,7 @@ class JaxModel(Model):
         }
 
     def _executable(self, function: Any, arguments: tuple, device: Any) -> Any:
-        """Compile a jitted function for the shapes of ``arguments`` on ``device``, and return the cached executable.
-
-        Because of the cache, estimating a gradient's memory and computing the gradient need only one compilation.
-        """
+        """Compile a jitted function for ``device``, once for both memory estimates and calls."""
         shapes = shapes_like((*arguments, self.frozen), SingleDeviceSharding(device))
         leaves, structure = jax.tree.flatten(shapes)
         key = function, structure, tuple(leaves), bool(jax.config.read("jax_enable_x64"))
@@ -354,13 +348,16 @@ class JaxModel(Model):
 
     def _check_functions(self, batch: PyTree) -> None:
         params, state, batches, key = self._abstract_arguments([batch])
-        batch, frozen = jax.eval_shape(_first, batches), shapes_like(self.frozen)
+        batch = jax.eval_shape(_first, batches)
+        frozen = shapes_like(self.frozen)
         if self._evaluate is not None:
             self._gradient_jaxpr(jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), batch))
             self.traced_metrics.trace(params, state, batch, frozen)
             return
         kernel = Kernel(self._training_loss, params, state, batch, key, frozen)
-        if kernel.reads(3) or not kernel.forwards(1):
+        uses_key = kernel.reads(3)
+        keeps_state = kernel.forwards(1)
+        if uses_key or not keeps_state:
             warnings.warn(
                 "The loss draws random numbers or updates a state, but no evaluate function was given. The model is therefore "
                 "evaluated in training mode, with dropout and batch statistics. Pass evaluate(params, state, batch).",
@@ -384,7 +381,8 @@ class JaxModel(Model):
         return jax.jit(observe)
 
     def scale_initial_params(self, factors: PyTree) -> None:  # noqa: D102
-        if draw := self._draw:
+        draw = self._draw
+        if draw:
             self._draw = lambda key: scaled(draw(key), factors)
         else:
             self._params = scaled(self._params, factors)
@@ -421,11 +419,22 @@ class JaxModel(Model):
         return _program_digest([self._gradient_jaxpr(batch), metrics.jaxpr], (self.frozen, names))
 
 
+def _widest_dtype(params: PyTree) -> np.dtype:
+    """Return the widest dtype of the parameters, which must all be floating-point."""
+    dtypes = [leaf.dtype for leaf in jax.tree.leaves(params)]
+    if not dtypes or not all(jnp.issubdtype(dtype, jnp.floating) for dtype in dtypes):
+        advice = (
+            "Move values that are not trained, such as counters, from params to the argument state or frozen."
+        )
+        raise InvalidInput("params", sorted(set(map(str, dtypes))), "floating-point arrays", advice)
+    return max(dtypes, key=lambda dtype: dtype.itemsize)
+
+
 def _program_digest(programs: Sequence[Any], values: PyTree) -> str:
     text = ADDRESS.sub("", "".join(str(program.jaxpr) for program in programs))
-    return hashlib.sha256(
-        (text + array_digest(([each.consts for each in programs], values))).encode()
-    ).hexdigest()
+    constants = [program.consts for program in programs]
+    text += array_digest((constants, values))
+    return hashlib.sha256(text.encode()).hexdigest()
 
 
 def _with_state_and_key(loss: Callable) -> Callable:
@@ -455,21 +464,16 @@ def _check_signature(name: str, function: Any, arguments: tuple[str, ...], froze
     try:
         signature.bind(*arguments)
     except TypeError:
-        advice = (
-            " For a loss(params, sample) of one sample, use Problem.from_sample_loss."
-            if name == "loss"
-            else ""
-        )
+        advice = ""
+        if name == "loss":
+            advice = " For a loss(params, sample) of one sample, use Problem.from_sample_loss."
         raise Conflict(
             name, f"Expected {expected}, but the given function has the arguments {signature}.{advice}"
         ) from None
 
 
 def _as_array(leaf: Any) -> Any:
-    """Convert one leaf of the user's pytree to an array that the user cannot modify later.
-
-    A JAX array is immutable, and is returned unchanged. Any other value is copied to a new NumPy array.
-    """
+    """Convert one leaf of the user's pytree to an array that the user cannot modify later."""
     return leaf if isinstance(leaf, jax.Array) else np.array(leaf)
 
 

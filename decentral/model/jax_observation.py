@@ -74,7 +74,8 @@ class _Interpreter:
             return self.run(settings.get("jaxpr") or settings["call_jaxpr"], operands)
         arrays = [operand.array for operand in operands]
         results = _evaluate(equation, arrays)
-        if view := _rearranged(equation, operands):
+        view = _rearranged(equation, operands)
+        if view:
             return [_Value(result, view) for result in results]
         if name == "scan":
             sliced = settings["num_consts"] + settings["num_carry"]
@@ -86,8 +87,14 @@ class _Interpreter:
             if operand.view and results
         ]
         self.observation.uses.extend(uses)
+        self._track_attention(equation, arrays, results, uses)
+        return list(map(_Value, results))
+
+    def _track_attention(self, equation: Any, arrays: list, results: list, uses: list[Use]) -> None:
+        """Record products of activations, the softmax that follows them, and scalar factors."""
+        name = equation.primitive.name
         if name == "dot_general":
-            (summed, _), (batched, _) = settings["dimension_numbers"]
+            (summed, _), (batched, _) = equation.params["dimension_numbers"]
             self._pending = None
             if not uses and len(summed) == 1 and batched:
                 sizes = tuple(array.size for array in (*arrays, *results))
@@ -96,12 +103,10 @@ class _Interpreter:
             self.observation.attentions.append(dataclasses.replace(self._pending, scores=arrays[0]))
             self._pending = None
         elif name in ("mul", "div") and jnp.ndim(arrays[1]) == 0:
-            self.observation.add_scaling(
-                arrays[1] if name == "mul" else jnp.divide(1, arrays[1]), results[0].size
-            )
+            factor = arrays[1] if name == "mul" else jnp.divide(1, arrays[1])
+            self.observation.add_scaling(factor, results[0].size)
         elif name == "mul" and jnp.ndim(arrays[0]) == 0:
             self.observation.add_scaling(arrays[0], results[0].size)
-        return list(map(_Value, results))
 
 
 def _evaluate(equation: Any, arrays: list) -> list:

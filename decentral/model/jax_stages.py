@@ -54,10 +54,7 @@ _UNSPLITTABLE = define_prng_impl(
 class JaxStage(AbstractStage):
     """A stage that is given as pure JAX functions.
 
-    Args:
-        forward: The function ``(params, state, x, key) -> (y, auxiliary loss, new state)``.
-        inverse: The function ``(params, state, y, key) -> x`` of a reversible stage.
-        name: A name that only stages with the same function share. Unnamed stages are compared by their traced programs.
+    Only stages with the same function may share a name. Unnamed stages are compared by their programs.
     """
 
     def __init__(self, forward: Callable, inverse: Callable | None = None, name: str = "") -> None:
@@ -130,14 +127,7 @@ def traced_stages(
     Tracing shows which arrays each function uses. The first function receives the entry of the batch, or else the whole batch,
     with which the stages reproduce the model.
 
-    Args:
-        model: The model.
-        functions: The steps of the forward pass.
-        batch: An example batch.
-        output_loss: The function ``(output, batch) -> loss``. The default is the part of the model's loss after the last stage.
-
-    Raises:
-        InvalidInput: The functions fail, do not reproduce the model, or leave out parameters.
+    ``output_loss(output, batch)`` defaults to the part of the model's loss after the last stage.
     """
     batch = model.as_input(batch)
     entries: list[Any] = [0] if isinstance(batch, tuple | list) else []
@@ -204,32 +194,35 @@ class _ModelPart(JaxStage):
             y, auxiliary_loss, new_state = whole.forward(cast(params), state, x, key)
             return new_state, y, auxiliary_loss
 
-        closed, (_, self.output_shapes, _) = jax.make_jaxpr(traced, return_shape=True)(
-            params, state, x, key_shape()
-        )
+        closed, shapes = jax.make_jaxpr(traced, return_shape=True)(params, state, x, key_shape())
+        _, self.output_shapes, _ = shapes
         jaxpr = closed.jaxpr
-        first = len(jax.tree.leaves(params))
+        n_params = len(jax.tree.leaves(params))
         states = range(len(jax.tree.leaves(state)))
+        # The outputs begin with the state. An array of it that is merely passed through is not used.
         is_computed = [
-            k not in states or var is not jaxpr.invars[first + k] for k, var in enumerate(jaxpr.outvars)
+            index not in states or var is not jaxpr.invars[n_params + index]
+            for index, var in enumerate(jaxpr.outvars)
         ]
         _, is_read = dce_jaxpr(jaxpr, is_computed)
-        self.param_indices = tuple(k for k in range(first) if is_read[k])
-        self.state_indices = tuple(k for k in states if is_read[first + k] or is_computed[k])
+        self.param_indices = tuple(index for index in range(n_params) if is_read[index])
+        self.state_indices = tuple(
+            index for index in states if is_read[n_params + index] or is_computed[index]
+        )
         self.has_frozen_parameters = not self.param_indices and any(map(is_float, closed.consts))
 
-        def filled(own_params, own_state):
-            return cast(among_zeros(params, self.param_indices, own_params)), among_zeros(
-                state, self.state_indices, own_state
-            )
+        def filled(stage_params, stage_state):
+            all_params = cast(among_zeros(params, self.param_indices, stage_params))
+            all_state = among_zeros(state, self.state_indices, stage_state)
+            return all_params, all_state
 
-        def forward(own_params, own_state, x, key):
-            y, auxiliary_loss, new_state = whole.forward(*filled(own_params, own_state), x, key)
+        def forward(stage_params, stage_state, x, key):
+            y, auxiliary_loss, new_state = whole.forward(*filled(stage_params, stage_state), x, key)
             leaves = jax.tree.leaves(new_state)
-            return y, auxiliary_loss, tuple(leaves[k] for k in self.state_indices)
+            return y, auxiliary_loss, tuple(leaves[index] for index in self.state_indices)
 
-        def inverse(own_params, own_state, y, key):
-            return whole.inverse(*filled(own_params, own_state), y, key)
+        def inverse(stage_params, stage_state, y, key):
+            return whole.inverse(*filled(stage_params, stage_state), y, key)
 
         super().__init__(forward, inverse if whole.is_reversible else None, whole.name)
 
@@ -285,7 +278,7 @@ def _cuts(loss: Callable, arguments: tuple, size: int) -> list[tuple[jax.Array, 
     with jax.disable_jit():  # This inlines nested programs.
         closed, result = jax.make_jaxpr(lambda *values: loss(*values), return_shape=True)(*arguments)
     jaxpr = closed.jaxpr
-    data = jax.tree.leaves(jax.tree.structure(arguments).unflatten(jaxpr.invars)[2])
+    batch_variables = jax.tree.leaves(jax.tree.structure(arguments).unflatten(jaxpr.invars)[2])
 
     def evaluate(inputs, equations, outputs, *values):
         part = ClosedJaxpr(rewired(jaxpr, inputs, equations, outputs), closed.consts)
@@ -294,7 +287,7 @@ def _cuts(loss: Callable, arguments: tuple, size: int) -> list[tuple[jax.Array, 
     def tail(variable, equations, output, batch):
         output = output.reshape(variable.aval.shape).astype(variable.aval.dtype)
         return jax.tree.structure(result).unflatten(
-            evaluate([variable, *data], equations, jaxpr.outvars, output, batch)
+            evaluate([variable, *batch_variables], equations, jaxpr.outvars, output, batch)
         )
 
     tails = {}
@@ -305,7 +298,9 @@ def _cuts(loss: Callable, arguments: tuple, size: int) -> list[tuple[jax.Array, 
             others = [equation for equation in jaxpr.eqns if equation is not producer]
             equations = needed_equations(others, jaxpr.outvars, keep_effects=False)
             read = {atom for equation in equations for atom in equation.invars if isinstance(atom, Var)}
-            if read.intersection([*jaxpr.invars, *producer.outvars]).difference(data) == {variable}:
+            if read.intersection([*jaxpr.invars, *producer.outvars]).difference(batch_variables) == {
+                variable
+            }:
                 tails[variable] = partial(tail, variable, equations)
     values = _run(partial(evaluate, jaxpr.invars, jaxpr.eqns, list(tails)), *arguments)
     return list(zip(values, tails.values(), strict=True))
@@ -313,11 +308,13 @@ def _cuts(loss: Callable, arguments: tuple, size: int) -> list[tuple[jax.Array, 
 
 def _check_inverses(stages: Stages, activations: list[PyTree], arguments: tuple, tolerance: float) -> None:
     params, state, _, key = arguments
-    for j, own in enumerate(zip(stages.params.split(params), stages.state.split(state), strict=True)):
+    for j, stage_arrays in enumerate(
+        zip(stages.params.split(params), stages.state.split(state), strict=True)
+    ):
         if not stages[j].is_reversible:
             continue
         with reporting_errors(f"stages[{j}]", "The inverse must return the stage's input, but it failed"):
-            inputs = _run(stages[j].inverse, *own, activations[j + 1], jax.random.fold_in(key, j))
+            inputs = _run(stages[j].inverse, *stage_arrays, activations[j + 1], jax.random.fold_in(key, j))
             error = np.max(jax.tree.leaves(jax.tree.map(_relative_error, inputs, activations[j])))
         if not error <= tolerance:  # The negation also catches NaN.
             raise Conflict(

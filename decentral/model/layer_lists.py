@@ -127,12 +127,9 @@ def moved(layers: Sequence[Any], model: Any, copy: Any, module_type: type) -> li
 
 
 def redirected(layers: Sequence[Any], replacements: Mapping[int, Any], module_type: type) -> list[Any]:
-    """Return layers that refer to the parts of a model's copy, wherever the given ones refer to those of the model.
+    """Return layers that refer to a copy of the model, leaving the given ones unchanged.
 
-    Args:
-        layers: Submodules, methods, new modules around submodules, or functions that mention them. They are not modified.
-        replacements: The parts of the copy, by the ``id`` of the original part.
-        module_type: The base class of the framework's modules.
+    ``replacements`` holds the parts of the copy, by the ``id`` of the original part.
     """
     known = dict(replacements)
 

@@ -69,9 +69,9 @@ class Layout:
     def _groups(self) -> list[tuple[int, ...]]:
         named = self.window + self.inputs + self.outputs
         stacked = [axis for axis in range(len(self.shape)) if axis not in named]
-        return [(axis,) for axis in (*stacked, *self.window)] + list(
-            filter(None, (self.inputs, self.outputs))
-        )
+        single_axes = [(axis,) for axis in (*stacked, *self.window)]
+        merged_axes = [axes for axes in (self.inputs, self.outputs) if axes]
+        return single_axes + merged_axes
 
     @property
     def _order(self) -> list[int]:

@@ -126,11 +126,10 @@ def check_roles(roles: PyTree, params: PyTree) -> PyTree:
         roles = roles | {name: None for name, value in params.items() if value is None}  # These are frozen.
     others = [type(leaf).__name__ for leaf in jax.tree.leaves(roles) if not isinstance(leaf, Role)]
     if others or jax.tree.structure(roles) != jax.tree.structure(params):
-        fault = (
-            f"contains a value of type {others[0]}"
-            if others
-            else f"has the structure {jax.tree.structure(roles)}"
-        )
+        if others:
+            fault = f"contains a value of type {others[0]}"
+        else:
+            fault = f"has the structure {jax.tree.structure(roles)}"
         raise Conflict(
             "roles",
             f"The argument roles {fault}, but it must hold one decentral.problem.Role for each parameter array, "

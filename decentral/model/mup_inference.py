@@ -35,11 +35,7 @@ _Parts = dict[int, int | None]
 
 
 def convert_to_mup(model: Model, base: Model, batch: PyTree) -> None:
-    """Set the roles of ``model``, and rescale its initial parameters, so that it is in µP and equals ``base`` at that width.
-
-    Raises:
-        InvalidInput: The two models differ in more than their width.
-    """
+    """Set a model's roles and initial scales for µP, such that it equals ``base`` at that width."""
     conversion = _Conversion(model, base, batch)
     conversion.scale_attention()
     conversion.scale_output()
@@ -103,9 +99,8 @@ class _Conversion:
 
     def _is_proportional(self, parts: _Parts, read: Callable[[Observation], Any]) -> bool:
         """Return whether doubling some tensors doubles an activation, apart from a bias."""
-        once, twice = (
-            np.asarray(read(self._observe(self._scaled(parts, trial))), float) for trial in (1.0, 2.0)
-        )
+        once = np.asarray(read(self._observe(self._scaled(parts, 1.0))), float)
+        twice = np.asarray(read(self._observe(self._scaled(parts, 2.0))), float)
         residual = (twice - 2 * once).reshape(-1, once.shape[-1])
         return _rms(residual - residual[0]) <= 1e-2 * _rms(once)
 
@@ -180,19 +175,26 @@ class _Conversion:
         role = self.roles[use.leaf]
         is_tied = role.kind == "input" and use.layout.inputs == self.layouts[use.leaf].outputs
         before, after = _output_multipliers(self.wide)
-        own = 1.0
+        relative_multiplier = 1.0
         if before * after != 1 and self._narrow is not None:
-            own = before * after / math.prod(_output_multipliers(self._narrow))
+            relative_multiplier = before * after / math.prod(_output_multipliers(self._narrow))
         # A constant may equal the fan-in by chance, as in a mean over as many tokens.
-        is_constant = own == 1 and role.input_growth != 1 and before * after != 1 and self._narrow is not None
+        is_constant = (
+            relative_multiplier == 1
+            and role.input_growth != 1
+            and before * after != 1
+            and self._narrow is not None
+        )
         if role.kind == "output" and np.isclose([before, after], 1 / role.fan_in).any() and not is_constant:
             # The layer is written in µP with absolute widths.
             self.corrections[use.leaf] *= role.input_growth
             self.roles[use.leaf] = Role("output", role.fan_in, role.fan_out)
         elif role.kind == "output":
-            self.roles = self._scaled({use.leaf: None}, round(1 / own, 6))
-        elif is_tied and not math.isclose(own * role.output_growth, 1, rel_tol=1e-2):
-            self.roles = self._scaled(self._normalization_before(position), 1 / own / role.output_growth)
+            self.roles = self._scaled({use.leaf: None}, round(1 / relative_multiplier, 6))
+        elif is_tied and not math.isclose(relative_multiplier * role.output_growth, 1, rel_tol=1e-2):
+            self.roles = self._scaled(
+                self._normalization_before(position), 1 / relative_multiplier / role.output_growth
+            )
 
     def _normalization_before(self, position: int) -> _Parts:
         """Return the scale and the bias of the normalization before a tied output layer, which can take its multiplier."""
@@ -231,7 +233,8 @@ def _check_same_tensors(params: PyTree, base_params: PyTree) -> None:
         list(zip(leaf_names(tree), map(np.ndim, jax.tree.leaves(tree)), strict=True))
         for tree in (params, base_params)
     )
-    if differing := sorted(set(wide) ^ set(narrow)):
+    differing = sorted(set(wide) ^ set(narrow))
+    if differing:
         raise Conflict(
             "mup_base",
             f"The model and mup_base do not agree on the trainable tensor {differing[0][0]!r}. "

@@ -61,9 +61,8 @@ def with_stages(model: JaxModel, layers: Layers | None) -> JaxModel:
     stages = []
     for start, end in itertools.pairwise([*starts, len(layers.layers)]):
         is_reversible = end == start + 1 and layer_lists.is_reversible(layers.layers[start])
-        stages.append(
-            JaxStage(partial(forward, range(start, end)), partial(inverse, start) if is_reversible else None)
-        )
+        stage_inverse = partial(inverse, start) if is_reversible else None
+        stages.append(JaxStage(partial(forward, range(start, end)), stage_inverse))
     model.declares_stages = layers.has_parameters is None
     model.find_stages = partial(traced_stages, model, stages)
     return model

@@ -244,7 +244,9 @@ class WholePipeline:
 
     def eval_params(self, state):  # noqa: D102
         pairs = zip(self.stages.kinds, in_order(self.stages, state), strict=True)
-        return self.stages.params.join([self.of_kind(kind).eval_params(own) for kind, own in pairs])
+        return self.stages.params.join(
+            [self.of_kind(kind).eval_params(stage_state) for kind, stage_state in pairs]
+        )
 
     def query_point(self, state):  # noqa: D102
         return self.eval_params(state)

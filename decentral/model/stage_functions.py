@@ -81,13 +81,14 @@ def declare_stages(model: JaxModel, functions: Any, params: Any, output_loss: Ca
 
     def find_stages(batch: PyTree) -> Stages:
         # JAX sorts dictionaries, so their order must be read from the user's own object.
-        tree = (
-            params(jax.random.key(0)) if callable(params) and jax.tree.leaves(params) == [params] else params
-        )
+        is_function = callable(params) and jax.tree.leaves(params) == [params]
+        tree = params(jax.random.key(0)) if is_function else params
         paired = list(_with_paths(functions, tree, ()))
-        own = [_whole_model_stage(function, path, model.frozen) for function, path in paired]
-        whole = [_whole_model_stage(function, (), model.frozen) for function, _ in paired]
-        return first_success(partial(traced_stages, model, form, batch, output_loss) for form in (own, whole))
+        on_entries = [_whole_model_stage(function, path, model.frozen) for function, path in paired]
+        on_all_params = [_whole_model_stage(function, (), model.frozen) for function, _ in paired]
+        return first_success(
+            partial(traced_stages, model, form, batch, output_loss) for form in (on_entries, on_all_params)
+        )
 
     model.find_stages = find_stages
     model.declares_stages = True
@@ -104,18 +105,21 @@ def _with_paths(functions: Any, params: PyTree, path: tuple) -> Iterator[tuple[C
         return
     paths = [(name,) for name in _names(params)]
     takes_params = [not callable(function) or len(_data_arguments(function)) > 1 for function in functions]
-    if len(paths) < sum(takes_params):  # A list of blocks counts as one entry per block.
-        nested = [
-            [(*outer, k) for k in _names(blocks)]
-            if isinstance(blocks := _entry(params, outer), list)
-            else [outer]
-            for outer in paths
-        ]
-        paths = [inner for group in nested for inner in group]
+    if len(paths) < sum(takes_params):
+        paths = list(_paths_of_blocks(params))
     remaining = iter(paths)
     for function, has_entry in zip(functions, takes_params, strict=True):
         inner = next(remaining, ()) if has_entry or len(paths) == len(functions) else ()
         yield from _with_paths(function, _entry(params, inner), (*path, *inner))
+
+
+def _paths_of_blocks(params: PyTree) -> Iterator[tuple]:
+    """Yield the path of each entry, where a list of blocks counts as one entry per block."""
+    for name in _names(params):
+        if isinstance(params[name], list):
+            yield from ((name, index) for index in range(len(params[name])))
+        else:
+            yield (name,)
 
 
 def _names(tree: PyTree) -> list:
@@ -147,9 +151,8 @@ def _whole_model_stage(function: Callable, path: tuple, frozen: PyTree) -> JaxSt
         y, *auxiliary_loss, new_state = returned
         leaves, structure = jax.tree.flatten(state)
         indices = structure.unflatten(range(len(leaves)))
-        for index, leaf in zip(
-            jax.tree.leaves(_entry(indices, path, indices)), jax.tree.leaves(new_state), strict=True
-        ):
+        stage_indices = jax.tree.leaves(_entry(indices, path, indices))
+        for index, leaf in zip(stage_indices, jax.tree.leaves(new_state), strict=True):
             leaves[index] = leaf
         return y, sum(auxiliary_loss, 0.0), structure.unflatten(leaves)
 

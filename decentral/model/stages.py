@@ -192,12 +192,9 @@ class Partition:
         return self.split(tree)[j]
 
     def join(self, parts: Sequence[PyTree], rest: PyTree = None, *, add: bool = False) -> PyTree:
-        """Assemble the stages' parts into the model's structure.
+        """Assemble the stages' parts into the model's structure, with other arrays from ``rest``.
 
-        Args:
-            parts: One pytree per stage.
-            rest: A pytree with the model's structure that supplies the arrays of no stage.
-            add: Whether an array of several stages gets the sum of their values, instead of the last one.
+        An array of several stages gets the last of their values, or with ``add`` their sum.
         """
         values = {}
         for index, leaf in zip(jax.tree.leaves(self.indices), jax.tree.leaves(parts), strict=True):
@@ -252,7 +249,8 @@ class Stages:
     def __post_init__(self) -> None:
         object.__setattr__(self, "batch", jax.eval_shape(lambda batch: batch, self.batch))
         object.__setattr__(self, "streams", list(self.streams or range(len(self))))
-        if unused := [name for name, owners in self.params.owners().items() if not owners]:
+        unused = [name for name, owners in self.params.owners().items() if not owners]
+        if unused:
             raise Conflict(
                 "stages",
                 f"No stage uses the trainable parameters {', '.join(unused[:5])}. Add their layers to stages, or freeze them.",
@@ -408,18 +406,19 @@ class Stages:
         """Return the model in ``count`` groups of stages, such that the largest has as few FLOPs as possible."""
         if count == len(self):
             return self
-        before = np.cumsum([0, *(operations.flops + 1 for operations in self.operations)])
+        flops_before = np.cumsum([0, *(operations.flops + 1 for operations in self.operations)])
         # best[end] holds the descending loads and the starts of the best grouping of the stages before ``end``.
         best: dict[int, tuple[list[float], list[int]]] = {0: ([], [])}
         for groups in range(1, count + 1):
-            best = {
-                end: min(
-                    (sorted([*loads, before[end] - before[start]], reverse=True), [*starts, start])
-                    for start, (loads, starts) in best.items()
-                    if start < end
-                )
-                for end in range(groups, len(self) + 1)
-            }
+            extended = {}
+            for end in range(groups, len(self) + 1):
+                candidates = []
+                for start, (loads, starts) in best.items():
+                    if start < end:
+                        load = flops_before[end] - flops_before[start]
+                        candidates.append((sorted([*loads, load], reverse=True), [*starts, start]))
+                extended[end] = min(candidates)
+            best = extended
         return self.grouped(best[len(self)][1])
 
 
@@ -466,10 +465,11 @@ def feedback_widths(output: PyTree, scores: Any) -> list[int]:
 
 def among_zeros(shapes: PyTree, indices: PyTree, values: PyTree) -> PyTree:
     """Return a pytree like ``shapes`` with ``values`` at the flat ``indices``. The compiler removes the zeros elsewhere."""
-    given = dict(zip(jax.tree.leaves(indices), jax.tree.leaves(values), strict=True))
+    by_index = dict(zip(jax.tree.leaves(indices), jax.tree.leaves(values), strict=True))
     leaves, structure = jax.tree.flatten(shapes)
     return structure.unflatten(
-        given[k] if k in given else jnp.zeros(leaf.shape, leaf.dtype) for k, leaf in enumerate(leaves)
+        by_index[index] if index in by_index else jnp.zeros(leaf.shape, leaf.dtype)
+        for index, leaf in enumerate(leaves)
     )
 
 

@@ -20,6 +20,7 @@ from jax.extend.core import get_opaque_trace_state
 from decentral.arrays import unwrap_keys, wrap_keys
 from decentral.errors import Conflict
 from decentral.model.local_parameters import LocalParameters, LocalState, join
+from decentral.pytrees import PyTree
 
 MODEL_ORACLE = "model"
 """The name of the gradient oracle whose input and output are :class:`ModelTensors`, which include non-trainable state."""
@@ -40,14 +41,14 @@ class ModelTensors(NamedTuple):
         start: The non-trainable state before the forward pass while the object is stored between two events, and otherwise None.
     """
 
-    tensors: Any
-    model_state: Any
+    tensors: PyTree
+    model_state: PyTree
     loss: Any
     weight: Any
-    start: Any = None
+    start: PyTree = None
 
     @classmethod
-    def at(cls, params: Any, model_state: Any, dtype: Any) -> ModelTensors:
+    def at(cls, params: PyTree, model_state: PyTree, dtype: Any) -> ModelTensors:
         """Bundle parameters and a non-trainable model state into the input of a gradient computation."""
         return cls(params, model_state, jnp.zeros((), dtype), jnp.ones((), dtype))
 
@@ -75,7 +76,7 @@ class TrainingState(NamedTuple):
     """
 
     algorithm: Any
-    model_state: Any
+    model_state: PyTree
     log: BatchLog
     synchronized: list | None = None
     local: LocalState | None = None
@@ -106,7 +107,7 @@ class AggregatorState(NamedTuple):
     """
 
     algorithm: Any
-    model_state: Any
+    model_state: PyTree
     collected: list
     change: list
     count: Any
@@ -120,7 +121,7 @@ class StateMessage(NamedTuple):
     average them. Only a message to a server has a ``progress``.
     """
 
-    payload: Any
+    payload: PyTree
     model_state: list
     progress: Progress | None = None
 
@@ -131,7 +132,7 @@ class StateReply(NamedTuple):
     The worker that receives the reply replaces its own non-trainable state with the server's.
     """
 
-    payload: Any
+    payload: PyTree
     model_state: list
 
 
@@ -144,7 +145,7 @@ class StateSum(NamedTuple):
         weight: The sum of the weights, which need not be 1 (as in push-sum). The receiver divides ``model_state`` by it.
     """
 
-    payload: Any
+    payload: PyTree
     model_state: list
     weight: Any
 
@@ -197,7 +198,7 @@ class WithModelState:
 
     algorithm: Any
     rule: ModelStateRule
-    initial: Any
+    initial: PyTree
     oracle = MODEL_ORACLE
 
     def __getattr__(self, name: str) -> Any:
@@ -209,30 +210,30 @@ class WithModelState:
         split = self.rule.local_parameters
         return self.algorithm if split is None else split.restrict(self.algorithm)
 
-    def shared(self, params: Any) -> Any:
+    def shared(self, params: PyTree) -> PyTree:
         """Return the parameters, or their gradient, without the local ones."""
         split = self.rule.local_parameters
         return params if split is None else split.shared(params)
 
-    def _local(self, params: Any) -> Any:
+    def _local(self, params: PyTree) -> PyTree:
         assert self.rule.local_parameters is not None
         return self.rule.local_parameters.local(params)
 
-    def _local_optimizer(self, algorithm_state: Any) -> Any:
+    def _local_optimizer(self, algorithm_state: PyTree) -> Any:
         return self.algorithm.local_optimizer(algorithm_state).for_part(self._local)
 
-    def sent_state(self, model_state: Any) -> list:
+    def sent_state(self, model_state: PyTree) -> list:
         """Return the arrays of a model's non-trainable state that are attached to each message and averaged."""
         return list(self._shared_leaves(model_state, _is_floating).values())
 
-    def _counters(self, model_state: Any) -> list:
+    def _counters(self, model_state: PyTree) -> list:
         return list(self._shared_leaves(model_state, _is_counter).values())
 
-    def _shared_leaves(self, model_state: Any, is_selected: Callable) -> dict[int, Any]:
+    def _shared_leaves(self, model_state: PyTree, is_selected: Callable) -> dict[int, Any]:
         leaves = enumerate(jax.tree.leaves(model_state))
         return {index: leaf for index, leaf in leaves if self.rule.shares(index) and is_selected(leaf)}
 
-    def _with_leaves(self, model_state: Any, is_selected: Callable, values: list) -> Any:
+    def _with_leaves(self, model_state: PyTree, is_selected: Callable, values: list) -> PyTree:
         leaves, structure = jax.tree.flatten(model_state)
         for index, value in zip(self._shared_leaves(model_state, is_selected), values, strict=True):
             leaves[index] = value
@@ -272,7 +273,7 @@ class WithModelState:
     def query_point(self, state):  # noqa: D102
         return self.point_at(self.inner.query_point(state.algorithm), state)
 
-    def point_at(self, params: Any, state: TrainingState) -> ModelTensors:
+    def point_at(self, params: PyTree, state: TrainingState) -> ModelTensors:
         """Complete the shared parameters to the input of a worker's gradient computation."""
         if self.rule.local_parameters is not None and state.local is not None:
             params = join(params, state.local.params)
@@ -354,7 +355,7 @@ class WithModelState:
         )
 
     def _replied(
-        self, server: AggregatorState, algorithm: Any, reply: Any
+        self, server: AggregatorState, algorithm: Any, reply: PyTree
     ) -> tuple[AggregatorState, StateReply]:
         def advanced(current, total, change):
             mean = total / jnp.maximum(server.count, 1)
@@ -430,10 +431,7 @@ def _latest(current: jax.Array, arrived: jax.Array, start: jax.Array) -> jax.Arr
 
 
 def _trained(state: TrainingState, algorithm: Any, gradient: ModelTensors) -> TrainingState:
-    """Build a worker's new state from the algorithm's updated state and the by-products of the gradient computation.
-
-    The by-products are the model's new non-trainable state, the mini-batch loss and the norm of the gradient.
-    """
+    """Return a worker's state with the statistics, the loss and the norm of a gradient."""
     # The weight is 0 in the padding of a batch of events.
     weight = jnp.where(gradient.weight == 0, 1, gradient.weight)
     model_state = jax.tree.map(
@@ -446,17 +444,17 @@ def _trained(state: TrainingState, algorithm: Any, gradient: ModelTensors) -> Tr
     return state._replace(algorithm=algorithm, model_state=model_state, log=log)
 
 
-def with_start(value: Any, point: Any) -> Any:
+def with_start(value: PyTree, point: PyTree) -> PyTree:
     """Record in a point or a gradient that its forward pass starts from the model state of ``point``."""
     return value._replace(start=point.model_state) if isinstance(value, ModelTensors) else value
 
 
-def without_start(value: Any) -> Any:
+def without_start(value: PyTree) -> PyTree:
     """Undo :func:`with_start`."""
     return value._replace(start=None) if isinstance(value, ModelTensors) else value
 
 
-def state_leaves(gradient: Any) -> slice:
+def state_leaves(gradient: PyTree) -> slice:
     """Return the positions of the model state among the leaves of a gradient or a point."""
     if not isinstance(gradient, ModelTensors):
         return slice(0, 0)
@@ -464,7 +462,7 @@ def state_leaves(gradient: Any) -> slice:
     return slice(first, first + len(jax.tree.leaves(gradient.model_state)))
 
 
-def _rebased(gradient: Any, state: Any, combine: Callable) -> Any:
+def _rebased(gradient: PyTree, state: PyTree, combine: Callable) -> PyTree:
     """Merge a gradient's model state into one that has changed since, with ``combine(current, arrived, start)``."""
     if not isinstance(gradient, ModelTensors):
         return gradient
@@ -479,7 +477,7 @@ def _rebased(gradient: Any, state: Any, combine: Callable) -> Any:
     )
 
 
-def rebased_on_server(gradient: Any, state: Any, algorithm: Any) -> Any:
+def rebased_on_server(gradient: PyTree, state: PyTree, algorithm: Any) -> PyTree:
     """Let a stale gradient add its share to the server's statistics, instead of replacing them with older ones."""
 
     def combine(current, arrived, start):
@@ -488,7 +486,7 @@ def rebased_on_server(gradient: Any, state: Any, algorithm: Any) -> Any:
     return _rebased(gradient, state, combine)
 
 
-def rebased_on_worker(gradient: Any, state: Any) -> Any:
+def rebased_on_worker(gradient: PyTree, state: PyTree) -> PyTree:
     """Add the averaging that took place during a live worker's forward pass to the statistics that the pass returned."""
 
     def combine(current, arrived, start):
@@ -506,7 +504,7 @@ def largest(stacked: jax.Array) -> jax.Array:
 
 
 def accumulated_gradients(
-    oracle: Callable, point: Any, senders: jax.Array, counts: jax.Array, is_real: jax.Array, n_workers: int
+    oracle: Callable, point: PyTree, senders: jax.Array, counts: jax.Array, is_real: jax.Array, n_workers: int
 ) -> Any:
     """Stack ``oracle(point, sender, count)`` for all terms of an all-reduce, of which ``is_real`` excludes the padding.
 
@@ -532,36 +530,22 @@ def accumulated_gradients(
     return gradients._replace(model_state=select(states, jnp.where(is_real, senders, senders[0])))
 
 
-def with_current_model_state(point: Any, state: Any) -> Any:
-    """Combine parameters that were saved earlier (``point``) with the non-trainable model state that the worker has now.
-
-    This is used for a stale gradient, which is computed at old parameters. Its forward pass updates non-trainable state such as
-    BatchNorm statistics. Starting from the old statistics would undo any averaging since the parameters were saved.
-    """
-    return (
-        point._replace(model_state=state.model_state, start=None)
-        if isinstance(point, ModelTensors)
-        else point
-    )
+def with_current_model_state(point: PyTree, state: PyTree) -> PyTree:
+    """Give a stale point the worker's current statistics, so that no averaging is undone."""
+    if not isinstance(point, ModelTensors):
+        return point
+    return point._replace(model_state=state.model_state, start=None)
 
 
-def as_summand(message: Any, dtype: Any) -> Any:
-    """Prepare a worker's message for the weighted sum of an all-reduce or a mixing step.
-
-    Non-trainable model state, such as BatchNorm statistics, must be averaged even if the weights do not add up to 1. A message
-    that carries such state therefore gets an extra field with the value 1. After the summation, this field holds the total
-    weight, by which the receiver divides the state. Other messages are returned unchanged.
-    """
+def as_summand(message: PyTree, dtype: Any) -> PyTree:
+    """Attach a unit weight to a message with statistics, so that their sum can be normalized."""
     if not isinstance(message, StateMessage):
         return message
     return StateSum(message.payload, message.model_state, jnp.ones((), dtype))
 
 
-def scaled(gradient: Any, factor: jax.Array) -> Any:
-    """Multiply a gradient by a factor.
-
-    If the gradient is bundled with a loss and with non-trainable model state, those are not scaled.
-    """
+def scaled(gradient: PyTree, factor: jax.Array) -> PyTree:
+    """Multiply a gradient by a factor, but not the loss or the state that accompany it."""
     if isinstance(gradient, ModelTensors):
         return gradient._replace(tensors=scaled(gradient.tensors, factor))
     return jax.tree.map(lambda leaf: leaf * factor.astype(leaf.dtype), gradient)

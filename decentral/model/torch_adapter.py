@@ -8,7 +8,6 @@ checkpointing needs.
 from __future__ import annotations
 
 import contextlib
-import copy
 import hashlib
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -27,7 +26,7 @@ from decentral.model import conventions, torch_devices, torch_losses, torch_obse
 from decentral.model.base import Model, array_digest, check_compute_dtype, scaled
 from decentral.model.flops import Operations
 from decentral.model.layouts import Observation
-from decentral.model.losses import IGNORED_LABEL, LOG_PERPLEXITY, WeightedMean, warn_about_ignored_labels
+from decentral.model.losses import LOG_PERPLEXITY, WeightedMean, warn_about_ignored_labels
 from decentral.model.torch_arrays import (
     dense_gradient,
     joined,
@@ -38,12 +37,20 @@ from decentral.model.torch_arrays import (
     to_numpy,
     to_torch,
 )
+from decentral.model.torch_default_loss import check_causal, default_metrics, default_output
 from decentral.model.torch_identity import identifier_of
+from decentral.model.torch_modules import (
+    backbone_of,
+    check_graph,
+    check_module,
+    counters_of,
+    is_hugging_face,
+    private_copy,
+)
 from decentral.pytrees import PyTree
 
 PROBE_SAMPLES = 2
 """The size of the batch on which a module is examined. BatchNorm needs at least two samples."""
-_PARALLEL_WRAPPERS = {"DataParallel", "DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule"}
 
 
 class _Probe(NamedTuple):
@@ -84,9 +91,10 @@ class TorchModel(Model):
     ) -> None:
         conventions.check_function("loss", loss, "module", "batch")
         conventions.check_function("evaluate", evaluate, "module", "batch")
-        _check_module(module)
+        check_module(module)
         torch_devices.check_placement(module)
-        self._loss, self._evaluate = loss, evaluate
+        self._loss = loss
+        self._evaluate = evaluate
         dtypes = {parameter.dtype for parameter in module.parameters()}
         self.dtype = check_dtype("float64" if torch.float64 in dtypes else "float32")
         self._float = torch.float64 if torch.float64 in dtypes else torch.float32
@@ -100,10 +108,34 @@ class TorchModel(Model):
             )
             raise Conflict("problem.compute_dtype", message, got=compute_dtype)
 
-        self._module = _private_copy(module)
-        self._backbone = _backbone(self._module)
+        self._module = private_copy(module)
+        self._backbone = backbone_of(self._module)
         self._modes = [(layer, layer.training) for layer in self._module.modules()]
-        self._trainable, self._frozen, self._params = {}, {}, {}
+        self._take_parameters()
+        torch_devices.warn_of_preallocation(default_device())
+
+        self.parameter_names = {
+            identifier_of(parameter): name.replace("_orig_mod.", "")  # torch.compile adds this prefix.
+            for name, parameter in module.named_parameters()
+        }
+        self.frozen_parameters = sum(parameter.numel() for parameter in self._frozen.values())
+        self.config = next(
+            (layer.config.to_dict() for layer in module.modules() if is_hugging_face(layer)), None
+        )
+
+        self._take_buffers()
+        self._state_names = conventions.matching("state_buffers", state_buffers, self._buffers)
+        self._state: dict[str, jax.Array] = {}
+        self._constants_on: dict[torch.device, tuple[dict, dict]] = {}
+        self._probes: dict[Any, _Probe] = {}
+        self._evaluation_operators = ""
+        self._has_weighted_loss = False
+
+    def _take_parameters(self) -> None:
+        """Move the trainable values to JAX arrays, leaving those parameters empty."""
+        self._trainable = {}
+        self._frozen = {}
+        self._params = {}
         for name, parameter in self._module.named_parameters():
             if parameter.is_floating_point():
                 parameter.data = parameter.data.to(self._float)
@@ -114,20 +146,11 @@ class TorchModel(Model):
                 raise Conflict(
                     "module", f"The parameter {name} contains NaN or infinity. All values must be finite."
                 )
-            self._trainable[name], self._params[name] = parameter, jnp.array(to_numpy(parameter))
+            self._trainable[name] = parameter
+            self._params[name] = jnp.array(to_numpy(parameter))
             parameter.data = torch.empty(0, dtype=self._float)
 
-        torch_devices.warn_of_preallocation(default_device())
-
-        self.parameter_names = {
-            identifier_of(parameter): name.replace("_orig_mod.", "")  # torch.compile adds this prefix.
-            for name, parameter in module.named_parameters()
-        }
-        self.frozen_parameters = sum(parameter.numel() for parameter in self._frozen.values())
-        self.config = next(
-            (layer.config.to_dict() for layer in module.modules() if _is_hugging_face(layer)), None
-        )
-
+    def _take_buffers(self) -> None:
         # A buffer that several layers share has one name, and several places (layer, attribute).
         names = {id(buffer): name for name, buffer in self._module.named_buffers()}
         self._places: dict[str, list[tuple[Any, str]]] = {name: [] for name in names.values()}
@@ -138,12 +161,6 @@ class TorchModel(Model):
             name: buffer.detach().to(self._float if buffer.dtype == torch.bfloat16 else buffer.dtype)
             for name, buffer in self._module.named_buffers()
         }
-        self._state_names = conventions.matching("state_buffers", state_buffers, self._buffers)
-        self._state: dict[str, jax.Array] = {}
-        self._constants_on: dict[torch.device, tuple[dict, dict]] = {}
-        self._probes: dict[Any, _Probe] = {}
-        self._evaluation_operators = ""
-        self._has_weighted_loss = False
 
     def initial_params(self, key: jax.Array) -> PyTree:  # noqa: D102
         return dict(self._params)
@@ -185,7 +202,10 @@ class TorchModel(Model):
 
         def take(name: str) -> torch.Tensor:
             parameter = self._trainable[name]
-            (unused if parameter.grad is None else used).append(name)
+            if parameter.grad is None:
+                unused.append(name)
+            else:
+                used.append(name)
             gradient = dense_gradient(parameter)
             parameter.grad = None
             return gradient
@@ -240,7 +260,7 @@ class TorchModel(Model):
 
     def _objective(self, batch: PyTree) -> Any:
         with torch_losses.skipping(self._backbone):
-            return self._loss(self._module, batch) if self._loss else _default_output(self._module, batch)[0]
+            return self._loss(self._module, batch) if self._loss else default_output(self._module, batch)[0]
 
     def _training_loss(self, batch: PyTree, device: torch.device) -> WeightedMean:
         with self._autocast(device):
@@ -250,10 +270,10 @@ class TorchModel(Model):
         return WeightedMean(loss.value.to(self._float), loss.weight)
 
     def _metrics(self, batch: PyTree, device: torch.device) -> dict[str, WeightedMean]:
-        function = self._evaluate or self._loss or _default_metrics
+        function = self._evaluate or self._loss or default_metrics
         with self._autocast(device):
             metrics = torch_losses.batch_metrics(
-                lambda: function(self._module, batch), batch, with_accuracy=function is _default_metrics
+                lambda: function(self._module, batch), batch, with_accuracy=function is default_metrics
             )
         if self._evaluate is not None:
             metrics.setdefault(LOG_PERPLEXITY, metrics["loss"])
@@ -268,8 +288,10 @@ class TorchModel(Model):
         def converted(leaf: np.ndarray) -> Any:
             if jnp.issubdtype(leaf.dtype, jnp.floating):
                 dtype = self.dtype
-            elif leaf.dtype.kind in "iubc":
-                dtype = np.int64 if leaf.dtype.kind in "iu" and leaf.dtype != np.uint8 else leaf.dtype
+            elif leaf.dtype.kind in "iu" and leaf.dtype != np.uint8:
+                dtype = np.int64
+            elif leaf.dtype.kind in "ubc":
+                dtype = leaf.dtype
             else:
                 return leaf
             return torch.from_numpy(np.array(leaf, dtype, order="C")).to(device, non_blocking=True)
@@ -288,14 +310,9 @@ class TorchModel(Model):
         *,
         training: bool,
     ) -> Iterator[torch.device]:
-        """Load one worker's model into the module, which all workers share, and yield its PyTorch device.
+        """Load one worker's model into the shared module, and yield its PyTorch device.
 
-        Args:
-            params: The worker's parameters by name. The module uses their memory without copying it.
-            state: The worker's buffers by name, or None for the initial values of all buffers. They are copied.
-            device: The JAX device on which the module runs.
-            seed: The seed of the global random generators inside the context, for example for dropout.
-            training: True for training mode with gradients, and False for evaluation mode.
+        The module uses the memory of ``params``, and a copy of ``state`` (None for the initial buffers).
         """
         with (
             torch_devices.borrowed(device) as target,
@@ -305,15 +322,17 @@ class TorchModel(Model):
         ):
             frozen, constants = self._constants(target)
             if state is None:
-                own = {name: buffer.clone() for name, buffer in constants.items()}
+                worker_buffers = {name: buffer.clone() for name, buffer in constants.items()}
             else:
                 # Without .data, autograd would take a change of one view for a change of all of them.
-                own = {
+                worker_buffers = {
                     name: view.data.to(target, constants[name].dtype)
                     for name, view in tensors_by_name(state, copy=True).items()
                 }
-            buffers = constants | own
-            versions = {name: buffer._version for name, buffer in constants.items() if name not in own}
+            buffers = constants | worker_buffers
+            versions = {
+                name: buffer._version for name, buffer in constants.items() if name not in worker_buffers
+            }
             try:
                 self._load_parameters(params)
                 for name, tensor in frozen.items():
@@ -325,34 +344,33 @@ class TorchModel(Model):
                 for layer, mode in self._modes:
                     vars(layer)["training"] = training and mode
                 yield target
-                for name, version in versions.items():
-                    is_replaced = self._buffer(name) is not buffers[name] and not self._is_cache(name)
-                    if is_replaced or buffers[name]._version != version:
-                        raise Conflict(
-                            "module",
-                            f"The module changed its buffer {name} during training. All workers share this buffer, because it "
-                            f"did not change in the first batch. Pass state_buffers=[{name!r}] to give each worker its own copy.",
-                        )
+                self._check_unchanged(buffers, versions)
             finally:
                 empty = torch.empty(0, dtype=self._float)
                 for parameter in self._trainable.values():
                     parameter.grad = None
                     parameter.data = empty
 
+    def _check_unchanged(self, buffers: Mapping[str, torch.Tensor], versions: Mapping[str, int]) -> None:
+        for name, version in versions.items():
+            is_replaced = self._buffer(name) is not buffers[name] and not self._is_cache(name)
+            if is_replaced or buffers[name]._version != version:
+                raise Conflict(
+                    "module",
+                    f"The module changed its buffer {name} during training. All workers share this buffer, because it "
+                    f"did not change in the first batch. Pass state_buffers=[{name!r}] to give each worker its own copy.",
+                )
+
     def _load_parameters(self, params: Packed | Mapping[str, Any]) -> None:
         for name, tensor in tensors_by_name(params).items():
             self._trainable[name].data = tensor
 
     def _constants(self, device: torch.device) -> tuple[dict, dict]:
-        """Return the module's frozen parameters and its initial buffers on ``device``, as two dicts of tensors by name.
-
-        They are copied to each device only once.
-        """
+        """Return the frozen parameters and the initial buffers, copied once to ``device``."""
         if device not in self._constants_on:
-            self._constants_on[device] = tuple(  # pyright: ignore[reportArgumentType]
-                {name: tensor.detach().to(device) for name, tensor in tensors.items()}
-                for tensors in (self._frozen, self._buffers)
-            )
+            frozen = {name: tensor.detach().to(device) for name, tensor in self._frozen.items()}
+            buffers = {name: tensor.detach().to(device) for name, tensor in self._buffers.items()}
+            self._constants_on[device] = (frozen, buffers)
         return self._constants_on[device]
 
     def _buffer(self, name: str) -> Any:
@@ -360,11 +378,7 @@ class TorchModel(Model):
         return layer._buffers.get(attribute)
 
     def _is_cache(self, name: str) -> bool:
-        """Return whether the PyTorch module's buffer ``name`` is a cache, which the module may replace during training.
-
-        An example is a table that the module rebuilds for longer sequences. A buffer counts as a cache if it is non-persistent,
-        that is, left out of the module's ``state_dict``.
-        """
+        """Return whether a buffer is non-persistent, so that the module may replace it."""
         layer, attribute = self._places[name][0]
         return attribute in layer._non_persistent_buffers_set
 
@@ -395,7 +409,7 @@ class TorchModel(Model):
 
     def check(self, batch: PyTree) -> None:  # noqa: D102
         if self._loss is None:
-            _check_causal(self._module, batch)
+            check_causal(self._module, batch)
         try:
             small = _head(batch, PROBE_SAMPLES)
             try:
@@ -405,7 +419,8 @@ class TorchModel(Model):
             except Exception:  # The module may need a complete batch.
                 if small is batch:
                     raise
-                small, probe = batch, self._probe(batch)
+                small = batch
+                probe = self._probe(batch)
             with (
                 self._bound(self._params, None, default_device(), 0, training=False) as device,
                 self._profile() as profile,
@@ -456,26 +471,20 @@ class TorchModel(Model):
         }
 
     def _profile(self) -> torch_profile.Profile:
-        return torch_profile.Profile({found: name for name, (_, found) in self._addresses().items()})
+        return torch_profile.Profile({address: name for name, (_, address) in self._addresses().items()})
 
     def _probe(self, batch: PyTree) -> _Probe:
-        """Inspect the PyTorch module by computing one trial gradient on ``batch`` at the initial parameters.
-
-        Returns:
-            The FLOPs and the memory use of the trial, and the names of the buffers that it changed. The result is cached for each
-            batch shape.
-
-        Raises:
-            InvalidInput: The forward pass modifies a parameter, or the loss cannot be differentiated.
-        """
+        """Measure one trial gradient at the initial parameters, once per shape of a batch."""
         shapes = tuple(leaf.shape for leaf in jax.tree.leaves(batch))
         if shapes in self._probes:
             return self._probes[shapes]
         with contextlib.ExitStack() as stack:
             device = stack.enter_context(self._bound(self._params, None, default_device(), 0, training=True))
             buffers = {name: self._buffer(name) for name in self._buffers}
-            before, counters = self._addresses(), _counters(self._module)
-            tensors, profile = self._tensors(batch, device), self._profile()
+            before = self._addresses()
+            counters = counters_of(self._module)
+            tensors = self._tensors(batch, device)
+            profile = self._profile()
             for parameter in self._trainable.values():
                 stack.enter_context(parameter.register_post_accumulate_grad_hook(profile.count_gradient))
             with profile:
@@ -484,52 +493,55 @@ class TorchModel(Model):
                 for name in before | after:
                     if before.get(name) != after.get(name):
                         raise torch_profile.modified_parameter(name)
-                _check_graph(loss, list(self._trainable.values()))
+                check_graph(loss, list(self._trainable.values()))
                 profile.is_forward = False
                 loss.backward()
-            changed = set()
-            for name, old in buffers.items():
-                new = self._buffer(name)
-                if new is not old and self._is_cache(name) and getattr(new, "shape", None) != old.shape:
-                    continue
-                is_equal = torch.allclose(old, self._buffers[name].to(device), 0, 0, equal_nan=True)
-                if new is not old or torch_profile.address(old) in profile.written or not is_equal:
-                    self._stored(name, new)
-                    changed.add(name)
-        counted = [name for name, value in _counters(self._module).items() if counters.get(name) == value - 1]
+            changed = self._changed_buffers(buffers, profile.written, device)
+        counted = [
+            name for name, value in counters_of(self._module).items() if counters.get(name) == value - 1
+        ]
         if counted and not self._probes:
             warnings.warn(
                 f"The forward pass increments the Python attribute {counted[0]}. All workers and runs share it, and it is not "
                 "saved. Register it as a buffer so that every worker has its own.",
                 stacklevel=5,
             )
-        memory, gradients = np.array(profile.memory, float), np.array(profile.gradients, float)
+        memory = np.array(profile.memory, float)
+        gradients = np.array(profile.gradients, float)
         self._probes[shapes] = _Probe(
             profile.operations, memory, gradients, profile.operators.hexdigest(), changed
         )
         return self._probes[shapes]
 
+    def _changed_buffers(
+        self, buffers: Mapping[str, torch.Tensor], written: set[int], device: torch.device
+    ) -> set[str]:
+        """Return the names of the ``buffers`` that a trial gradient has replaced or modified."""
+        changed = set()
+        for name, old in buffers.items():
+            new = self._buffer(name)
+            if new is not old and self._is_cache(name) and getattr(new, "shape", None) != old.shape:
+                continue
+            is_equal = torch.allclose(old, self._buffers[name].to(device), 0, 0, equal_nan=True)
+            if new is not old or torch_profile.address(old) in written or not is_equal:
+                self._stored(name, new)  # Rejects a value that a worker cannot store.
+                changed.add(name)
+        return changed
+
     def _extrapolated(self, batch: PyTree, measure: Callable[[_Probe], np.ndarray]) -> float:
-        """Estimate a cost of the gradient on ``batch``, such as its peak memory, from trials on smaller batches.
-
-        The gradient is profiled on two and on three samples, and the cost is extrapolated linearly to the size of ``batch``. No
-        extrapolation is needed if ``batch`` has at most three samples, or if a batch of its shape has already been profiled.
-
-        Args:
-            batch: The batch whose cost is wanted.
-            measure: A function that extracts an array of costs from a profile, such as the memory in use after each operator.
-
-        Returns:
-            The largest entry of that array, after each entry has been extrapolated.
-        """
-        small, larger = _head(batch, PROBE_SAMPLES), _head(batch, PROBE_SAMPLES + 1)
+        """Return the peak of ``measure`` on ``batch``, extrapolated from two and three samples."""
+        small = _head(batch, PROBE_SAMPLES)
+        larger = _head(batch, PROBE_SAMPLES + 1)
         is_known = tuple(leaf.shape for leaf in jax.tree.leaves(batch)) in self._probes
         if larger is batch or is_known:
             return float(measure(self._probe(batch)).max())
-        first, second = measure(self._probe(small)), measure(self._probe(larger))
+        first = measure(self._probe(small))
+        second = measure(self._probe(larger))
         if first.shape != second.shape:  # The sequence of operators depends on the data.
-            first, second = first.max(), max(first.max(), second.max())
-        return float(np.max(first + (second - first) * (len(jax.tree.leaves(batch)[0]) - PROBE_SAMPLES)))
+            first = first.max()
+            second = max(first, second.max())
+        further_samples = len(jax.tree.leaves(batch)[0]) - PROBE_SAMPLES
+        return float(np.max(first + (second - first) * further_samples))
 
     def working_bytes(self, batches: Sequence[PyTree], device: Any) -> float:  # noqa: D102
         gradient = sum(array.nbytes for array in self._params.values())
@@ -580,10 +592,8 @@ def _overflow(name: str) -> Conflict:
 
 def load_into(module: Any, params: Any, state: Any) -> Any:
     """Copy trained parameters and buffers (``state``) into a PyTorch module in place, and return the module."""
-    parameters, buffers = (
-        {name.replace("_orig_mod.", ""): tensor for name, tensor in named}
-        for named in (module.named_parameters(), module.named_buffers())
-    )
+    parameters = {name.replace("_orig_mod.", ""): tensor for name, tensor in module.named_parameters()}
+    buffers = {name.replace("_orig_mod.", ""): tensor for name, tensor in module.named_buffers()}
     trainable = [name for name, parameter in parameters.items() if parameter.requires_grad]
     advice = "If it was frozen during training, set its requires_grad to False."
     conventions.check_match(params, parameters, trainable, advice)
@@ -601,240 +611,8 @@ def load_into(module: Any, params: Any, state: Any) -> Any:
     return module
 
 
-# -- the module ------------------------------------------------------------------------------------------------------------
-
-
-def _check_module(module: Any) -> None:
-    """Raise ``InvalidInput`` unless ``module`` is a PyTorch module with ordinary dense, trainable parameters.
-
-    For example, modules that are wrapped for parallelism, compiled to TorchScript, quantized, lazy or in float16 are rejected.
-    """
-    if not isinstance(module, torch.nn.Module):
-        raise InvalidInput("module", type(module).__name__, "a torch.nn.Module")
-    for layer in module.modules():
-        kind = type(layer)
-        if _PARALLEL_WRAPPERS & {base.__name__ for base in kind.__mro__}:
-            advice = "decentral simulates the parallelism itself. Pass the module before it is wrapped."
-            raise InvalidInput(
-                "module", kind.__name__, "a module without a wrapper for parallel training", advice
-            )
-        if isinstance(layer, torch.jit.ScriptModule):
-            raise InvalidInput(
-                "module",
-                kind.__name__,
-                "a torch.nn.Module that is not compiled to TorchScript",
-                "Pass the original module, without torch.jit.script or torch.jit.trace.",
-            )
-        if ".quantized" in kind.__module__ or getattr(layer, "is_quantized", False):
-            raise InvalidInput(
-                "module",
-                kind.__name__,
-                "a module that is not quantized",
-                "Pass the original floating-point module.",
-            )
-    owners: dict[Any, str] = {}
-    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
-        is_parameter = isinstance(tensor, torch.nn.Parameter)
-        if torch.nn.parameter.is_lazy(tensor):
-            got, advice = "lazy", "Call the module on one batch first."
-        elif tensor.is_meta:
-            got, advice = "on the meta device", "Load or initialize the weights first."
-        elif type(tensor.data) is not torch.Tensor or tensor.is_quantized or tensor.layout != torch.strided:
-            got, advice = "sharded, quantized or sparse", "Use ordinary dense tensors."
-        elif tensor.dtype == torch.float16:
-            got, advice = (
-                "float16",
-                "Loss scaling is not implemented. Call module.float() or module.bfloat16().",
-            )
-        elif tensor.requires_grad and tensor.dtype not in (torch.bfloat16, torch.float32, torch.float64):
-            got, advice = str(tensor.dtype), "Parameters must be bfloat16, float32 or float64."
-        elif is_parameter and tensor.numel() and owners.setdefault(tensor.data_ptr(), name) != name:
-            got = f"a second Parameter on the memory of {owners[tensor.data_ptr()]}"
-            advice = "To tie weights, assign the Parameter itself, as in head.weight = embedding.weight."
-        else:
-            continue
-        raise Conflict("module", f"The tensor {name} is {got}, which is not supported. {advice}".rstrip())
-    if not any(parameter.requires_grad for parameter in module.parameters()):
-        raise Conflict(
-            "module", "The module has no trainable parameters. Set requires_grad=True for at least one."
-        )
-
-
-def _private_copy(module: Any) -> Any:
-    """Return a deep copy of the user's PyTorch module that is prepared for training.
-
-    The copy is in training mode, and its ``torch.compile`` wrappers are removed. In Hugging Face models, the attention's
-    key-value cache is disabled.
-    """
-    # Tensors that belong to an autograd graph, such as the weight under weight_norm, cannot be deep-copied.
-    memo = {
-        id(value): value.detach().clone()
-        for layer in module.modules()
-        for value in (*vars(layer).values(), *layer.buffers(recurse=False))
-        if isinstance(value, torch.Tensor) and not value.is_leaf
-    }
-    try:
-        with torch.inference_mode(False):
-            copied = _uncompiled(copy.deepcopy(module, memo))
-    except (TypeError, RuntimeError) as error:
-        allowed = "a module that copy.deepcopy can copy"
-        raise InvalidInput(
-            "module", type(module).__name__, allowed, f"Copying this module failed with: {error}"
-        ) from error
-    if not copied.training:
-        copied.train()
-    for layer in copied.modules():
-        # from_pretrained returns evaluation mode, which is not the user's choice. Other layers keep their mode.
-        if (
-            _is_hugging_face(layer)
-            and not layer.training
-            and any(p.requires_grad for p in layer.parameters())
-        ):
-            layer.train()
-        if _is_hugging_face(layer) and getattr(layer.config, "use_cache", False):
-            layer.config.use_cache = False
-    return copied
-
-
-def _uncompiled(module: Any) -> Any:
-    module = module._modules.get("_orig_mod", module)
-    for name, child in module._modules.items():
-        if child is not None:
-            module._modules[name] = _uncompiled(child)
-    return module
-
-
-def _is_hugging_face(module: Any) -> bool:
-    return any(base.__name__ == "PreTrainedModel" for base in type(module).__mro__)
-
-
-def _backbone(module: Any) -> Any:
-    """Return the part of a stock Hugging Face model that precedes its head and receives no labels, or None."""
-    for layer in filter(_is_hugging_face, module.modules()):
-        is_stock = type(layer).__module__.startswith("transformers.models.")
-        if (
-            is_stock
-            and layer.base_model is layer
-            and "labels" not in conventions.argument_names(layer.forward)
-        ):
-            return layer
-    return None
-
-
-def _counters(module: Any) -> dict[str, int]:
-    return {
-        f"{prefix}.{name}".lstrip("."): value
-        for prefix, layer in module.named_modules()
-        for name, value in vars(layer).items()
-        if type(value) is int
-    }
-
-
-def _check_graph(loss: torch.Tensor, parameters: list) -> None:
-    """Raise ``InvalidInput`` if a PyTorch loss has no gradient, or depends on a parameter that is not in ``parameters``.
-
-    The second case occurs if the loss function uses the user's original module instead of the copy that it receives. The backward
-    pass would then write gradients into the original.
-    """
-    allowed, seen, pending = set(map(id, parameters)), set(), [loss.grad_fn]
-    is_valid = loss.requires_grad
-    while pending and is_valid:
-        node = pending.pop()
-        if node is not None and node not in seen:
-            seen.add(node)
-            leaf = getattr(node, "variable", None)
-            is_valid = not isinstance(leaf, torch.nn.Parameter) or id(leaf) in allowed
-            pending.extend(following for following, _ in node.next_functions)
-    if not is_valid:
-        got = (
-            "depends on parameters that do not belong to the module passed to the loss function"
-            if loss.requires_grad
-            else "has no gradient"
-        )
-        advice = (
-            "Compute the loss with the module that is passed to the loss function, not with a global variable. "
-            "Call other models under torch.no_grad()."
-        )
-        raise Conflict("loss", f"The loss {got}. {advice}")
-
-
-# -- the default loss ------------------------------------------------------------------------------------------------------
-
-
-def _default_output(module: Any, batch: Any) -> tuple[Any, Any, Any]:
-    """Run a PyTorch module on a batch, and compute the loss that is used when the user gives no loss function.
-
-    A module that computes its own loss, as Hugging Face models can, provides the value. Otherwise the loss is the cross-entropy.
-
-    Returns:
-        A tuple ``(loss, logits, labels)``. The logits and labels serve to compute the accuracy. ``logits`` is None if the module
-        does not return one vector of logits per label.
-    """
-    if isinstance(batch, Mapping) and "labels" in batch:
-        output, labels = module(**batch), batch["labels"]
-        if not isinstance(output, Mapping) or output.get("loss") is None:
-            message = f'The default loss needs an output with the key "loss", but the module\'s {type(output).__name__} has none.'
-            raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
-        # A language model shifts its labels internally, so only the labels of whole samples match the logits.
-        logits = output.get("logits")
-        is_class = labels.ndim == 1 and not labels.is_floating_point() and getattr(logits, "ndim", 0) == 2
-        return output["loss"], logits if is_class else None, labels
-    inputs, labels = conventions.inputs_and_labels(batch)
-    labels = labels.long()
-    inputs = inputs.long() if labels.ndim == 2 else inputs
-    if "targets" in conventions.argument_names(module.forward):
-        # Without targets, nanoGPT returns only the logits of the last position.
-        output = module(inputs, targets=labels)
-        logits, loss = output if isinstance(output, tuple) and len(output) == 2 else (None, output)
-        return loss, logits if getattr(logits, "shape", ())[:-1] == labels.shape else None, labels
-    # The labels are not passed to a Hugging Face model, because it would shift them a second time.
-    logits = module(inputs)
-    if isinstance(logits, Mapping):
-        if logits.get("aux_loss") is not None:
-            message = "The module returns an auxiliary loss (aux_loss), which the default loss would ignore."
-            raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
-        logits = logits.get("logits", logits)
-    conventions.check_logits(logits, labels)
-    try:
-        return torch.nn.functional.cross_entropy(logits.flatten(0, -2), labels.flatten()), logits, labels
-    except IndexError as error:
-        classes = logits.shape[-1]
-        message = (
-            f"The model has {classes} classes, so the default loss needs labels from 0 to {classes - 1}."
-        )
-        raise Conflict("loss", f"{message} PyTorch reported: {error}") from error
-
-
-def _default_metrics(module: Any, batch: Any) -> dict[str, Any]:
-    loss, logits, labels = _default_output(module, batch)
-    if logits is None:
-        return {"loss": loss}
-    is_correct = (logits.argmax(-1) == labels)[labels != IGNORED_LABEL]
-    return {"loss": loss, "accuracy": WeightedMean(is_correct.float().mean(), len(is_correct))}
-
-
-def _check_causal(module: Any, batch: PyTree) -> None:
-    """Raise ``InvalidInput`` if a non-causal Hugging Face model would be trained on next-token prediction.
-
-    Such a model could read the token that it is supposed to predict.
-    """
-    if not _is_hugging_face(module) or (isinstance(batch, Mapping) and "labels" in batch):
-        return
-    inputs, labels = conventions.inputs_and_labels(batch)
-    is_shifted = labels.ndim == 2 and np.array_equal(inputs[:, 1:], labels[:, :-1])
-    if is_shifted and (not module.can_generate() or getattr(module.config, "is_encoder_decoder", False)):
-        message = f"The default loss for next-token targets needs a causal language model, which {type(module).__name__} is not."
-        raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
-
-
-# -- batches ---------------------------------------------------------------------------------------------------------------
-
-
 def _head(batch: PyTree, size: int) -> PyTree:
-    """Return the first ``size`` samples of a batch.
-
-    The batch itself is returned if it has at most ``size`` samples, or if its arrays differ in the length of their first axis.
-    """
+    """Return the first ``size`` samples, or ``batch`` itself if it cannot be shortened."""
     lengths = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)}
     if len(lengths) != 1 or min(lengths) <= (size,):
         return batch

@@ -80,13 +80,18 @@ class _Observer(TorchDispatchMode):
             return result
         uses = [self._use(name, args, tensor, result) for tensor in read]
         self.observation.uses.extend(sorted(uses, key=lambda use: use.kind == "other"))
+        self._track_attention(name, args, kwargs or {}, result, uses)
+        return result
+
+    def _track_attention(self, name: str, args: tuple, kwargs: dict, result: Any, uses: list[Use]) -> None:
+        """Record products of activations, the softmax that follows them, and scalar factors."""
         if name in PRODUCTS:
             self._pending = None
             if not uses and result.ndim == 3:
                 queries, keys = args[PRODUCTS[name] :][:2]
                 sizes = (queries.numel(), keys.numel(), result.numel())
                 self._pending = Attention(None, queries.shape[-1], len(self.observation.uses), sizes)
-                self.observation.add_scaling((kwargs or {}).get("alpha", 1), result.numel())
+                self.observation.add_scaling(kwargs.get("alpha", 1), result.numel())
         elif (
             name in ("_softmax", "_safe_softmax")
             and self._pending
@@ -97,10 +102,8 @@ class _Observer(TorchDispatchMode):
         elif name in ("mul", "div") and result.is_floating_point():
             for operand in args[:2] if name == "mul" else args[1:2]:
                 if (not isinstance(operand, torch.Tensor) or operand.numel() == 1) and operand:
-                    self.observation.add_scaling(
-                        float(operand) ** (1 if name == "mul" else -1), result.numel()
-                    )
-        return result
+                    exponent = 1 if name == "mul" else -1
+                    self.observation.add_scaling(float(operand) ** exponent, result.numel())
 
     def _use(self, name: str, args: tuple, tensor: torch.Tensor, result: Any) -> Use:
         leaf = self._leaves[address(tensor)]
@@ -129,9 +132,9 @@ def _product_layout(parameter: torch.Tensor, matrix: torch.Tensor) -> Layout | N
 
     def stored(axis: int) -> tuple[int, ...]:
         return tuple(
-            own
-            for own, length in enumerate(shape)
-            if parameter.stride(own) == matrix.stride(axis) and length >= matrix.shape[axis] > 1
+            stored_axis
+            for stored_axis, length in enumerate(shape)
+            if parameter.stride(stored_axis) == matrix.stride(axis) and length >= matrix.shape[axis] > 1
         )
 
     return Layout(shape, stored(-2), stored(-1)) if stored(-2) and stored(-1) else None

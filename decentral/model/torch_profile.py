@@ -55,8 +55,7 @@ class Profile(TorchDispatchMode):
 
     It raises ``InvalidInput`` if an operator is about to modify one of the model's parameters in place.
 
-    Args:
-        parameters: A mapping from the memory address of each parameter (see :func:`address`) to its name.
+    ``parameters`` maps the memory address of each parameter (see :func:`address`) to its name.
 
     Attributes:
         operations: The FLOPs, the matrix products and the activations.
@@ -75,10 +74,15 @@ class Profile(TorchDispatchMode):
         self._weights = set(parameters)
         self._activations: set[int] = set()
         self._has_scores = False
-        self.memory, self.gradients, self.written = [], [], set()
+        self.memory = []
+        self.gradients = []
+        self.written = set()
         self.operators = hashlib.sha256()
-        self._parameters, self._live_bytes, self._gradient_bytes = parameters, 0, 0
-        aten, formulas = torch.ops.aten, FlopCounterMode(display=False).flop_registry
+        self._parameters = parameters
+        self._live_bytes = 0
+        self._gradient_bytes = 0
+        aten = torch.ops.aten
+        formulas = FlopCounterMode(display=False).flop_registry
         # FlopCounterMode has no formulas for the fused CPU kernels.
         self._formulas = formulas | {
             aten._scaled_dot_product_flash_attention_for_cpu: formulas[
@@ -92,14 +96,25 @@ class Profile(TorchDispatchMode):
         }
 
     def count_gradient(self, parameter: torch.Tensor) -> None:
-        """Add the size of one parameter's gradient to the running total of gradient memory.
-
-        PyTorch calls this hook during the backward pass, as soon as the gradient of ``parameter`` is complete.
-        """
+        """Count the memory of a parameter's gradient. PyTorch calls this when it is complete."""
         self._gradient_bytes += parameter.nbytes
 
     def __torch_dispatch__(self, func: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
+        self._record_writes(func, args, kwargs)
+        result = func(*args, **kwargs)
+        self._count(func, args, kwargs, result)
+        operands = _addresses(args)
+        if operands and operands <= self._weights:  # Such as a cast of weights under autocast.
+            self._weights |= _addresses(result)
+        self._record_allocations(args, kwargs, result)
+        self.memory.append(self._live_bytes)
+        self.gradients.append(self._gradient_bytes)
+        constants = [leaf for leaf in jax.tree.leaves((args, kwargs)) if isinstance(leaf, int | float | str)]
+        self.operators.update(f"{func}{constants}".encode())
+        return result
+
+    def _record_writes(self, func: Any, args: tuple, kwargs: dict) -> None:
         for position, argument in enumerate(func._schema.arguments):
             if argument.alias_info is not None and argument.alias_info.is_write:
                 target = args[position] if position < len(args) else kwargs.get(argument.name)
@@ -107,11 +122,8 @@ class Profile(TorchDispatchMode):
                     if written in self._parameters:
                         raise modified_parameter(self._parameters[written])
                     self.written.add(written)
-        result = func(*args, **kwargs)
-        self._count(func, args, kwargs, result)
-        operands = _addresses(args)
-        if operands and operands <= self._weights:  # Such as a cast of weights under autocast.
-            self._weights |= _addresses(result)
+
+    def _record_allocations(self, args: tuple, kwargs: dict, result: Any) -> None:
         known = _addresses((args, kwargs)) | {0}
         for tensor in jax.tree.leaves(result):
             if isinstance(tensor, torch.Tensor) and address(tensor) not in known:
@@ -119,16 +131,12 @@ class Profile(TorchDispatchMode):
                 storage = tensor.untyped_storage()
                 self._live_bytes += storage.nbytes()
                 weakref.finalize(storage, self._release, address(tensor), storage.nbytes())
-        self.memory.append(self._live_bytes)
-        self.gradients.append(self._gradient_bytes)
-        constants = [leaf for leaf in jax.tree.leaves((args, kwargs)) if isinstance(leaf, int | float | str)]
-        self.operators.update(f"{func}{constants}".encode())
-        return result
 
     def _count(self, func: Any, args: tuple, kwargs: dict, result: Any) -> None:
         """Add one operator to ``operations``."""
         name = func.overloadpacket.__name__.removesuffix("_")
         operations = self.operations
+        formula = self._formulas.get(func.overloadpacket)
         operations.has_routing |= name == "topk"
         if func.namespace == "aten" and name in PRODUCTS:
             left, right = args[PRODUCTS[name] :][:2]
@@ -138,27 +146,10 @@ class Profile(TorchDispatchMode):
                 product = product._replace(rows=left.shape[1])
             operations.flops += product.flops
             self._count_forward(product, (left, right, result))
-        elif formula := self._formulas.get(func.overloadpacket):
+        elif formula:
             flops = formula(*args, **kwargs, out_val=result)
             operations.flops += flops
-            if "attention" in name:
-                names = (argument.name for argument in func._schema.arguments)
-                is_causal = (dict(zip(names, args, strict=False)) | kwargs).get("is_causal")
-                required = flops / 2 if is_causal else flops
-                # One of the five products of the backward pass recomputes the scores.
-                operations.redundant_flops += flops - required * (0.8 if "backward" in name else 1.0)
-                operations.attention_flops += required * self.is_forward
-            elif name == "mkldnn_rnn_layer":
-                steps, rows, inputs = args[0].shape
-                gates, hidden = args[2].shape
-                self._count_forward(Product(rows, inputs + hidden, gates, steps), (args[0], result[0]))
-                operations.activations += steps * rows * gates * self.is_forward
-            elif name == "convolution" and flops:
-                channels = result.shape[1]
-                self._count_forward(
-                    Product(result.numel() / channels, flops / 2 / result.numel(), channels),
-                    (args[0], result),
-                )
+            self._count_fused(name, flops, func, args, kwargs, result)
         elif name == "_safe_softmax" and self.is_forward and operations.products:
             # With dropout, scaled_dot_product_attention is unfused on a CPU but fused on a GPU.
             scores = operations.products.pop()
@@ -169,6 +160,30 @@ class Profile(TorchDispatchMode):
             tensors = [leaf for leaf in jax.tree.leaves((args, result)) if isinstance(leaf, torch.Tensor)]
             operations.flops += UNKNOWN_FLOPS_PER_VALUE * sum(tensor.numel() for tensor in tensors)
             operations.unknown.add(str(func.overloadpacket))
+
+    def _count_fused(
+        self, name: str, flops: float, func: Any, args: tuple, kwargs: dict, result: Any
+    ) -> None:
+        """Record the products inside an attention, recurrent or convolution kernel."""
+        operations = self.operations
+        if "attention" in name:
+            names = (argument.name for argument in func._schema.arguments)
+            is_causal = (dict(zip(names, args, strict=False)) | kwargs).get("is_causal")
+            required = flops / 2 if is_causal else flops
+            # One of the five products of the backward pass recomputes the scores.
+            operations.redundant_flops += flops - required * (0.8 if "backward" in name else 1.0)
+            operations.attention_flops += required * self.is_forward
+        elif name == "mkldnn_rnn_layer":
+            steps, rows, inputs = args[0].shape
+            gates, hidden = args[2].shape
+            self._count_forward(Product(rows, inputs + hidden, gates, steps), (args[0], result[0]))
+            operations.activations += steps * rows * gates * self.is_forward
+        elif name == "convolution" and flops:
+            channels = result.shape[1]
+            self._count_forward(
+                Product(result.numel() / channels, flops / 2 / result.numel(), channels),
+                (args[0], result),
+            )
 
     def _count_forward(self, product: Product, tensors: tuple[torch.Tensor, ...]) -> None:
         """Record a product of the forward pass, and those of its operands and results that are new activations."""

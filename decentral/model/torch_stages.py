@@ -199,11 +199,9 @@ class StagedTorchModel(TorchModel):
     # -- checking the layers -------------------------------------------------------------------------------------------
 
     def _checked_uses(self, layers: Sequence[Callable], batch: PyTree) -> tuple[list[set[str]], Callable]:
-        """Check that the layers reproduce the model's loss, with the same dropout masks.
+        """Check that the layers reproduce the loss, and return the names of each one's tensors.
 
-        Returns:
-            The names of the tensors that each layer uses, and the function ``(output, call)`` that gives the last layer's
-            output the form in which the module returns it.
+        The second result maps ``(last layer's output, call)`` to what the module would return.
         """
         generator = np.random.default_rng(0)
         # Weights that are initialized to zero could hide a mistake.

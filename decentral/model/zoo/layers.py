@@ -150,7 +150,8 @@ def convolution(params: PyTree, x: jax.Array, stride: int = 1) -> jax.Array:
     The convolution is computed as a matrix product with shifted copies of the image (im2col). On CPU, this is several times
     faster than XLA's own convolution when each worker has a different kernel.
     """
-    kernel, space = params["weight"], x.shape[1:-1]
+    kernel = params["weight"]
+    space = x.shape[1:-1]
     sides = kernel.shape[:-2]
     padded = jnp.pad(x, [(0, 0), *((side // 2, side // 2) for side in sides), (0, 0)])
     around = [
@@ -226,26 +227,16 @@ def _rescaled(params: PyTree, centered: jax.Array, variance: jax.Array) -> jax.A
 
 
 def attention_scores(mixed: jax.Array, heads: int, power: float = -0.5) -> jax.Array:
-    """Return the scaled dot products of queries and keys, of shape ``(batch, heads, tokens, tokens)``, without a causal mask.
+    """Return the unmasked scores ``(batch, heads, tokens, tokens)``, times ``head_size**power``.
 
-    Args:
-        mixed: The concatenated queries, keys and values, of shape ``(batch, tokens, 3 * width)``.
-        heads: The number of attention heads.
-        power: The exponent in the scaling factor ``head_dimension**power``. It is -0.5 by default, and -1 in the maximal update
-            parametrization (µP).
+    ``mixed`` holds the queries, keys and values, with the shape ``(batch, tokens, 3 * width)``.
     """
     query, key, _ = _by_head(mixed, heads)
     return jnp.einsum("...qhd,...khd->...hqk", query, key) * query.shape[-1] ** power
 
 
 def attended(scores: jax.Array, mixed: jax.Array, heads: int) -> jax.Array:
-    """Return the output of causal multi-head attention, of shape ``(batch, tokens, width)``.
-
-    Args:
-        scores: The attention logits before masking, of shape ``(batch, heads, tokens, tokens)``.
-        mixed: The concatenated queries, keys and values, of shape ``(batch, tokens, 3 * width)``.
-        heads: The number of attention heads.
-    """
+    """Return the causal attention ``(batch, tokens, width)`` for :func:`attention_scores`."""
     tokens = mixed.shape[-2]
     past = jnp.tril(jnp.ones((tokens, tokens), bool))
     weights = jax.nn.softmax(jnp.where(past, scores, -jnp.inf))

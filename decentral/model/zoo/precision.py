@@ -55,16 +55,11 @@ def mxfp8(values: jax.Array, axis: int) -> jax.Array:
     - The smallest scale is 2^-126. The format allows 2^-127, but XLA on CPU flushes such subnormal float32 values to zero.
     - A NaN or an infinity makes its whole block NaN, so that divergence is visible. The MX format specification leaves this case
       undefined.
-
-    Args:
-        values: The array to round. It is first cast to float32, and padded with zeros to a multiple of 32 along ``axis``.
-        axis: The axis along which blocks are formed, as a negative index.
-
-    Returns:
-        An array with the shape and dtype of ``values``.
     """
     axis %= values.ndim
-    size, before, after = values.shape[axis], values.shape[:axis], values.shape[axis + 1 :]
+    size = values.shape[axis]
+    before = values.shape[:axis]
+    after = values.shape[axis + 1 :]
     filled = [(0, -size % BLOCK if a == axis else 0) for a in range(values.ndim)]
     blocks = jnp.pad(values.astype(jnp.float32), filled).reshape(*before, -1, BLOCK, *after)
     largest = jnp.max(jnp.abs(blocks), axis + 1, keepdims=True)
@@ -81,14 +76,6 @@ def fp8_tensor(values: jax.Array, axis: int, dtype: Any = jnp.float8_e4m3fn) -> 
 
     The scale maps the largest absolute value of the matrix to the largest float8 value. It comes from the current matrix
     ("current scaling") and not from earlier ones. Zeros remain zero. A NaN or an infinity makes the whole matrix NaN.
-
-    Args:
-        values: An array of shape ``(..., rows, columns)``.
-        axis: The contraction axis, which this format ignores.
-        dtype: ``jnp.float8_e4m3fn`` or ``jnp.float8_e5m2``.
-
-    Returns:
-        An array with the shape and dtype of ``values``.
     """
     del axis
     exact = values.astype(jnp.float32)
@@ -131,13 +118,6 @@ def product(precision: str) -> Callable[[jax.Array, jax.Array], jax.Array]:
     The function rounds its operands to the format ``precision`` before it computes ``x @ weight``. The products of the backward
     pass round their operands too. Forward-mode differentiation is not supported. ``x`` has the shape ``(..., inputs)``, and
     ``weight`` has the shape ``(inputs, outputs)``.
-
-    Args:
-        precision: The format of the operands: ``"bfloat16"``, ``"mxfp8"`` or ``"fp8_tensor"``. With ``"float32"``, nothing is
-            rounded and ``jnp.matmul`` is returned.
-
-    Raises:
-        InvalidInput: The precision is unknown.
     """
     if check_choice("problem.precision", precision, PRECISIONS) == "float32":
         return jnp.matmul

@@ -1,0 +1,80 @@
+"""The loss and the metrics of a PyTorch module for which the user gives no loss."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from decentral.errors import Conflict
+from decentral.model import conventions
+from decentral.model.losses import IGNORED_LABEL, WeightedMean
+from decentral.model.torch_modules import is_hugging_face
+from decentral.pytrees import PyTree
+
+
+def default_output(module: Any, batch: Any) -> tuple[Any, Any, Any]:
+    """Return ``(loss, logits, labels)``, with the module's own loss or else the cross-entropy.
+
+    ``logits`` is None unless there is one vector of them per label.
+    """
+    if isinstance(batch, Mapping) and "labels" in batch:
+        output = module(**batch)
+        labels = batch["labels"]
+        if not isinstance(output, Mapping) or output.get("loss") is None:
+            message = f'The default loss needs an output with the key "loss", but the module\'s {type(output).__name__} has none.'
+            raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
+        # A language model shifts its labels internally, so only the labels of whole samples match the logits.
+        logits = output.get("logits")
+        is_class = labels.ndim == 1 and not labels.is_floating_point() and getattr(logits, "ndim", 0) == 2
+        return output["loss"], logits if is_class else None, labels
+    inputs, labels = conventions.inputs_and_labels(batch)
+    labels = labels.long()
+    inputs = inputs.long() if labels.ndim == 2 else inputs
+    if "targets" in conventions.argument_names(module.forward):
+        # Without targets, nanoGPT returns only the logits of the last position.
+        output = module(inputs, targets=labels)
+        if not isinstance(output, tuple) or len(output) != 2:
+            return output, None, labels
+        logits, loss = output
+        if getattr(logits, "shape", ())[:-1] != labels.shape:
+            logits = None
+        return loss, logits, labels
+    # The labels are not passed to a Hugging Face model, because it would shift them a second time.
+    logits = module(inputs)
+    if isinstance(logits, Mapping):
+        if logits.get("aux_loss") is not None:
+            message = "The module returns an auxiliary loss (aux_loss), which the default loss would ignore."
+            raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
+        logits = logits.get("logits", logits)
+    conventions.check_logits(logits, labels)
+    try:
+        return torch.nn.functional.cross_entropy(logits.flatten(0, -2), labels.flatten()), logits, labels
+    except IndexError as error:
+        classes = logits.shape[-1]
+        message = (
+            f"The model has {classes} classes, so the default loss needs labels from 0 to {classes - 1}."
+        )
+        raise Conflict("loss", f"{message} PyTorch reported: {error}") from error
+
+
+def default_metrics(module: Any, batch: Any) -> dict[str, Any]:
+    """Return the default loss, and the accuracy if the module returns logits."""
+    loss, logits, labels = default_output(module, batch)
+    if logits is None:
+        return {"loss": loss}
+    is_correct = (logits.argmax(-1) == labels)[labels != IGNORED_LABEL]
+    return {"loss": loss, "accuracy": WeightedMean(is_correct.float().mean(), len(is_correct))}
+
+
+def check_causal(module: Any, batch: PyTree) -> None:
+    """Reject a Hugging Face model that could read the token that it should predict."""
+    if not is_hugging_face(module) or (isinstance(batch, Mapping) and "labels" in batch):
+        return
+    inputs, labels = conventions.inputs_and_labels(batch)
+    is_shifted = labels.ndim == 2 and np.array_equal(inputs[:, 1:], labels[:, :-1])
+    if is_shifted and (not module.can_generate() or getattr(module.config, "is_encoder_decoder", False)):
+        message = f"The default loss for next-token targets needs a causal language model, which {type(module).__name__} is not."
+        raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")

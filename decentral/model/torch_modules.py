@@ -1,0 +1,169 @@
+"""Checking and copying the user's PyTorch module."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import torch
+
+from decentral.errors import Conflict, InvalidInput
+from decentral.model import conventions
+
+_PARALLEL_WRAPPERS = {"DataParallel", "DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule"}
+
+
+def check_module(module: Any) -> None:
+    """Check that a module is unwrapped and has ordinary dense, trainable parameters."""
+    if not isinstance(module, torch.nn.Module):
+        raise InvalidInput("module", type(module).__name__, "a torch.nn.Module")
+    _check_layers(module)
+    _check_tensors(module)
+
+
+def _check_layers(module: torch.nn.Module) -> None:
+    for layer in module.modules():
+        kind = type(layer)
+        if _PARALLEL_WRAPPERS & {base.__name__ for base in kind.__mro__}:
+            advice = "decentral simulates the parallelism itself. Pass the module before it is wrapped."
+            raise InvalidInput(
+                "module", kind.__name__, "a module without a wrapper for parallel training", advice
+            )
+        if isinstance(layer, torch.jit.ScriptModule):
+            raise InvalidInput(
+                "module",
+                kind.__name__,
+                "a torch.nn.Module that is not compiled to TorchScript",
+                "Pass the original module, without torch.jit.script or torch.jit.trace.",
+            )
+        if ".quantized" in kind.__module__ or getattr(layer, "is_quantized", False):
+            raise InvalidInput(
+                "module",
+                kind.__name__,
+                "a module that is not quantized",
+                "Pass the original floating-point module.",
+            )
+
+
+def _check_tensors(module: torch.nn.Module) -> None:
+    owners: dict[Any, str] = {}
+    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
+        is_parameter = isinstance(tensor, torch.nn.Parameter)
+        if torch.nn.parameter.is_lazy(tensor):
+            got = "lazy"
+            advice = "Call the module on one batch first."
+        elif tensor.is_meta:
+            got = "on the meta device"
+            advice = "Load or initialize the weights first."
+        elif type(tensor.data) is not torch.Tensor or tensor.is_quantized or tensor.layout != torch.strided:
+            got = "sharded, quantized or sparse"
+            advice = "Use ordinary dense tensors."
+        elif tensor.dtype == torch.float16:
+            got = "float16"
+            advice = "Loss scaling is not implemented. Call module.float() or module.bfloat16()."
+        elif tensor.requires_grad and tensor.dtype not in (torch.bfloat16, torch.float32, torch.float64):
+            got = str(tensor.dtype)
+            advice = "Parameters must be bfloat16, float32 or float64."
+        elif is_parameter and tensor.numel() and owners.setdefault(tensor.data_ptr(), name) != name:
+            got = f"a second Parameter on the memory of {owners[tensor.data_ptr()]}"
+            advice = "To tie weights, assign the Parameter itself, as in head.weight = embedding.weight."
+        else:
+            continue
+        raise Conflict("module", f"The tensor {name} is {got}, which is not supported. {advice}".rstrip())
+    if not any(parameter.requires_grad for parameter in module.parameters()):
+        raise Conflict(
+            "module", "The module has no trainable parameters. Set requires_grad=True for at least one."
+        )
+
+
+def private_copy(module: Any) -> Any:
+    """Return a deep copy in training mode, without ``torch.compile`` or a key-value cache."""
+    # Tensors that belong to an autograd graph, such as the weight under weight_norm, cannot be deep-copied.
+    memo = {
+        id(value): value.detach().clone()
+        for layer in module.modules()
+        for value in (*vars(layer).values(), *layer.buffers(recurse=False))
+        if isinstance(value, torch.Tensor) and not value.is_leaf
+    }
+    try:
+        with torch.inference_mode(False):
+            copied = _uncompiled(copy.deepcopy(module, memo))
+    except (TypeError, RuntimeError) as error:
+        allowed = "a module that copy.deepcopy can copy"
+        raise InvalidInput(
+            "module", type(module).__name__, allowed, f"Copying this module failed with: {error}"
+        ) from error
+    if not copied.training:
+        copied.train()
+    for layer in copied.modules():
+        # from_pretrained returns evaluation mode, which is not the user's choice. Other layers keep their mode.
+        if is_hugging_face(layer) and not layer.training and any(p.requires_grad for p in layer.parameters()):
+            layer.train()
+        if is_hugging_face(layer) and getattr(layer.config, "use_cache", False):
+            layer.config.use_cache = False
+    return copied
+
+
+def _uncompiled(module: Any) -> Any:
+    module = module._modules.get("_orig_mod", module)
+    for name, child in module._modules.items():
+        if child is not None:
+            module._modules[name] = _uncompiled(child)
+    return module
+
+
+def is_hugging_face(module: Any) -> bool:
+    """Return whether a module is a model of the package ``transformers``."""
+    return any(base.__name__ == "PreTrainedModel" for base in type(module).__mro__)
+
+
+def backbone_of(module: Any) -> Any:
+    """Return the part of a stock Hugging Face model that precedes its head and receives no labels, or None."""
+    for layer in filter(is_hugging_face, module.modules()):
+        is_stock = type(layer).__module__.startswith("transformers.models.")
+        if (
+            is_stock
+            and layer.base_model is layer
+            and "labels" not in conventions.argument_names(layer.forward)
+        ):
+            return layer
+    return None
+
+
+def counters_of(module: Any) -> dict[str, int]:
+    """Return the Python integers among the attributes of all layers, by dotted name."""
+    return {
+        f"{prefix}.{name}".lstrip("."): value
+        for prefix, layer in module.named_modules()
+        for name, value in vars(layer).items()
+        if type(value) is int
+    }
+
+
+def check_graph(loss: torch.Tensor, parameters: list) -> None:
+    """Raise ``InvalidInput`` if a PyTorch loss has no gradient, or depends on a parameter that is not in ``parameters``.
+
+    The second case occurs if the loss function uses the user's original module instead of the copy that it receives. The backward
+    pass would then write gradients into the original.
+    """
+    allowed = set(map(id, parameters))
+    seen = set()
+    pending = [loss.grad_fn]
+    is_valid = loss.requires_grad
+    while pending and is_valid:
+        node = pending.pop()
+        if node is not None and node not in seen:
+            seen.add(node)
+            leaf = getattr(node, "variable", None)
+            is_valid = not isinstance(leaf, torch.nn.Parameter) or id(leaf) in allowed
+            pending.extend(following for following, _ in node.next_functions)
+    if not is_valid:
+        if loss.requires_grad:
+            got = "depends on parameters that do not belong to the module passed to the loss function"
+        else:
+            got = "has no gradient"
+        advice = (
+            "Compute the loss with the module that is passed to the loss function, not with a global variable. "
+            "Call other models under torch.no_grad()."
+        )
+        raise Conflict("loss", f"The loss {got}. {advice}")
