@@ -190,7 +190,10 @@ def _token_file(source: str | os.PathLike, dtype: np.dtype | None) -> _TokenFile
     if not size:
         raise InvalidInput("source", path, _ALLOWED, "This file is empty.")
     if head.startswith(_ARCHIVES):
-        advice = "This file is an archive or is compressed. Load its tokens into a NumPy array, and save them with array.tofile(path)."
+        advice = (
+            "This file is an archive or is compressed. Load its tokens into a NumPy array, "
+            "and save them with array.tofile(path)."
+        )
         raise InvalidInput("source", path, _ALLOWED, advice)
     magic = int.from_bytes(head[:4], "little")
     if head.startswith(b"\x93NUMPY"):

@@ -117,11 +117,6 @@ def observed_loss(compute: Callable[[], Any]) -> torch.Tensor | WeightedMean:
     return loss if seen.denominator is None else weighted(loss, seen.denominator)
 
 
-def weighted_loss(compute: Callable[[], Any], batch: PyTree) -> WeightedMean:
-    """Call a loss function, and return its tensor and its weight, which defaults to the number of samples."""
-    return with_weight(observed_loss(compute), batch)
-
-
 def with_weight(loss: torch.Tensor | WeightedMean, batch: PyTree) -> WeightedMean:
     """Return a loss with a valid Python float as its weight, which defaults to the number of samples."""
     loss = weighted(loss, sample_count(batch))
