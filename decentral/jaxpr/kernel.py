@@ -43,6 +43,7 @@ class Call(NamedTuple):
     inputs: tuple[int, ...]
     donated: int
     function: Any
+    has_effects: bool
     executables: dict[Any, Any]
     temporary_bytes: dict[Any, int]
 
@@ -151,7 +152,8 @@ class Kernel:
             part = rewired(jaxpr, [jaxpr.invars[k] for k in inputs], equations, results)
             return jaxpr_as_fun(ClosedJaxpr(part, self._closed.consts))(*values)
 
-        return Call(outputs, inputs, len(donated), compute, {}, {})
+        has_effects = effects and any(equation.effects for equation in self._closed.jaxpr.eqns)
+        return Call(outputs, inputs, len(donated), compute, has_effects, {}, {})
 
     def executable(self, call: Call, device: Any) -> Any:
         """Compile ``call``, which computes some outputs of the traced function, for one device. The result is cached."""

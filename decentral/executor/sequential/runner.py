@@ -267,7 +267,7 @@ class Runner:
         Buffers are reference-counted arrays. If an output reuses the memory of an input, that input's buffer is released here.
         The caller must release the output buffers later.
         """
-        if not call.outputs:
+        if not call.outputs and not call.has_effects:
             return []
         store = self.store
         arguments = [inputs[k] for k in call.inputs]
@@ -285,7 +285,10 @@ class Runner:
             results = [None] * len(sizes)
         else:
             results = routine.kernel.executable(call, store.devices[device])(*values)
-            self.launched(device, results[sizes.index(min(sizes))])
+            if results:
+                self.launched(device, results[sizes.index(min(sizes))])
+            else:
+                jax.effects_barrier()  # There is no result to wait for later.
         store.release(donated)
         return store.new(results, [routine.kernel.output_shapes[k] for k in call.outputs], device)
 
