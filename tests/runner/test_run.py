@@ -550,17 +550,22 @@ def test_ctrl_c_that_python_drops(tmp_path, monkeypatch):
 @pytest.mark.parametrize("writes_that_fit", [0, 1, 3], ids="{}_writes_fit".format)
 def test_a_full_disk(writes_that_fit, whole, tmp_path, monkeypatch):
     """The disk is full after some writes. Earlier checkpoints are kept, and the run can be resumed."""
-    folder, real, writes = tmp_path / "run", np.savez, []
+    folder = tmp_path / "run"
+    real_replacing = folders.replacing
+    writes = []
 
-    def savez(file, **arrays):
-        writes.append(file.name)
-        if len(writes) > writes_that_fit:
-            file.write(b"half of it")
-            raise OSError(errno.ENOSPC, "No space left on device")
-        real(file, **arrays)
+    @contextlib.contextmanager
+    def replacing(path):
+        with real_replacing(path) as file:
+            if path.suffix == ".npz":
+                writes.append(path)
+                if len(writes) > writes_that_fit:
+                    file.write(b"half of it")
+                    raise OSError(errno.ENOSPC, "No space left on device")
+            yield file
 
     with monkeypatch.context() as patch:
-        patch.setattr(folders.np, "savez", savez)
+        patch.setattr(folders, "replacing", replacing)
         with raises_with(RunFailed, "No space left on device", "decentral resume"):
             run(tables(record={"count": RECORDS - 1, "trace": False}), out=folder, checkpoint_every_s=0)
     assert manifest_of(folder)["status"] == "failed"
