@@ -141,7 +141,8 @@ class _Planner:
         self._trace = trace
         self._slots = slots
         self._devices = devices
-        self._local_devices = [devices[index] for index in Store(devices).local_devices]
+        local_indices = Store(devices, is_dry=True).local_devices
+        self._local_devices = [devices[index] for index in local_indices]
         self._events = min(len(trace), max(DRY_RUN_EVENTS, 12 * trace.total_workers))
         self._limit_bytes = free_device_bytes(self._local_devices, layout.devices)
         self._gradient_bytes = layout.program.problem.working_bytes(self._local_devices[0])
