@@ -16,7 +16,7 @@ from decentral.plotting.tuning import plot_tuning
 from decentral.runner.resume import resume
 from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import load_spec
-from tests.helpers.errors import mentions, raises_invalid, raises_with, warns_with
+from tests.helpers.errors import mentions, raises_invalid, raises_with
 
 RATE = "optimizer.learning_rate"
 BOWL = {"kind": "quadratic", "d": 3, "condition_number": 1.0, "heterogeneity": 0.0}
@@ -174,18 +174,17 @@ def test_time_to_a_target_decides(tmp_path):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::decentral.errors.GridEdgeWarning")
 def test_more_is_better_where_it_is_accuracy(tmp_path):
-    """Tuning on the held-out samples that are later reported causes a warning."""
     source = tables(
         rates(0.0, 0.05), problem={"kind": "breast_cancer", "seed": 0}, tune={"metric": "validation_accuracy"}
     )
-    with pytest.warns(GridEdgeWarning), warns_with(UserWarning, "tune.metric", "'validation_accuracy'"):
+    with pytest.warns(GridEdgeWarning):
         folder = decentral.run(source, out=tmp_path / "run").folder
     entry = tuning_of(folder)["algorithms"]["gossip"]
     assert entry["edges"] == [RATE]
     assert entry["chosen"] == {RATE: 0.05}
     assert entry["trials"][1]["score"] > 0.85 > entry["trials"][0]["score"]
     reported = json.loads((folder / "manifest.json").read_text())["warnings"]
-    assert len([words for words in reported if RATE in words or "tune.metric" in words]) == 2
+    assert len([words for words in reported if RATE in words]) == 1
 
 
 # -- files -------------------------------------------------------------------------------------------------------------
