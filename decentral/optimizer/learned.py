@@ -27,14 +27,16 @@ MOMENTUM = (0.9, 0.99, 0.999)
 RMS = (0.999,)
 ADAFACTOR = (0.9, 0.99, 0.999)
 N_FEATURES = 28
-ELEMENTWISE = np.array([*range(13), 25, 26, 27])
+
+# The indices are int32, because JAX reuses its conversion of an int64 array after jax_enable_x64 has changed.
+ELEMENTWISE = np.array([*range(13), 25, 26, 27], np.int32)
 """The indices of the input features that have a separate value for every parameter of a tensor.
 
 They are the gradient, the parameter, the momenta (3), the second moment, the momenta divided by the root of the second moment
 (3), the inverse of that root, the preconditioned gradients (3) and the preconditioned momenta (3).
 """
-BY_ROW = np.array([13, 14, 15, 19, 20, 21])
-BY_COLUMN = np.array([16, 17, 18, 22, 23, 24])
+BY_ROW = np.array([13, 14, 15, 19, 20, 21], np.int32)
+BY_COLUMN = np.array([16, 17, 18, 22, 23, 24], np.int32)
 """The indices of the input features that a row or a column shares, which are Adafactor's factors and their inverse roots.
 
 For a vector, the row features and the column features are equal.
