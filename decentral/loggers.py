@@ -37,7 +37,7 @@ __all__ = ["CSVLogger", "Logger", "TensorBoardLogger", "WandbLogger", "from_name
 
 _PACKAGES = {"tensorboard": "tensorboardX", "wandb": "wandb"}
 """The package that a logger needs, by the logger's name, which is also the name of its extra."""
-_KEY_COLUMNS = ("run", "algorithm", "seed", "record")
+_KEY_COLUMNS: tuple[str, ...] = ("run", "algorithm", "seed", "record")
 
 
 class Logger(abc.ABC):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import math
 from typing import Any
 
@@ -35,6 +36,14 @@ COMPRESSORS: dict[str, type[Compressor]] = {
 def as_compressor(value: Any) -> Compressor | None:
     """Build a compressor from its name or a table. None means no compression."""
     return None if value is None else made("compressor", value, COMPRESSORS, Compressor)
+
+
+def compressor_table(compressor: Compressor) -> dict[str, Any]:
+    """Return the table from which :func:`as_compressor` builds a compressor."""
+    kind = next(kind for kind, cls in COMPRESSORS.items() if type(compressor) is cls)
+    fields = dataclasses.fields(compressor)  # type: ignore[arg-type]
+    settings = {field.name: getattr(compressor, field.name) for field in fields if field.init}
+    return {"kind": kind, **{name: value for name, value in settings.items() if value is not None}}
 
 
 def with_layouts(algorithm: Any, problem: Any) -> Any:

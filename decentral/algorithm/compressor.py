@@ -14,7 +14,6 @@ import jax
 import numpy as np
 
 from decentral.algorithm.base import pytree, static
-from decentral.algorithm.compression import COMPRESSORS
 from decentral.errors import (
     InvalidInput,
     check_number,
@@ -93,12 +92,6 @@ class Compressor:
             for leaf, layout, rank in zip(leaves, layouts, ranks, strict=True)
         ]
         return jax.tree.unflatten(structure, sent)
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the compressor's name (under ``"kind"``) and its settings as a dict, as written in an experiment file."""
-        kind = next(kind for kind, cls in COMPRESSORS.items() if type(self) is cls)
-        fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self) if field.init}  # type: ignore[arg-type]
-        return {"kind": kind, **{name: value for name, value in fields.items() if value is not None}}
 
 
 @pytree

@@ -233,7 +233,7 @@ class DecoupledDiLoCo(PseudoGradients):
         tensors = layout.replace(optax.tree.zeros_like(server.x), index, change)
         direction = layout.split(jax.tree.map(_unit, tensors))[index] if self.merge == "radial" else change
         lengths = jax.tree.map(lambda leaf: steps * _length(leaf), tensors)
-        terms = FragmentSums(steps * direction, lengths, steps, 1)
+        terms = FragmentSums(steps * direction, lengths, steps, jnp.asarray(1))
         buffer = jax.tree.map(lambda total, term: total.at[index].add(term), server.buffer, terms)
         return server._replace(buffer=buffer, is_due=jnp.asarray(True))
 

@@ -32,6 +32,7 @@ def _quantities(trace: Trace) -> dict[str, np.ndarray]:
 def _quantities_of_seed(trace: Trace) -> dict[str, np.ndarray]:
     """Return arrays with one value per worker, per gradient or per message."""
     intervals = activity(trace)
+    shares: dict[str, np.ndarray]
     if trace.duration_s is None or not trace.horizon_s:
         shares = dict.fromkeys(("utilization", "communication", "idle"), np.zeros(0))
     else:

@@ -252,8 +252,9 @@ def _print_costs(name: str, result: Result) -> None:
             f"{name}: batch {cost['batch']:g} per worker ({cost['layout']}), {cost['device_hours']:.3g} device hours{energy}"
         )
     if result.optical_units:
+        units = result.optical_units[0]
         which_seed = " (first seed)" if len(result.optical_units) > 1 else ""
-        for unit in result.optical_units[0]:
+        for unit in units:
             print(f"{name}: {unit.description}{which_seed}")
 
 

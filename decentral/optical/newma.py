@@ -127,7 +127,7 @@ class DetectorState(NamedTuple):
 
     memory: jax.Array
     moments: jax.Array
-    count: jax.Array
+    count: jax.Array  # pyright: ignore[reportIncompatibleMethodOverride]
 
 
 @dataclass(frozen=True)

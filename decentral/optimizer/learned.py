@@ -167,7 +167,8 @@ def learned(
 
 def _decays(offsets: jax.Array, bases: tuple[float, ...]) -> jax.Array:
     """Return the decay rates ``bases``, adjusted by the learned ``offsets``."""
-    return 1 - (1 - np.asarray(bases)).astype(offsets.dtype) * jnp.exp(10 * offsets)
+    forgetting = (1 - np.asarray(bases)).astype(offsets.dtype)
+    return 1 - jnp.multiply(forgetting, jnp.exp(10 * offsets))
 
 
 def factored_axes(shape: tuple[int, ...]) -> tuple[int, int] | None:

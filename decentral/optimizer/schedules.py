@@ -181,7 +181,7 @@ def _milestones(key: str, value: Any, warmup_steps: Any) -> tuple[int, ...]:
     are_positive = is_list and all(type(count) is int and count > 0 for count in value)
     if not are_positive or any(earlier >= later for earlier, later in itertools.pairwise(value)):
         raise InvalidInput(key, value, "a strictly increasing list of positive integers")
-    if value and isinstance(warmup_steps, int) and value[0] < warmup_steps:
+    if value and isinstance(warmup_steps, int) and int(value[0]) < warmup_steps:
         raise InvalidInput(
             key,
             value,

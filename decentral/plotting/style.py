@@ -41,7 +41,13 @@ _PALETTE = (BLUE, RED, PURPLE, "#009e60", YELLOW, "#4d4d4d", "#6be0dc", "#f781bf
 
 Matplotlib's palette ``petroff10`` has too little contrast for thin lines.
 """
-_LINES = ("-", (0, (4, 1.5)), (0, (1, 1.2)), (0, (5, 1.2, 1, 1.2)), (0, (5, 1.2, 1, 1.2, 1, 1.2)))
+_LINES: tuple[str | tuple, ...] = (
+    "-",
+    (0, (4, 1.5)),
+    (0, (1, 1.2)),
+    (0, (5, 1.2, 1, 1.2)),
+    (0, (5, 1.2, 1, 1.2, 1, 1.2)),
+)
 """The line styles of algorithms, which are solid, dashed, dotted, dash-dotted and dash-dot-dotted."""
 _PREFERRED = {
     name: (color, line)

@@ -124,8 +124,7 @@ def drifting(
         InvalidInput: ``inner`` has no separate samples per worker or already drifts, ``worker`` is out of range, or the change
             does not apply to these samples.
     """
-    inner = made("problem.inner", inner, PROBLEMS, Problem)
-    inner = _check_can_drift(inner)
+    inner = _check_can_drift(made("problem.inner", inner, PROBLEMS, Problem))
     if check_integer("problem.worker", worker, 0) >= inner.n_workers:
         raise InvalidInput("problem.worker", worker, f"a worker index from 0 to {inner.n_workers - 1}")
     check_integer("problem.after", after, 0)

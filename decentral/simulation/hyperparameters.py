@@ -11,7 +11,7 @@ import numpy as np
 
 from decentral.algorithm import ALGORITHMS, Algorithm, Compressor, Optimizer
 from decentral.algorithm.base import name_in_messages
-from decentral.algorithm.compression import with_layouts
+from decentral.algorithm.compression import compressor_table, with_layouts
 from decentral.errors import InvalidInput
 from decentral.optical.feedback import Feedback, as_feedback, check_feedback
 from decentral.optical.maps import Direction, Features
@@ -64,7 +64,9 @@ def _plain(value: Any) -> Any:
         value = {"kind": _kind(value), **dataclasses.asdict(value)}
     elif isinstance(value, Features | Direction):
         value = dataclasses.asdict(value)
-    elif isinstance(value, Optimizer | Compressor | Feedback):
+    elif isinstance(value, Compressor):
+        value = compressor_table(value)
+    elif isinstance(value, Optimizer | Feedback):
         value = value.as_dict()
     if isinstance(value, dict):
         return {name: item for name, item in value.items() if item is not None}

@@ -550,7 +550,7 @@ def _rows(trace: Trace) -> Iterator[Sequence]:
         slots = [(bank, index) for bank, index in elements if bank not in ("worker", "server")]
         identifier = ""
         if slots:
-            _, first_id = slots[0]
+            first_id: int = slots[0][1]
             if op.opens_slots:
                 ids.update(dict.fromkeys(slots, first_id))
             identifier = ids.get(slots[0], first_id)

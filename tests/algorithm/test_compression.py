@@ -7,7 +7,7 @@ import pytest
 
 from decentral import Record, StopAtGradients, Trace, replay, simulate
 from decentral.algorithm import CHOCO, COMPRESSORS, A2CiD2, Gossip
-from decentral.algorithm.compression import as_compressor, compress, contraction, decompress
+from decentral.algorithm.compression import as_compressor, compress, compressor_table, contraction, decompress
 from decentral.errors import DivergenceWarning
 from decentral.executor.memory import size_of
 from decentral.optical import NotCalibrated
@@ -335,10 +335,10 @@ def test_a_compressor_is_its_table():
     for kind, cls in COMPRESSORS.items():
         compressor = as_compressor(kind)
         assert type(compressor) is cls
-        assert as_compressor(compressor.as_dict()) == as_compressor(compressor) == compressor
+        assert as_compressor(compressor_table(compressor)) == as_compressor(compressor) == compressor
     assert as_compressor(None) is None
     table = {"kind": "top_k", "fraction": 0.5, "packed": False}
-    assert as_compressor(table).as_dict() == table
+    assert compressor_table(as_compressor(table)) == table
 
 
 @pytest.mark.slow

@@ -12,11 +12,11 @@ import math
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from decentral.algorithm import Algorithm
+from decentral.algorithm import Annealed
 from decentral.apps.planner.candidates import Candidate, estimate
 from decentral.apps.planner.question import NOISE, SMALL, Question
 from decentral.executor.batched.schedule import BatchPlan
@@ -134,7 +134,7 @@ class _Run(Simulation):
 
 def _simulate_events(
     tables: dict[str, Any], seeds: range, question: Question | None
-) -> tuple[Trace, Problem, Algorithm, Environment]:
+) -> tuple[Trace, Problem, Annealed, Environment]:
     """Simulate a spec's events without training, and return the inputs of their replay."""
     # The protocol already sets the local steps. As a setting of the algorithm, each value would trigger a new compilation.
     # An algorithm with a delay must know them, because it stores each message at a fixed step of the round.
@@ -163,7 +163,7 @@ def _simulate_events(
             constants=spec.constants_of(name),
         )
         (setup,) = with_events([setup])
-    return setup.trace, problem, setup.algorithms[0], setup.environments[0]
+    return setup.trace, problem, cast("Annealed", setup.algorithms[0]), setup.environments[0]
 
 
 def _simulate(

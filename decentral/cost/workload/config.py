@@ -64,7 +64,7 @@ def expand_model(description: object, notes: list[str] | None = None) -> dict[st
         description = {"name": description}
     if not isinstance(description, Mapping):
         raise InvalidInput("model", description, "a table of dimensions or the name of a model")
-    table = dict(description)
+    table: dict[str, Any] = dict(description)
     if table.keys() & {"model_type", "architectures", "num_hidden_layers"}:
         name = "config.json"
         dimensions, source, omitted = translate_config(table)
