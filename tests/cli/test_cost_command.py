@@ -108,13 +108,13 @@ def test_the_spec_of_a_run_prices_its_own_problem():
 
 @pytest.mark.slow
 def test_the_answers_to_questions_are_current(answer):
-    """Each command in docs/questions.md gives the step time and the rate that the page states."""
-    page = (ROOT / "docs" / "questions.md").read_text()
-    commands = re.findall(r"A step takes ([\d.]+) s\.\n\n```sh\ndecentral cost (.+?)```", page, re.DOTALL)
+    """The command of each reported run gives the step time and the rate that the page states."""
+    page = (ROOT / "docs" / "cost_model.md").read_text()
+    commands = re.findall(r"A step takes ([\d.]+) s\.\ndecentral cost (.+)", page)
     stated = re.findall(r"^\| \[\d+\].*? \| (.*?) \|", page, re.MULTILINE)
     assert len(commands) == len(stated) == 10
     for (seconds, command), cell in zip(commands, stated, strict=True):
-        method = answer(command.replace("\\\n", " "))["algorithms"]["all_reduce"]
+        method = answer(command)["algorithms"]["all_reduce"]
         assert method["step_s"] == pytest.approx(float(seconds), rel=0.005), command
         rates = {
             "TFLOP/s": method["mfu_by_convention"]["6N+full"] * device("H100-SXM5").peak_flops("bf16") / 1e12,

@@ -22,7 +22,7 @@ from decentral.simulation.shapes import bytes_per_parameter
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid
 
-PAGE = Path(__file__).parents[2] / "docs" / "recipes.md"
+PAGE = Path(__file__).parents[2] / "docs" / "optimizers.md"
 RNG = np.random.default_rng(0)
 START = {"weight": jnp.asarray(RNG.normal(size=(3, 2))), "bias": jnp.asarray(RNG.normal(size=2))}
 DATA = {"x": RNG.normal(size=(4, 6, 3)), "y": RNG.normal(size=(4, 6, 2))}

@@ -33,6 +33,7 @@ from tests.helpers.paths import ROOT
 QUICK = {"README.md", "docs/cost_model.md"}
 """The pages whose code runs in seconds. The slow tests run the others."""
 NOT_RUN = {
+    "docs/cost_model.md": 1,
     "docs/experiments.md": 1,
     "docs/extend.md": 2,
     "docs/getting_started.md": 1,

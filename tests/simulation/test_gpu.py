@@ -108,13 +108,13 @@ def test_the_script_measures_and_writes_its_page(tmp_path):
     for line in kept["cpu"]["lines"]:
         assert line["events_per_s"] > 0
         assert line["events_per_row"] > 1
-    text = (tmp_path / "gpu_speed.md").read_text()
-    assert "No GPU has been measured" in text
+    text = (tmp_path / "gpu.md").read_text()
+    assert "## One GPU" in text
     assert done.stdout.count("| logistic | 8 |") == 1
-    # A table from another platform is kept, and the page then no longer states that no GPU has been measured.
+    # A table from another platform is kept.
     kept["cuda"] = {"about": kept["cpu"]["about"] | {"device": "H100"}, "lines": kept["cpu"]["lines"]}
     (tmp_path / "gpu.json").write_text(json.dumps(kept))
     subprocess.run([*command, "--only", "gossip"], env=environment, check=True, capture_output=True)
-    text = (tmp_path / "gpu_speed.md").read_text()
+    text = (tmp_path / "gpu.md").read_text()
     assert "## CUDA: H100" in text
-    assert "No GPU has been measured" not in text
+    assert text.count("### CPU:") == 1
