@@ -60,7 +60,7 @@ notebooks: $(VENV)/.installed-notebooks ## open the notebooks in Jupyter
 docs: $(VENV)/.installed-docs ## build the documentation into build/docs; a warning is an error
 	$(BIN)/sphinx-build --fail-on-warning --keep-going --nitpicky docs build/docs
 
-figures: $(VENV)/.installed-data ## run the papers' experiments that are missing, draw their figures, check their claims
+figures: $(VENV)/.installed-data $(VENV)/.installed-networks ## run the papers' experiments that are missing, draw their figures, check their claims
 	$(BIN)/decentral figures $(FIGURES_ARGS)
 
 test: $(VENV)/.installed-test ## run the test suite without the slow tests
@@ -75,14 +75,14 @@ bench: $(VENV)/.installed-test-slow ## compare the simulator's speed with hand-w
 validate-cost: $(VENV)/.installed-test ## compare the cost model with published measurements (or ROWS=file.json) and write docs/validation.md
 	$(BIN)/python validation/validate_cost.py $(ROWS)
 
-lint: $(VENV)/.installed-dev ## check formatting, lint rules, spelling, types and imports without changing any file
+lint: $(VENV)/.installed-lint ## check formatting, lint rules, spelling, types and imports without changing any file
 	$(BIN)/ruff format --check $(CHECKED)
 	$(BIN)/ruff check $(CHECKED)
 	$(BIN)/codespell $(CHECKED) docs experiments topologies *.md
 	$(BIN)/basedpyright --pythonpath $(BIN)/python
 	$(BIN)/lint-imports
 
-format: $(VENV)/.installed-dev ## format the code and apply safe fixes
+format: $(VENV)/.installed-lint ## format the code and apply safe fixes
 	$(BIN)/ruff format $(CHECKED)
 	$(BIN)/ruff check --fix $(CHECKED)
 
