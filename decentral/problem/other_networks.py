@@ -114,13 +114,15 @@ def coordinates(
         positions in dB, for a peak brightness of 1.
     """
     dataset = picture(side=side)
-    inputs = 2 + 4 * check_integer("problem.frequencies", frequencies, 0)
+    n_frequencies = check_integer("problem.frequencies", frequencies, 0)
+    inputs = 2 + 4 * n_frequencies  # Two coordinates, and their sines and cosines at each frequency.
     network = CoordinateNetwork(inputs, hidden, 1, Linear(initialization), frequencies=frequencies)
     options = TrainingOptions(n, partition, alpha, weights, batch_size, sampling, initial, seed, dtype)
     return network_problem("coordinates", network, dataset, options, derived=_psnr)
 
 
 def _psnr(means: dict[str, jax.Array]) -> dict[str, jax.Array]:
+    """Return the peak signal-to-noise ratio in dB, given the mean squared error."""
     return {"psnr": -10 * jnp.log10(means["loss"])}
 
 
@@ -167,7 +169,8 @@ def recommender(
         validation_fraction=validation_fraction,
         seed=seed,
     )
-    inputs = 2 * check_integer("problem.embedding", embedding)
+    embedding = check_integer("problem.embedding", embedding)
+    inputs = 2 * embedding  # The embeddings of a user and an item are concatenated.
     network = Recommender(inputs, hidden, dataset.classes, Linear(initialization), users=users, items=items)
     options = TrainingOptions(n, partition, alpha, weights, batch_size, sampling, initial, seed, dtype)
     return network_problem("recommender", network, dataset, options)

@@ -14,13 +14,13 @@ import numpy as np
 import scipy  # loads its parts when they are first used
 
 from decentral.cluster import Cluster
-from decentral.cluster.bounds import batch_times, link_seconds
 from decentral.cluster.transport import Link, LinkTable
 from decentral.errors import Conflict, Needs, check_flag, check_integer
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.synchronous.collectives import GLOBAL_MODEL_NEEDS
+from decentral.protocol.tree_root import fastest_roots, link_seconds
 from decentral.topology import DirectedTopology, Topology
 from decentral.trace.ops import HOP, STEP, WORK, Op
 
@@ -283,8 +283,7 @@ class SpanningTree(NodeProtocol):
             gradient norm. None takes the number of workers.
         everyone: Whether every step waits for all workers and weights them equally (Amelie SGD). Otherwise it uses the first
             gradients to arrive (Fragile SGD).
-        root: The rank of the root. None takes the worker that can collect a batch soonest
-            (:func:`decentral.cluster.bounds.batch_times`).
+        root: The rank of the root. None takes the worker that can collect a batch soonest.
 
     References:
         Tyurin, Richtárik: On the optimal time complexities in decentralized stochastic asynchronous optimization, NeurIPS 2024,
@@ -349,7 +348,8 @@ class SpanningTree(NodeProtocol):
         round_trip_s = link_s + link_s.T
         root = self.root
         if root is None:
-            root = batch_times([self.batch or n], cluster.gradient_s(n, seed), round_trip_s).root[0]
+            roots, _ = fastest_roots([self.batch or n], cluster.gradient_s(n, seed), round_trip_s)
+            root = roots[0]
         _, parent = scipy.sparse.csgraph.dijkstra(round_trip_s, indices=root, return_predecessors=True)
         parent[root] = root
         return parent

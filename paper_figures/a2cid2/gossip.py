@@ -5,13 +5,13 @@ from functools import cache
 import numpy as np
 
 from decentral import A2CiD2, Environment, Gossip
-from decentral.algorithm.moments import second_moment_decay
 from decentral.analysis.statistics import decay_rate
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import BLUE, GRAY, RED, styles
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, seeds, ticks
+from paper_figures._lib.moments import second_moment_decay
 from paper_figures._lib.runs import Experiment
 
 RING = Experiment("a2cid2/gossip")

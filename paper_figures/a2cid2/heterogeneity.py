@@ -5,13 +5,13 @@ from functools import cache
 import numpy as np
 
 from decentral import A2CiD2, Environment, Gossip
-from decentral.algorithm.moments import stationary_consensus
 from decentral.analysis.statistics import paired
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import styles
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import ticks
+from paper_figures._lib.moments import stationary_consensus
 from paper_figures._lib.runs import Experiment
 
 SIZES = (16, 64)

@@ -8,14 +8,14 @@ import numpy as np
 from scipy.optimize import minimize
 
 from decentral import A2CiD2, Environment, Poisson, Record
-from decentral.algorithm.moments import second_moment_decay
-from decentral.apps.gradient_tuning import tune_by_gradient
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, INK, RED
 from decentral.problem import quadratic
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.gradient_tuning import tune_by_gradient
 from paper_figures._lib.helpers import GUIDE, ticks
+from paper_figures._lib.moments import second_moment_decay
 
 EXPERIMENTS = ()
 RINGS = {  # Workers -> color, gain of the optimal decay rate (measured in a prototype), and seconds for a decay by e^-7.

@@ -6,12 +6,12 @@ import numpy as np
 from scipy.optimize import brentq
 
 from decentral import DADAO, Environment
-from decentral.algorithm.moments import second_moment_decay
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, INK, PURPLE, RED, YELLOW
 from decentral.topology import named
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import curves, relative, series
+from paper_figures._lib.moments import second_moment_decay
 from paper_figures._lib.runs import Experiment
 
 SCALES = {"half": (0.5, RED, "-"), "theory": (1.0, PURPLE, "-"), "double": (2.0, BLUE, "--")}

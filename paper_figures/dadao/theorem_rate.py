@@ -5,12 +5,12 @@ from functools import cache
 import numpy as np
 
 from decentral import DADAO, Environment, Poisson
-from decentral.algorithm.moments import second_moment_decay
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, PURPLE, RED, YELLOW
 from decentral.topology import named
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import GUIDE, legend_above
+from paper_figures._lib.moments import second_moment_decay
 
 EXPERIMENTS = ()
 N, KAPPAS = 6, (2.0, 10.0, 100.0)

@@ -7,15 +7,16 @@ from typing import NamedTuple
 
 import jax
 import numpy as np
+import scipy.sparse
 from matplotlib.axes import Axes
 
 from decentral.cluster import Cluster, Faults
-from decentral.cluster.bounds import batch_times, link_seconds
 from decentral.errors import Conflict
 from decentral.plotting.style import INK
 from decentral.problem import Problem
 from decentral.problem.measure import gradient_noise, heterogeneity
 from decentral.protocol import Environment
+from decentral.protocol.tree_root import fastest_roots, link_seconds
 from decentral.results.result import RunFolder
 from decentral.runner.batch import precision
 from decentral.simulation.environment import environment_of
@@ -90,6 +91,34 @@ def check_setting(problem: Problem, environment: Environment) -> None:
     raise Conflict("lower bounds", why, got=problem.name)
 
 
+class BatchTimes(NamedTuple):
+    """Lower bounds on the time to compute each of ``BATCHES`` and collect it at one worker.
+
+    Attributes:
+        anyone_s: With IID data, where slow and distant workers need not contribute.
+        everyone_s: With non-IID data, where the workers compute until the mean of their own mean gradients has no more variance
+            than a plain mean over the batch.
+        synchronous_s: If all workers compute the same number of gradients.
+    """
+
+    anyone_s: np.ndarray
+    everyone_s: np.ndarray
+    synchronous_s: np.ndarray
+
+
+def batch_times(gradient_s: np.ndarray, link_s: scipy.sparse.csr_matrix) -> BatchTimes:
+    """Return lower bounds on the duration of one optimizer step."""
+    _, anyone_s = fastest_roots(BATCHES, gradient_s, link_s)
+    # The other bounds wait for the worker that is farthest from the best root. Tyurin and Richtárik (2024) use the diameter of
+    # the graph instead, which is at most twice as large.
+    path_s = scipy.sparse.csgraph.dijkstra(link_s.T.tocsr())  # (roots, workers)
+    last_arrival_s = np.maximum(path_s, gradient_s).max(axis=1).min()
+    gradients_per_worker = BATCHES / len(gradient_s)
+    everyone_s = np.maximum(last_arrival_s, gradients_per_worker * gradient_s.mean())
+    synchronous_s = np.maximum(last_arrival_s, gradients_per_worker * gradient_s.max())
+    return BatchTimes(anyone_s, everyone_s, synchronous_s)
+
+
 def bounds_of(problem: Problem, environment: Environment, seed: int) -> Bounds:
     """Return the bounds for one seed, from the mean compute times, the transfer times on the edges, and the noise at the optimum.
 
@@ -98,10 +127,11 @@ def bounds_of(problem: Problem, environment: Environment, seed: int) -> Bounds:
     """
     check_setting(problem, environment)
     assert problem.L is not None
-    n, cluster = problem.n_workers, environment.cluster or Cluster()
+    n = problem.n_workers
+    cluster = environment.cluster or Cluster()
     optimum = jax.tree.map(lambda leaf: np.asarray(leaf, problem.dtype), problem.optimum)
     link_s = link_seconds(environment.topology, cluster, environment.costs.model_bytes, seed)
-    times = batch_times(BATCHES, cluster.gradient_s(n, seed), link_s)
+    times = batch_times(cluster.gradient_s(n, seed), link_s)
     levels = max(gradient_noise(problem, optimum, jax.random.key(seed)), 1e-200) / BATCHES
     # Omitting one worker changes the gradient by zeta / n. Below that level, every worker must contribute.
     differ = levels < heterogeneity(problem, optimum) / n**2

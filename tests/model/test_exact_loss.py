@@ -5,9 +5,9 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.apps.gradient_tuning import tune_by_gradient
 from decentral.model.jax_adapter import JaxModel
 from decentral.problem import ModelProblem, drifting, from_sample_loss, heterogeneity
+from paper_figures._lib.gradient_tuning import tune_by_gradient
 
 START = np.ones(2, np.float32)
 

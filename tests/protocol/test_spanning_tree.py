@@ -20,9 +20,9 @@ from decentral import (
     simulate,
 )
 from decentral.analysis.activity import bytes_per_link, utilization
-from decentral.cluster.bounds import batch_times, link_seconds
 from decentral.cluster.compute import LogNormal
 from decentral.protocol import Requirements, StepCosts
+from decentral.protocol.tree_root import fastest_roots, link_seconds
 from decentral.topology import named, named_directed
 from decentral.trace.merging import joined
 from paper_figures.methods._lower_bounds import bounds_of
@@ -142,7 +142,8 @@ def test_the_equilibrium_time_is_that_of_the_best_set_of_workers():
         )
         for batch in batches
     ]
-    np.testing.assert_allclose(batch_times(batches, h, link_s).anyone_s, least_s)
+    _, equilibrium_s = fastest_roots(batches, h, link_s)
+    np.testing.assert_allclose(equilibrium_s, least_s)
 
 
 @pytest.mark.slow

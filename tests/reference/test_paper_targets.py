@@ -1,7 +1,7 @@
 """Quantitative targets of the papers. The figures' scripts state each claim with its source and check it; here they must hold.
 
 Exact ones come from matrices read off ``flow``, ``query_point``, ``update``, ``message`` and ``receive``
-(``decentral.algorithm.moments``), not from formulas typed again.
+(``paper_figures._lib.moments``), not from formulas typed again.
 """
 
 import jax
@@ -11,10 +11,10 @@ import pytest
 
 import decentral
 from decentral import DADAO, A2CiD2, Environment, Gossip, Poisson, Record, StopAtTime
-from decentral.algorithm.moments import second_moment_decay, stationary_consensus
 from decentral.problem import Quadratic, quadratic
 from decentral.topology import named
 from decentral.trace.merging import merge
+from paper_figures._lib.moments import second_moment_decay, stationary_consensus
 from paper_figures.a2cid2 import table_chi
 from paper_figures.dadao import table_communications, theorem_rate
 from tests.helpers.errors import raises_invalid

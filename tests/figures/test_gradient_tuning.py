@@ -21,11 +21,11 @@ from decentral import (
     StopAtGradients,
     pytree,
 )
-from decentral.apps.gradient_tuning import tune_by_gradient
 from decentral.cluster.compute import LogNormal
 from decentral.problem import from_sample_loss, quadratic
 from decentral.protocol import Requirements
 from decentral.topology import named
+from paper_figures._lib.gradient_tuning import tune_by_gradient
 from tests.helpers.errors import raises_invalid
 
 N = 6

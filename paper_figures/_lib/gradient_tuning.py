@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.tree_util import keystr, tree_leaves_with_path, tree_map_with_path
+from jax.tree_util import KeyPath, keystr, tree_leaves_with_path, tree_map_with_path
 
 from decentral import ranks
 from decentral.algorithm import Algorithm
@@ -19,18 +19,20 @@ from decentral.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput, RunFailed, check_integer, check_number, suggest
 from decentral.metrics import require_direction, require_recorded
 from decentral.problem import Problem
-from decentral.progress import bar
 from decentral.protocol import Protocol, Stop
 from decentral.results.record import Record
 from decentral.simulation.api import prepare
+from decentral.simulation.simulation import Simulation
 from decentral.simulation.unroll import Unroll
 from decentral.topology import Topology
 
-__all__ = ["GradientTuning", "tune_by_gradient"]
+Point = dict[str, jax.Array]
+"""The logarithm or logit of each tuned hyperparameter, by name."""
+ValueAndGradient = Callable[[Point], tuple[jax.Array, Point]]
 
-SHARES = ("momentum", "b1", "b2", "b3", "decay", "decay_rate")
+FRACTIONS = ("momentum", "b1", "b2", "b3", "decay", "decay_rate")
 """The optimizer arguments that range from 0 to 1. They are tuned in logit space, and all other hyperparameters in log space."""
-STENCIL = {np.dtype("float64"): 1e-3, np.dtype("float32"): 3e-2}
+DIFFERENCE_STEP = {np.dtype("float64"): 1e-3, np.dtype("float32"): 3e-2}
 """The step size, by dtype, of the fourth-order finite difference that is used to check the hypergradient."""
 
 
@@ -84,7 +86,6 @@ def tune_by_gradient(
     direction: str | None = None,
     steps: int = 100,
     step_size: float = 0.05,
-    progress: bool = False,
 ) -> GradientTuning:
     """Tune an algorithm's hyperparameters by gradient descent on a metric of a simulated run, such as the final loss.
 
@@ -116,7 +117,6 @@ def tune_by_gradient(
         direction: ``"below"`` to minimize the metric or ``"above"`` to maximize it. It is required only for a custom metric.
         steps: The number of tuning steps.
         step_size: Adam's initial step size in log or logit space. At 0.05, values change by about 5% per step.
-        progress: Whether to show a progress bar.
 
     Returns:
         The algorithm with the best values, and the history of the tuning.
@@ -128,7 +128,7 @@ def tune_by_gradient(
 
     Example:
         >>> from decentral import A2CiD2, problem, simulate, topology
-        >>> from decentral.apps.gradient_tuning import tune_by_gradient
+        >>> from paper_figures._lib.gradient_tuning import tune_by_gradient
         >>> quadratic = problem.quadratic(n=16, d=5)
         >>> ring = topology.named("ring", n=16)
         >>> names = "eta", "alpha_tilde"
@@ -140,9 +140,16 @@ def tune_by_gradient(
     check_integer("steps", steps, 1)
     check_number("step_size", step_size, 0, math.inf, above=True)
     simulation = prepare(
-        problem, topology, algorithm, protocol,
-        cluster=cluster, stop=stop, seeds=seeds, record=record or Record(count=1), executor="batched",
-    )  # fmt: skip
+        problem,
+        topology,
+        algorithm,
+        protocol,
+        cluster=cluster,
+        stop=stop,
+        seeds=seeds,
+        record=record or Record(count=1),
+        executor="batched",
+    )
     recorded = list(simulation.metric_names())
     if metric is None:
         metric = "validation_loss" if "validation_loss" in recorded and "loss" not in recorded else "loss"
@@ -151,134 +158,141 @@ def tune_by_gradient(
     unroll = Unroll(simulation)
     if isinstance(tune, str) or not tune or len(set(tune)) < len(tune):
         raise InvalidInput("tune", tune, 'a list of distinct names, e.g. ["optimizer.learning_rate"]')
-    knobs = {name: _knob(name, unroll) for name in tune}
+    variables = {name: _variable(name, unroll) for name in tune}
 
-    def objective(at: dict[str, jax.Array]) -> jax.Array:
-        changed = unroll.algorithm
-        for name, knob in knobs.items():
-            changed = _replaced(changed, name, knob.value(at[name]))
-        return sign * unroll.values(changed, unroll.start(changed), metric).mean()
+    @jax.jit
+    @jax.value_and_grad
+    def value_and_gradient(point: Point) -> jax.Array:
+        values = {name: variable.to_value(point[name]) for name, variable in variables.items()}
+        candidate = _with_values(unroll.algorithm, values)
+        return sign * unroll.values(candidate, unroll.start(candidate), metric).mean()
 
-    value_and_gradient = jax.jit(jax.value_and_grad(objective))
-    at = {name: jnp.asarray(knob.start, simulation.dtype) for name, knob in knobs.items()}
-    value, gradient = value_and_gradient(at)
-    _check_start(float(value), gradient, metric)
-    # Reuse the compiled gradient function for the values, because a second program would double the compilation time.
-    error = _difference(lambda x: value_and_gradient(x)[0], at, gradient, STENCIL[simulation.dtype])
+    start = {name: jnp.asarray(variable.start, simulation.dtype) for name, variable in variables.items()}
+    objective, gradient = value_and_gradient(start)
+    _check_start(float(objective), gradient, metric)
+    gradient_error = _gradient_error(value_and_gradient, start, gradient, DIFFERENCE_STEP[simulation.dtype])
 
-    schedule, adam = optax.cosine_decay_schedule(step_size, steps), optax.adam(1.0)
-    move, memory = jax.jit(adam.update), adam.init(at)
-    objectives, points = [float(value)], [at]
-    with bar(shown=progress, total=steps, desc="tuning by gradient", unit="step") as shown:
-        for step in range(steps):
-            update, memory = move(gradient, memory)
-            size = float(schedule(step))
-            at = jax.tree.map(lambda x, change, size=size: x + size * change, at, update)
-            value, gradient = value_and_gradient(at)
-            if not np.isfinite([value, *gradient.values()]).all():
-                break
-            objectives.append(float(value))
-            points.append(at)
-            shown.update()
-    best = int(np.argmin(objectives))
+    points = [start]
+    objectives = [float(objective)]
+    for point, objective in _adam_steps(value_and_gradient, start, gradient, steps, step_size):
+        points.append(point)
+        objectives.append(objective)
+
     history = {
-        name: np.array([knob.value(point[name]) for point in points], np.float64)
-        for name, knob in knobs.items()
+        name: np.array([variable.to_value(point[name]) for point in points], np.float64)
+        for name, variable in variables.items()
     }
-    values = {name: float(of[best]) for name, of in history.items()}
-    found = simulation.algorithms[0]
-    for name, number in values.items():
-        found = _replaced(found, name, number)
-    events = len(simulation.trace)
-    return GradientTuning(found, values, sign * np.array(objectives), history, best, error, events)
+    best = int(np.argmin(objectives))
+    best_values = {name: float(values[best]) for name, values in history.items()}
+    return GradientTuning(
+        algorithm=_with_values(simulation.algorithms[0], best_values),
+        values=best_values,
+        objective=sign * np.array(objectives),
+        history=history,
+        best=best,
+        gradient_error=gradient_error,
+        events=len(simulation.trace),
+    )
 
 
-class _Knob(NamedTuple):
-    """The unconstrained parametrization in which one hyperparameter is tuned: its logarithm or its logit.
+def _adam_steps(
+    value_and_gradient: ValueAndGradient, point: Point, gradient: Point, steps: int, step_size: float
+) -> Iterator[tuple[Point, float]]:
+    """Yield the point and its objective after each step, until a run diverges."""
+    schedule = optax.cosine_decay_schedule(step_size, steps)
+    adam = optax.adam(1.0)
+    adam_update = jax.jit(adam.update)
+    adam_state = adam.init(point)
+    for step in range(steps):
+        update, adam_state = adam_update(gradient, adam_state)
+        point = _moved(point, update, float(schedule(step)))
+        objective, gradient = value_and_gradient(point)
+        if not np.isfinite([objective, *gradient.values()]).all():
+            return
+        yield point, float(objective)
 
-    Attributes:
-        start: The logarithm or logit of the initial value.
-        value: The function (exp or sigmoid) that converts a logarithm or logit back into the hyperparameter's value.
-    """
+
+def _moved(point: Point, direction: Point, scale: float) -> Point:
+    return {name: point[name] + scale * direction[name] for name in point}
+
+
+class _Variable(NamedTuple):
+    """The initial logarithm or logit of a hyperparameter, and the function that converts it back."""
 
     start: float
-    value: Callable[[Any], jax.Array]
+    to_value: Callable[[jax.Array], jax.Array]
 
 
-def _knob(name: str, unroll: Unroll) -> _Knob:
-    """Map a hyperparameter to an unconstrained variable, so that gradient descent can tune it.
+def _variable(name: str, unroll: Unroll) -> _Variable:
+    """Return the unconstrained variable through which a hyperparameter is tuned."""
+    values = _initial_values(name, unroll)
+    _check_timing_is_fixed(name, float(values.mean()), unroll.simulation)
+    # If the seeds have different initial values, start from their mean in log or logit space.
+    if name.rpartition(".")[2] in FRACTIONS:
+        if (values > 0).all() and (values < 1).all():
+            return _Variable(np.log(values / (1 - values)).mean(), jax.nn.sigmoid)
+        requirement = "logit space and must start strictly between 0 and 1"
+    else:
+        if (values > 0).all():
+            return _Variable(np.log(values).mean(), jnp.exp)
+        requirement = "log space and must start above 0"
+    setting = f"{name} = {float(values.min()):g}"
+    raise Conflict(
+        "tune",
+        f"The initial value is {setting}, but this hyperparameter is tuned in {requirement}. Change the initial value.",
+        setting,
+    )
 
-    The variable is the logit of a hyperparameter between 0 and 1, such as momentum, and the logarithm of any other.
 
-    Args:
-        name: The dotted path of the hyperparameter, such as ``"optimizer.learning_rate"``.
-        unroll: The differentiable training run, which holds the algorithm.
-
-    Returns:
-        The variable's initial value, together with the function that converts the variable back to the hyperparameter.
-
-    Raises:
-        InvalidInput: The hyperparameter does not exist, starts outside its range, or affects the timing of the run's events,
-            which must stay fixed during tuning.
-    """
-    simulation = unroll.simulation
+def _initial_values(name: str, unroll: Unroll) -> np.ndarray:
+    """Return the value of a real-valued hyperparameter, shape ``()`` or ``(seeds,)``."""
     hyperparameters = {
-        _name(path): np.asarray(leaf, np.float64)
+        _dotted_name(path): leaf
         for path, leaf in tree_leaves_with_path(unroll.algorithm)
         if leaf.ndim <= unroll.program.per_replica
-        and "multipliers" not in _name(path)  # The µP multipliers are not tuned.
+        and "multipliers" not in _dotted_name(path)  # The µP multipliers are not tuned.
     }
     if name not in hyperparameters:
         advice = f"{suggest(str(name), hyperparameters)} Integers, strings, booleans and unset values are not differentiable."
         raise InvalidInput("tune", name, "a real-valued hyperparameter of the algorithm", advice)
-    value, environment, resolved = hyperparameters[name], simulation.environments[0], simulation.algorithms[0]
-    if environment is not None:
-        other = _replaced(resolved, name, 1.01 * float(value.mean()) + 1e-3)
-        if other.requirements(environment) != resolved.requirements(environment):
-            message = (
-                f"The hyperparameter {name!r} affects the timing of the events, but gradient-based tuning keeps the events "
-                "fixed. Remove this hyperparameter from tune."
-            )
-            raise Conflict("tune", message, name)
-    share = name.rpartition(".")[2] in SHARES
-    if not (value > 0).all() or (share and not (value < 1).all()):
-        start = f"{name} = {float(value.min()):g}"
-        needed = (
-            "logit space and must start strictly between 0 and 1"
-            if share
-            else "log space and must start above 0"
-        )
-        raise Conflict(
-            "tune",
-            f"The initial value is {start}, but this hyperparameter is tuned in {needed}. Change the initial value.",
-            start,
-        )
-    # If the seeds have different initial values, start from their mean in log or logit space.
-    if share:
-        return _Knob(np.log(value / (1 - value)).mean(), jax.nn.sigmoid)
-    return _Knob(np.log(value).mean(), jnp.exp)
+    return np.asarray(hyperparameters[name], np.float64)
 
 
-def _name(path: tuple[Any, ...]) -> str:
+def _check_timing_is_fixed(name: str, value: float, simulation: Simulation) -> None:
+    """Reject a hyperparameter that changes what the algorithm requires of its protocol."""
+    environment = simulation.environments[0]
+    if environment is None:
+        return
+    algorithm = simulation.algorithms[0]
+    perturbed = _with_values(algorithm, {name: 1.01 * value + 1e-3})
+    if perturbed.requirements(environment) != algorithm.requirements(environment):
+        message = (
+            f"The hyperparameter {name!r} affects the timing of the events, but gradient-based tuning keeps the events "
+            "fixed. Remove this hyperparameter from tune."
+        )
+        raise Conflict("tune", message, name)
+
+
+def _dotted_name(path: KeyPath) -> str:
     return keystr(path, simple=True, separator=".")
 
 
-def _replaced(algorithm: Any, name: str, value: Any) -> Any:
-    """Return a copy of the algorithm with one hyperparameter set to ``value`` for all seeds.
+def _with_values(algorithm: Algorithm, values: Mapping[str, float | jax.Array]) -> Algorithm:
+    """Return a copy of the algorithm with some hyperparameters replaced for all seeds."""
 
-    ``name`` is the hyperparameter's dotted path, such as ``"optimizer.learning_rate"``.
-    """
-
-    def one(path: tuple[Any, ...], leaf: Any) -> Any:
-        if _name(path) != name:
+    def replace(path: KeyPath, leaf: float | jax.Array) -> float | jax.Array:
+        name = _dotted_name(path)
+        if name not in values:
             return leaf
-        return jnp.broadcast_to(value, jnp.shape(leaf)) if isinstance(leaf, jax.Array) else value
+        if isinstance(leaf, jax.Array):
+            return jnp.broadcast_to(values[name], leaf.shape)
+        return values[name]
 
-    return tree_map_with_path(one, algorithm)
+    return tree_map_with_path(replace, algorithm)
 
 
-def _check_start(value: float, gradient: dict[str, jax.Array], metric: str) -> None:
-    """Raise an error if the initial objective or its gradient is not finite, or if a component of the gradient is zero."""
+def _check_start(value: float, gradient: Point, metric: str) -> None:
+    """Require a finite objective and finite, nonzero derivatives at the initial values."""
     if not math.isfinite(value):
         raise RunFailed(
             f"The run diverges at the initial hyperparameters ({metric} = {value}). Start from smaller step sizes."
@@ -299,17 +313,18 @@ def _check_start(value: float, gradient: dict[str, jax.Array], metric: str) -> N
             )
 
 
-def _difference(
-    objective: Callable, at: dict[str, jax.Array], gradient: dict[str, jax.Array], step: float
+def _gradient_error(
+    value_and_gradient: ValueAndGradient, point: Point, gradient: Point, step: float
 ) -> float:
-    """Check ``gradient`` against a fourth-order finite difference of ``objective``, and return the relative error.
-
-    The finite difference is taken at the point ``at``, in the direction of the gradient, with the step size ``step``.
-    """
+    """Return the relative error of a gradient against a fourth-order finite difference along it."""
     norm = math.sqrt(sum(float((leaf**2).sum()) for leaf in gradient.values()))
 
-    def along(distance: float) -> float:
-        return float(objective(jax.tree.map(lambda x, g: x + distance / norm * g, at, gradient)))
+    def objective_at(distance: float) -> float:
+        # A second program for the value alone would double the compilation time.
+        objective, _ = value_and_gradient(_moved(point, gradient, distance / norm))
+        return float(objective)
 
-    near, far = along(step) - along(-step), along(2 * step) - along(-2 * step)
-    return abs((8 * near - far) / (12 * step) / norm - 1)
+    near_difference = objective_at(step) - objective_at(-step)
+    far_difference = objective_at(2 * step) - objective_at(-2 * step)
+    slope = (8 * near_difference - far_difference) / (12 * step)
+    return abs(slope / norm - 1)
