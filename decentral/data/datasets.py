@@ -8,6 +8,7 @@ import hashlib
 import os
 import random
 import sys
+import zlib
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 from typing import Any
@@ -89,6 +90,10 @@ class Dataset(abc.ABC):
                 digest.update(leaf.tobytes())
         return digest.hexdigest()
 
+    def require_unchanged(self) -> None:
+        """Raise ``InvalidInput`` if the samples are known to have changed since the data set was created."""
+        return
+
     def _scan(self) -> Iterator[PyTree]:
         """Yield all samples of small arrays in batches, and a few samples of other data."""
         n_bytes = self.array_bytes
@@ -164,8 +169,24 @@ class Arrays(Dataset):
             raise InvalidInput(name, shapes, "arrays with the same number of samples along their first axis")
         ((self._length,),) = lengths
         self.prefetch = _should_prefetch(jax.tree.leaves(columns))
-        self._check_samples()
+        self._initial_checksum = self._checksum()  # Reading the samples also checks them.
         self.tokens_per_sample = _token_count(self)
+
+    def _checksum(self) -> int:
+        """Return a checksum of the samples that :meth:`digest` covers, which is fast enough for every run."""
+        checksum = 0
+        for batch in self._scan():
+            for leaf in jax.tree.leaves(batch):
+                checksum = zlib.crc32(leaf.tobytes(), checksum)
+        return checksum
+
+    def require_unchanged(self) -> None:  # noqa: D102
+        if self.array_bytes is not None and self._checksum() != self._initial_checksum:
+            message = (
+                "The arrays were modified after the problem was created, so a run would mix old and new values. "
+                "Create the problem again, or give it copies of the arrays."
+            )
+            raise Conflict(self.name, message)
 
     def __len__(self) -> int:
         return self._length

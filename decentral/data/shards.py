@@ -169,6 +169,10 @@ class _Concatenated(Dataset):
         sizes = [shard.dataset.array_bytes for shard in self._shards]
         return None if None in sizes else sum(filter(None, sizes))
 
+    def require_unchanged(self) -> None:
+        for dataset in dict.fromkeys(shard.dataset for shard in self._shards):
+            dataset.require_unchanged()
+
     def digest(self) -> str:
         return "".join(shard.dataset.digest() for shard in self._shards)
 

@@ -94,7 +94,7 @@ class Feedback:
             - ``"ternary"`` keeps the entries whose magnitude exceeds ``threshold``, and replaces each by its sign times the mean
               magnitude of the kept entries.
         k: The number of entries that ``"top_k"`` keeps. Ties go to the lower index.
-        threshold: The threshold of ``"ternary"``. For classification, it must exceed 1/C, which is about the error of each wrong
+        threshold: The threshold of ``"ternary"``. For C > 2 classes, it must exceed 1/C, which is about the error of each wrong
             class at initialization. A lower threshold would keep all these errors, and they would dominate the error of the
             correct class. The default is 2/C for C outputs, limited to the range from 0.2 to 0.5.
         snr: The signal-to-noise ratio of the feedback, or None for no noise. Gaussian noise is added to each sample's signal,
@@ -529,6 +529,8 @@ def _check_threshold(feedback: Feedback, stages: Stages) -> None:
         for leaf in jax.tree.leaves(stages.batch)
     )
     classes = stages.scores.shape[-1]
+    if classes <= 2:  # A single wrong class cannot outweigh the correct one.
+        return
     if feedback.threshold is not None and has_classes and feedback.threshold <= 1 / classes:
         raise InvalidInput(
             "feedback.threshold",

@@ -13,12 +13,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.arrays import separate_conversions_by_precision
 from decentral.data.stacked import pad
 from decentral.errors import Conflict, InvalidInput, check_choice
 from decentral.model.base import ADDRESS, Model, array_digest
 from decentral.model.sharing import LocalArrays
 from decentral.problem.evaluation import Evaluator
 from decentral.pytrees import PyTree
+
+separate_conversions_by_precision()
 
 INITIAL = ("zeros", "common", "per_worker")
 WEIGHTS = ("workers", "samples")
@@ -129,6 +132,10 @@ class Problem(abc.ABC):
     def device_validation(self) -> PyTree | None:
         """The validation samples that a compiled simulation passes to :meth:`evaluate`, or None."""
         return self.validation
+
+    def begin_run(self) -> None:
+        """Check that what the problem has cached is still valid, and forget what it observed in earlier runs."""
+        return
 
     def is_slow_to_evaluate(self, samples: int) -> bool:
         """Return whether evaluating ``samples`` samples is so slow that the user should choose fewer."""

@@ -16,7 +16,7 @@ import numpy as np
 
 from decentral.data.batch_sizes import SizeClass, size_classes
 from decentral.data.batches import BatchReader, model_key
-from decentral.data.datasets import as_dataset
+from decentral.data.datasets import Dataset, as_dataset
 from decentral.data.sampling import SAMPLINGS
 from decentral.data.shards import Shard, make_shards, merged
 from decentral.data.stacked import stack_padded
@@ -277,6 +277,19 @@ class ModelProblem(Problem):
             f"{self.samples_per_epoch:,} samples>"
         )
 
+    def begin_run(self) -> None:  # noqa: D102
+        for dataset in self._datasets():
+            dataset.require_unchanged()
+        if self.model.used_parameters:
+            self.model.used_parameters = frozenset()
+            self.model.unused_parameters = frozenset()
+
+    def _datasets(self) -> list[Dataset]:
+        """Return the distinct training and validation sets."""
+        return list(
+            dict.fromkeys([*(shard.dataset for shard in self.data), *filter(None, [self.validation])])
+        )
+
     def without_caches(self) -> ModelProblem:
         """Return a copy of the problem without its derived values and compiled code."""
         problem = copy.copy(self)
@@ -459,7 +472,6 @@ class ModelProblem(Problem):
     @cached_property
     def digest(self) -> str:
         """A hash that identifies the problem by its model, data and settings. It is the same in every Python process."""
-        datasets = dict.fromkeys([*(shard.dataset for shard in self.data), *filter(None, [self.validation])])
         indices = [
             array_digest(shard.indices) if isinstance(shard.indices, np.ndarray) else shard.indices
             for shard in self.data
@@ -482,7 +494,7 @@ class ModelProblem(Problem):
             settings.append(self.local_arrays)
         parts = (
             self.model.digest(self._example_batch),
-            [dataset.digest() for dataset in datasets],
+            [dataset.digest() for dataset in self._datasets()],
             indices,
             [(shard.changes_after, shard.changed.dataset.digest()) for shard in self.data if shard.changed],
             settings,

@@ -64,6 +64,8 @@ class Simulation:
         assert trace is not None
         require_same_on_ranks(setup)
         check_workers(setup.problems, trace)
+        for problem in {id(problem): problem for problem in setup.problems}.values():
+            problem.begin_run()
         self.setup = setup
         self.environments = setup.environments
         self.algorithms = setup.algorithms

@@ -128,7 +128,10 @@ def require_connected(
 ) -> None:
     """Reject edges ``pairs`` that do not (strongly) connect all workers, and list small components."""
     if not directed and len(pairs) == n * (n - 1) // 2:
-        return
+        # A complete graph needs no search, but duplicate edges can give another graph as many pairs.
+        around_first = pairs[np.flatnonzero(pairs == 0) // 2]
+        if n == 1 or len(np.unique(around_first)) == n:
+            return
     links = sp.coo_matrix((np.ones(len(pairs), np.int8), tuple(pairs.T)), shape=(n, n))
     count, component = connected_components(links, connection="strong" if directed else "weak")
     if count == 1:

@@ -278,3 +278,12 @@ def test_a_file_that_is_not_toml(tmp_path):
     (tmp_path / "x.toml").write_text("name = ")
     with raises_invalid("cluster.file", "x.toml"):
         read_cluster(tmp_path / "x.toml")
+
+
+def test_duplicate_edges_do_not_pass_for_a_complete_graph(tmp_path):
+    text = MINE.replace('["b", "c"], ["a", "c"], ["c", "a"]', '["a", "b"], ["b", "a"]').replace(
+        ", 3000]", "]"
+    )
+    (tmp_path / "mine.toml").write_text(text)
+    with raises_invalid("cluster.graph.edges", "connected"):
+        read_cluster(tmp_path / "mine.toml")

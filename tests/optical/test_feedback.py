@@ -354,3 +354,7 @@ def test_parity_needs_the_first_layer_and_intensity_does_not_teach_it():
     assert accuracy["dfa"] > 0.97
     assert accuracy["shallow"] < 0.65
     assert accuracy["intensity"] < 0.65
+
+
+def test_two_classes_accept_their_default_threshold():
+    assert callable(mlp(data="parity", hidden=(4,)).oracle(Feedback(error="ternary", threshold=0.5)))

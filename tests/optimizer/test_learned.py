@@ -387,3 +387,13 @@ def test_a_file_in_the_format_of_pylo(tmp_path):
     save_file(tensors | {"network.linear_1.bias": layers[1][1]}, tmp_path / "deeper.safetensors")
     with raises_invalid("meta_parameters", "linear_1"):
         load_meta_parameters(tmp_path / "deeper.safetensors")
+
+
+def test_both_precisions_work_in_one_process():
+    transformation = learned(hand_made())
+    programs = []  # JAX caches its conversion of a constant for as long as a program holds it.
+    for dtype in ("float64", "float32"):
+        with jax.enable_x64(dtype == "float64"):
+            step = jax.make_jaxpr(lambda x: transformation.update(x, transformation.init(x), x)[0])
+            programs.append(step(np.ones((2, 3), dtype)))
+        assert programs[-1].out_avals[0].dtype == dtype

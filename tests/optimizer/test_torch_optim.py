@@ -147,6 +147,17 @@ def test_an_unused_parameter_causes_a_warning_only_if_it_moves(net):
         trained(problem, dc.SGD(optim.AdamW(net.parameters())))
 
 
+def test_a_parameter_that_only_an_earlier_run_left_unused_causes_no_warning(net, recwarn):
+    net[0].spare = torch.nn.Parameter(torch.ones(1))
+    is_used = False
+    net[0].register_forward_hook(lambda layer, _, output: output * layer.spare if is_used else output)
+    problem = problem_of(net)
+    trained(problem, dc.SGD(optim.Adam(net.parameters())))
+    is_used = True
+    trained(problem, dc.SGD(optim.Adam(net.parameters())))
+    assert not any("did not use" in str(warning.message) for warning in recwarn)
+
+
 def test_a_parameter_in_no_group_causes_a_warning_only_if_it_moves(net):
     problem = problem_of(net)
     inner = optim.SGD(net[4].parameters(), lr=0.1)

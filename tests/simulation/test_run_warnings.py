@@ -341,3 +341,12 @@ def test_the_leaderboard_counts_a_diverged_run_as_failed(tmp_path):
     tables = spec(algorithm=algorithms, leaderboard={"size": {"eight": {"topology": {"n": 8}}}})
     result, _ = leaderboard(tables, only=["calm", "wild"], out=tmp_path / "leaderboard")
     assert [row["eight",] is None for row in result.scores.values()] == [False, True]
+
+
+def test_a_bfloat16_state_that_overflows_is_blamed_for_the_divergence():
+    overflowing = optax.GradientTransformation(
+        lambda params: jnp.ones((), jnp.bfloat16),
+        lambda updates, state, params=None: (0 * updates, state / 0),
+    )
+    with pytest.raises(decentral.Diverged, match="NaN or infinite"):
+        simulate(problem.quadratic(8, d=2), RING, Gossip(overflowing), stop=2.0, record=Record(count=1))

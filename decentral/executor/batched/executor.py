@@ -369,6 +369,7 @@ def _parameters(algorithm: Algorithm, states: PyTree, elapsed: jax.Array) -> Any
 
 def _magnitudes(states) -> np.ndarray:
     """Return the largest absolute value in each model's state, counting NaN as infinite."""
-    leaves = [leaf for leaf in jax.tree.leaves(fetched(states)) if np.issubdtype(leaf.dtype, np.inexact)]
-    largest = [np.abs(leaf).max(tuple(range(1, leaf.ndim)), initial=0) for leaf in leaves]
+    leaves = [leaf for leaf in jax.tree.leaves(fetched(states)) if jnp.issubdtype(leaf.dtype, jnp.inexact)]
+    widened = (leaf.astype(np.float32) if leaf.itemsize < 4 else leaf for leaf in leaves)
+    largest = [np.abs(leaf).max(tuple(range(1, leaf.ndim)), initial=0) for leaf in widened]
     return np.nan_to_num(np.max(largest, axis=0), nan=math.inf, posinf=math.inf)
