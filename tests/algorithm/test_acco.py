@@ -144,6 +144,7 @@ def growth(algorithm, curvatures, updates):
     return (sizes[40:].max(0) / sizes[:40].max(0)) ** (1 / (updates - 40 - first))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "limit"),
     [
@@ -222,7 +223,7 @@ def test_lyapunov_function_decreases():
 # -- when things happen ------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40, deadline=None, derandomize=True)
 @given(
     group=st.integers(1, 3),
     warm_up=st.integers(0, 3),
@@ -345,7 +346,7 @@ def test_links_and_the_optimizer_make_the_collective():
 # -- faults ------------------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40, deadline=None, derandomize=True)
 @given(
     cluster=CLUSTERS,
     protocol=st.sampled_from([Overlapped(), Overlapped(group=2, warm_up=2), Overlapped(collective_s=1.3)]),
@@ -393,9 +394,9 @@ ADAMW = {"kind": "adamw", "learning_rate": 0.01, "b2": 0.95, "weight_decay": 0.1
 
 
 @pytest.mark.slow
-def test_a_transformer_learns_under_acco():
+def test_acco_learns_and_counts_its_updates():
     """The run uses ``simulate`` on a heterogeneous cluster. Each update takes two all-reduces."""
-    problem = decentral.problem.transformer(n=4, width=8, heads=2, blocks=1, batch_size=4)
+    problem = decentral.problem.mlp(n=4, hidden=(8,), batch_size=4)
     result = simulate(
         problem, named("complete", n=4), ACCO(ADAMW), Overlapped(),
         cluster=Cluster(speeds=(1.0, 1.0, 1.0, 0.25), links=Links(latency_s=0.25)),

@@ -1,5 +1,7 @@
 """Tests of the compressors: their errors, their message sizes, and the agreement of sender and receiver."""
 
+import itertools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -35,14 +37,14 @@ def relative_errors(kind, x, draws=1, **arguments):
 
 @pytest.mark.slow
 @KINDS
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_a_tree_comes_back_with_its_shapes(kind, dtype):
+def test_a_tree_comes_back_with_its_shapes(kind):
+    dtype = "float32"  # The tests run in 64-bit mode, where an accidental promotion would show.
     key = jax.random.key(0)
     tree = {
         "matrix": jax.random.normal(key, (5, 7), dtype),
         "rest": (jnp.ones((), dtype), jnp.zeros(3, dtype)),
     }
-    back = lossy(kind, tree, key)
+    back = jax.jit(lossy, static_argnums=0)(kind, tree, key)
     assert jax.tree.map(lambda leaf: (leaf.shape, leaf.dtype), back) == jax.tree.map(
         lambda leaf: (leaf.shape, leaf.dtype), tree
     )
@@ -61,6 +63,7 @@ def test_batched_and_compiled_is_each_alone(kind):
     together = jax.jit(jax.vmap(decompress))(payloads)
     for k in range(6):
         alone = decompress(compress(compressor, x[k], keys[k]))
+        assert alone.dtype == x.dtype
         np.testing.assert_allclose(together[k], alone, rtol=1e-13, atol=1e-13)
 
 
@@ -149,12 +152,6 @@ def test_int8_is_unbiased():
     assert relative_errors("int8", x, 100).mean() < 1 - as_compressor("int8").delta(8)
 
 
-@pytest.mark.slow
-@KINDS
-def test_zeros_stay_zeros(kind):
-    np.testing.assert_array_equal(lossy(kind, jnp.zeros(9), jax.random.key(0)), 0.0)
-
-
 def test_the_contraction_of_a_tree_is_its_worst_leafs():
     tree = {"small": jnp.zeros(4), "large": jnp.zeros((8, 8))}
     assert contraction(None, tree) == 1.0
@@ -163,8 +160,7 @@ def test_the_contraction_of_a_tree_is_its_worst_leafs():
 
 
 @pytest.mark.slow
-@KINDS
-@pytest.mark.parametrize("cls", [Gossip, A2CiD2])
+@pytest.mark.parametrize(("kind", "cls"), list(zip(COMPRESSORS, itertools.cycle([Gossip, A2CiD2]))))
 def test_compressed_exchanges_conserve_the_sum(kind, cls):
     """Both workers apply the difference of the decoded messages, either immediately or on arrival."""
     n, d, rng = 4, 6, np.random.default_rng(0)

@@ -75,14 +75,11 @@ def largest_change(before, after):
 
 FEEDBACKS = {
     "gaussian": Feedback(),
-    "uniform slice": Feedback(matrix="uniform"),
-    "ternary": Feedback(error="ternary", threshold=0.4),
-    "noisy": Feedback(snr=1.0),
-    "private": Feedback(units="private"),
+    "noisy and private": Feedback(matrix="uniform", snr=1.0, units="private"),
     "shallow": Feedback(kind="shallow"),
     "optical": Feedback(matrix="optical", error="ternary", threshold=0.4),
 }
-CASES = [("gaussian", 1, False), *((name, 3, name != "uniform slice") for name in FEEDBACKS)]
+CASES = [("gaussian", 1, False), ("noisy and private", 3, False), ("shallow", 3, True), ("optical", 3, True)]
 
 
 @pytest.mark.slow

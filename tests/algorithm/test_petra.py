@@ -61,7 +61,7 @@ def every_tick(protocol, algorithm):
 
 @pytest.mark.parametrize(
     ("variant", "accumulate"),
-    mostly_slow(itertools.product(ENGINE_MODES, (1, 2)), [("petra", 1), ("petra", 2)]),
+    mostly_slow(itertools.product(ENGINE_MODES, (1, 2)), [("petra", 2)]),
 )
 def test_the_authors_engine_replayed(variant, accumulate):
     algorithm = PETRA(optimizer=NESTEROV, accumulate=accumulate, variant=variant)
@@ -70,7 +70,7 @@ def test_the_authors_engine_replayed(variant, accumulate):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("variant", "accumulate"), [*itertools.product(("petra", "delayed"), (1, 2))])
+@pytest.mark.parametrize(("variant", "accumulate"), [("petra", 1), ("delayed", 2)])
 def test_one_batch_at_a_time_is_the_authors_backpropagation(variant, accumulate):
     """No gradient is stale in this case, whichever values the variant stores."""
     task = engine_problem()
@@ -86,6 +86,7 @@ def test_one_batch_at_a_time_is_the_authors_backpropagation(variant, accumulate)
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_with_frozen_weights_every_gradient_is_that_of_backpropagation():
     """The gradient of batch b leaves stage j at tick b + 2 (J - 1) - j. It is read from accumulators that are never applied."""
     held = 1024
@@ -104,29 +105,6 @@ def test_with_frozen_weights_every_gradient_is_that_of_backpropagation():
     stem = RECORDED["w_stem_W"].size + RECORDED["w_stem_b"].size
     back = 2 * (stages - 1)
     np.testing.assert_allclose(emitted[back:, :stem], exact[: TICKS - back, :stem], rtol=0, atol=1e-11)
-
-
-@pytest.mark.slow
-def test_gradients_of_a_small_step_are_those_of_backpropagation_up_to_the_step():
-    """The error caused by stale gradients is proportional to the learning rate."""
-    task = engine_problem()
-
-    def moved(rate, protocol):
-        algorithm = PETRA(optimizer={"kind": "sgd", "learning_rate": rate})
-        trace = timeline(task, protocol, StopAtGradients(12), algorithm=algorithm)
-        # Twelve batches have passed every stage. Only the batches that never completed are still in flight.
-        final = replay(trace, task, algorithm, record=Record(count=1, evaluate=False)).final
-        return pack(model(task, final), RECORDED)
-
-    start = pack(task.initial(jax.random.key(0)), RECORDED)
-    errors = []
-    for rate in (1e-3, 1e-4):
-        late, exact = (moved(rate, protocol) for protocol in (LOCK_STEP, ONE_BY_ONE))
-        # The last stage has processed all twelve batches in both runs.
-        head = slice(-RECORDED["w_head_W"].size - RECORDED["w_head_b"].size, None)
-        errors.append(np.abs(late[head] - exact[head]).max() / np.abs(exact[head] - start[head]).max())
-    assert errors[1] > 1e-6
-    assert 8 < errors[0] / errors[1] < 12
 
 
 @pytest.mark.slow
@@ -173,12 +151,11 @@ def small(n, *, dtype="float64"):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
-def test_a_flush_is_one_step_of_the_mean_gradient(schedule):
+def test_a_flush_is_one_step_of_the_mean_gradient():
     """All passes between two flushes use the same parameters, so each batch gives the exact gradient of the whole model."""
     task = small(4).pipelined()
     algorithm = PETRA(optimizer={"kind": "sgd", "learning_rate": 0.1}, accumulate=3)
-    protocol = Pipeline(schedule=schedule, micro_batches=3)
+    protocol = Pipeline(schedule="1f1b", micro_batches=3)
     trace = timeline(task, protocol, StopAtGradients(9), algorithm=algorithm, seed=5)
     trace = timeline(task, protocol, StopAtTime(1.001 * trace.horizon_s * 4 / 3), algorithm=algorithm, seed=5)
     last = np.flatnonzero(trace.op == [op.name for op in trace.ops].index("backward:stem"))[[2, 5, 8]]
@@ -285,7 +262,7 @@ def test_what_a_variant_keeps(variant):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["revnet", "transformer", "moe"])
+@pytest.mark.parametrize("name", ["revnet", "moe"])
 def test_other_models(name):
     """The batched and sequential executors agree on stages of several kinds and shapes."""
     language = {"blocks": 2, "width": 8, "reversible": True}

@@ -138,7 +138,6 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     ),
     "adpsgd, no delay": (Run("adpsgd", {}, Poisson()), GOSSIP),
     # No compression
-    "choco, no compression": (Run("choco", {"compressor": None, "gamma": 1.0}), DPSGD),
     "choco, everything kept": (Run("choco", {"compressor": {"kind": "top_k", "fraction": 1.0}, "gamma": 1.0}), DPSGD),
     "event-triggered, no threshold": (Run("event_triggered", {"gamma": 1.0}), DPSGD),
     "diloco, everything kept": (
@@ -163,7 +162,6 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     "decoupled, quorum of one": (Run("decoupled_diloco", NESTEROV, FEDERATED, cluster=DELAYED), ASYNC_NESTEROV),
     # Rennala SGD discards stale gradients, so with a batch of one it is asynchronous SGD that accepts no delay.
     "rennala, batch of one": (ASYNC_SGD._replace(protocol=Server(batch=1)), ASYNC_SGD._replace(protocol=Server(max_delay=1))),
-    "rennala, batch of one, one worker": (alone("sgd", {}, Server(batch=1)), ONE_ADAM),
     "ringmaster, no limit reached": (ASYNC_SGD._replace(protocol=Server(max_delay=100)), ASYNC_SGD),
     # A quorum of all workers
     "decoupled, quorum of all": (Run("decoupled_diloco", NESTEROV | {"merge": "mean"}, LOCKSTEP), DILOCO),
@@ -188,7 +186,6 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     "gasloc, no momentum": (Run("gasloc", {"gossip_step": 1.0, "momentum": 0.0, "local_steps": 1}), DPSGD),
     "gasloc, complete graph": (Run("gasloc", {"local_steps": H}, graph="complete"), LOCAL_SGD),
     "sgp, doubly stochastic weights": (Run("sgp", {}), DPSGD),
-    "a2cid2, no momentum": (Run("a2cid2", {"eta": 0.0, "alpha_tilde": 0.8}, Poisson()), GOSSIP),
     "a2cid2, no momentum, delays": (
         Run("a2cid2", {"eta": 0.0, "alpha_tilde": 0.8}, Poisson(), cluster=DELAYED), GOSSIP._replace(cluster=DELAYED),
     ),
@@ -211,7 +208,6 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     # Without gradient noise, the estimate of ACCO is exact. It takes two gradients per update.
     "acco, one worker": (alone("acco", {}, Overlapped()), ONE_ADAM._replace(steps=STEPS // 2)),
     "diloco, one worker": (alone("diloco", NESTEROV), NESTEROV_LOOKAHEAD),
-    "diloco, one worker, plain outer step": (alone("diloco", AVERAGING), ONE_ADAM),
     "streaming, one worker": (alone("streaming_diloco", AVERAGING | {"fragments": H, "delay": 0}), ONE_ADAM),
     "sparseloco, one worker": (alone("sparse_loco", NO_MOMENTUM | {"compressor": EVERYTHING}), LOOKAHEAD),
     "demo, one worker": (

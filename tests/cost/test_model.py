@@ -140,7 +140,7 @@ def test_what_is_counted_of_a_problem_is_what_its_layers_multiply():
 
 
 @given(st.integers(1, 20000), st.integers(16, 20000), st.integers(16, 20000))
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50, deadline=None, derandomize=True)
 def test_a_product_is_never_faster_than_its_peak_and_parts_are_ordered(rows, inputs, outputs):
     one = kernels.product(rows, inputs, outputs, CLUSTER, kernels.Constants())
     assert 0 < one.peak_s < one.ceiling_s < one.products_s

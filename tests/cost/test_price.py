@@ -28,7 +28,6 @@ CLUSTERS = {
     "stragglers": Cluster(Exponential(1.0), Links(0.01, nic_bytes_per_s=2e9), speeds=(1.0, 1.0, 2.0, 0.5)),
 }
 SLOW = CLUSTERS["slow links"]
-_ERRORS = {}
 
 
 def priced(algorithm, cluster=SLOW, protocol=None, workers=N):
@@ -36,15 +35,12 @@ def priced(algorithm, cluster=SLOW, protocol=None, workers=N):
 
 
 def error_of_price(algorithm, protocol, topology, cluster, steps):
-    """Compare with the gradients in a plain trace of another seed. Algorithms that have the same events share the work."""
+    """Compare with the gradients in a plain trace of another seed."""
     sized = dataclasses.replace(cluster, workload=Job(cost.Measured(PARAMETERS, 1.0)))
     environment = environment_of(protocol, topology, algorithm, None, sized)
-    key = protocol, environment.timing_key
-    if key not in _ERRORS:
-        found = price(algorithm, sized, protocol, topology)
-        trace = protocol.timeline(environment, decentral.StopAtTime(steps * found.step_s), 17)
-        _ERRORS[key] = found.step_s * trace.gradients_of_workers.sum() / (N * trace.horizon_s) - 1
-    return _ERRORS[key]
+    step_s = price(algorithm, sized, protocol, topology).step_s
+    trace = protocol.timeline(environment, decentral.StopAtTime(steps * step_s), 17)
+    return step_s * trace.gradients_of_workers.sum() / (N * trace.horizon_s) - 1
 
 
 @pytest.mark.slow
@@ -52,29 +48,30 @@ def error_of_price(algorithm, protocol, topology, cluster, steps):
 @pytest.mark.filterwarnings("ignore:protocol.exchanges_per_time_unit is")
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_price_is_within_five_percent_of_the_simulation(kind):
-    algorithm, errors = ALGORITHMS[kind](), {}
+    """Each algorithm runs on one cluster without failures and on the next with them. The clusters take turns."""
+    algorithm = ALGORITHMS[kind]()
     is_gossip = getattr(algorithm.default_protocol(N), "gossips_asynchronously", False)
     topology = decentral.topology.named("exponential" if is_gossip else "ring", n=N)
     local_steps = algorithm.requirements(decentral.Environment(topology)).local_steps
     steps = max(1500, 60 * local_steps) * (3 if kind in ("dpsgd", "sgp") else 1)
-    for name, calm in CLUSTERS.items():
-        protocol = algorithm.default_protocol(N, calm)
-        errors[name] = error_of_price(algorithm, protocol, topology, calm, steps)
-        failing = dataclasses.replace(calm, faults=Faults(crash_every_s=200.0, down_s=20.0))
-        if kind in NEED_EVERY_WORKER:
-            with raises_invalid("cluster.faults"):
-                priced(kind, failing)
-        else:
-            # Workers that share a saturated server start in lockstep, and crashes take dozens of rounds to stagger them.
-            longer = (
-                8
-                if name == "slow links" and isinstance(protocol, decentral.Federated) and local_steps > 1
-                else 1
-            )
-            errors[f"{name}, failing"] = error_of_price(
-                algorithm, protocol, topology, failing, longer * steps
-            )
-    assert max(map(abs, errors.values())) < 0.05, errors
+    clusters = list(CLUSTERS.values())
+    turn = KINDS.index(kind)
+
+    cluster = clusters[turn % len(clusters)]
+    protocol = algorithm.default_protocol(N, cluster)
+    assert abs(error_of_price(algorithm, protocol, topology, cluster, steps)) < 0.05
+
+    cluster = clusters[(turn + 1) % len(clusters)]
+    protocol = algorithm.default_protocol(N, cluster)
+    failing = dataclasses.replace(cluster, faults=Faults(crash_every_s=200.0, down_s=20.0))
+    if kind in NEED_EVERY_WORKER:
+        with raises_invalid("cluster.faults"):
+            priced(kind, failing)
+        return
+    if cluster is SLOW and isinstance(protocol, decentral.Federated) and local_steps > 1:
+        # Workers that share a saturated server start in lockstep, and crashes take dozens of rounds to stagger them.
+        steps *= 8
+    assert abs(error_of_price(algorithm, protocol, topology, failing, steps)) < 0.05
 
 
 @pytest.mark.slow

@@ -131,7 +131,6 @@ def test_an_equinox_list():
     assert_stages_equal_model(dc.Problem.from_equinox(net, DATA, stages=stages, **OPTIONS), 3)
 
 
-@pytest.mark.parametrize("make", SEQUENTIALS)
-def test_petra_trains_with_dropout_and_batch_norm(make):
-    result = dc.simulate(make(0.1), "path", dc.PETRA(0.05), stop=600.0, record=dc.Record(count=2))
+def test_petra_trains_with_dropout_and_batch_norm():
+    result = dc.simulate(nnx_sequential(0.1), "path", dc.PETRA(0.05), stop=600.0, record=dc.Record(count=2))
     assert result.metrics["loss"][0, -1] < 0.6

@@ -102,6 +102,7 @@ def test_text_files_are_read_as_bytes(tmp_path):
     assert jax.eval_shape(problem.initial, KEY)[0]["tokens"].shape == (256, 8)
 
 
+@pytest.mark.slow
 def test_large_file_is_not_copied_and_its_rarest_token_is_in_the_vocabulary(tmp_path):
     tokens = np.memmap(tmp_path / "large.bin", "uint16", "w+", shape=2**26)
     tokens[:4096], tokens[2**25 + 12345] = 1000 + np.arange(4096), 60_000

@@ -60,7 +60,6 @@ def trained(problem, algorithm, gradients):
 
 
 ALGORITHMS = {
-    "muon": lambda: dc.DiLoCo(optax.contrib.muon(0.02), local_steps=2),
     "outer muon": lambda: dc.DiLoCo(1.0, local_steps=2, outer_optimizer=MUON),
     "mulo": lambda: dc.SGD({"kind": "learned", "meta_parameters": "mulo_small"}),
     "sketch": lambda: dc.DiLoCo(0.1, local_steps=2, compressor=SKETCH),

@@ -10,12 +10,13 @@ import decentral
 from decentral import Cluster, Links, Problem, Record, simulate
 from decentral.topology import named
 from tests.helpers import models
+from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid, warns_with
 from tests.helpers.training_loops import exchanged_statistics
 
 N, SGD = 3, {"kind": "sgd", "learning_rate": 0.05}
 GRAPH, ONCE = named("complete", n=N), Record(count=1)
-EXECUTORS = pytest.mark.parametrize("executor", ["batched", "sequential"])
+EXECUTORS = pytest.mark.parametrize("executor", mostly_slow(["batched", "sequential"], ["sequential"]))
 differentiated = jax.jit(jax.value_and_grad(models.loss, has_aux=True))
 
 
@@ -39,7 +40,7 @@ def assert_close(found, expected, tolerance=1e-10):
     )
 
 
-@EXECUTORS
+@pytest.mark.parametrize("executor", ["batched", "sequential"])
 def test_all_reduce_equals_a_hand_written_loop(executor):
     problem, params, state = models.network(N), models.parameters(), models.statistics()
     result = simulate(
@@ -57,8 +58,7 @@ def test_all_reduce_equals_a_hand_written_loop(executor):
     assert "loss" not in result.metrics
 
 
-@EXECUTORS
-@pytest.mark.parametrize("rule", ["average", "local"])
+@pytest.mark.parametrize(("executor", "rule"), [("batched", "average"), ("sequential", "local")])
 def test_local_sgd_averages_the_model_state_only_if_asked(executor, rule):
     problem = models.network(N, model_state=rule)
     algorithm = decentral.LocalSGD(SGD, local_steps=2)
@@ -145,17 +145,17 @@ def test_an_epoch_visits_every_sample_once():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", ["average", "local"])
 @pytest.mark.parametrize(
-    ("algorithm", "protocol"),
+    ("algorithm", "protocol", "rule"),
     [
-        (decentral.SGD(SGD | {"learning_rate": 0.01}), decentral.Server()),
-        (decentral.ACCO(SGD), decentral.Overlapped()),
-        (decentral.SGP(SGD), decentral.Mailbox()),
-        (decentral.FedBuff(SGD, local_steps=2), decentral.Federated()),
+        (decentral.SGD(SGD | {"learning_rate": 0.01}), decentral.Server(), "local"),
+        (decentral.ACCO(SGD), decentral.Overlapped(), "average"),
+        (decentral.SGP(SGD), decentral.Mailbox(), "average"),
+        (decentral.FedBuff(SGD, local_steps=2), decentral.Federated(), "local"),
         (
             decentral.HALoS(SGD, 1.0, 0.3, 2, local_steps=2, global_learning_rate=1.0),
             decentral.Federated(regions=2, region_steps=2),
+            "average",
         ),
     ],
 )

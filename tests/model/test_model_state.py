@@ -34,17 +34,16 @@ def slow(*values):
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
-@EXECUTORS
 @pytest.mark.parametrize(
-    ("algorithm", "protocol"),
+    ("algorithm", "protocol", "executor"),
     [
-        (dc.ACCO(0.01), dc.Overlapped()),
-        (dc.SGD(0.01), dc.Server()),
-        (dc.FedBuff(0.01, local_steps=1), dc.Federated()),
-        slow(dc.DPU(0.01), dc.Overlapped()),
-        slow(dc.SGD(0.01), dc.Server(batch=6)),
-        slow(dc.Ringleader(0.01), None),
-        slow(dc.Gossip(0.01), dc.Rendezvous()),
+        (dc.ACCO(0.01), dc.Overlapped(), "batched"),
+        (dc.SGD(0.01), dc.Server(), "sequential"),
+        (dc.FedBuff(0.01, local_steps=1), dc.Federated(), "batched"),
+        slow(dc.DPU(0.01), dc.Overlapped(), "sequential"),
+        slow(dc.SGD(0.01), dc.Server(batch=6), "batched"),
+        slow(dc.Ringleader(0.01), None, "sequential"),
+        slow(dc.Gossip(0.01), dc.Rendezvous(), "batched"),
     ],
 )
 def test_statistics_advance_once_per_forward_pass(algorithm, protocol, executor):
@@ -78,15 +77,14 @@ def test_gradients_inside_a_message_advance_the_statistics(executor):
     assert result.model_state() == {"passes": 12, "counter": 12}
 
 
-@EXECUTORS
 @pytest.mark.parametrize(
-    ("algorithm", "protocol"),
+    ("algorithm", "protocol", "executor"),
     [
-        (dc.FedBuff(0.1, local_steps=2), None),
-        (dc.LocalSGD(0.1, local_steps=2), dc.Rounds(participants=1)),
-        slow(dc.DiLoCo(0.1, local_steps=2), None),
-        slow(dc.A2CiD2(0.1, step_sizes="paper"), None),
-        slow(dc.GradientTracking(0.1), None),
+        (dc.FedBuff(0.1, local_steps=2), None, "sequential"),
+        (dc.LocalSGD(0.1, local_steps=2), dc.Rounds(participants=1), "batched"),
+        slow(dc.DiLoCo(0.1, local_steps=2), None, "sequential"),
+        slow(dc.A2CiD2(0.1, step_sizes="paper"), None, "batched"),
+        slow(dc.GradientTracking(0.1), None, "sequential"),
     ],
 )
 def test_local_parameters_follow_their_own_gradients(algorithm, protocol, executor):

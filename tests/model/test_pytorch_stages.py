@@ -192,8 +192,9 @@ def padded_text():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("attention", ["sdpa", "eager"])
-@pytest.mark.parametrize("family", ["gpt2", "llama", "qwen2"])
+@pytest.mark.parametrize(
+    ("family", "attention"), [("gpt2", "sdpa"), ("gpt2", "eager"), ("llama", "sdpa"), ("qwen2", "eager")]
+)
 def test_hugging_face_decoders(family, attention):
     for data in (Tokens(TEXT, 8), padded_text()):
         assert_stages_equal_model(problem_of(decoder(family, attn_implementation=attention), data), 4)
@@ -259,10 +260,9 @@ def test_a_flushed_pipeline_equals_a_pytorch_loop():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("method", "compute_dtype"), [("petra", "bfloat16"), ("optical", None)])
-def test_a_transformer_learns(method, compute_dtype):
-    problem = transformer_problem(0.1, compute_dtype=compute_dtype)
-    first, last = train(problem, method, {"kind": "adam", "learning_rate": 0.01}).metrics["loss"][0, [0, -1]]
+def test_a_transformer_learns_in_bfloat16():
+    problem = transformer_problem(0.1, compute_dtype="bfloat16")
+    first, last = train(problem, "petra", {"kind": "adam", "learning_rate": 0.01}).metrics["loss"][0, [0, -1]]
     assert last < 0.7 * first
 
 

@@ -111,6 +111,7 @@ def test_all_file_layouts_give_the_same_standardized_images(tmp_path):
     assert jax.eval_shape(problem.initial, KEY)[-1]["bias"].shape == (7,)
 
 
+@pytest.mark.slow
 def test_npy_file_is_not_copied(tmp_path):
     images = np.lib.format.open_memmap(tmp_path / "x.npy", "w+", np.uint8, (2**17, 32, 32))
     np.save(tmp_path / "y.npy", np.arange(len(images)) % 2)

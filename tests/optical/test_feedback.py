@@ -1,5 +1,7 @@
 """Tests of direct feedback alignment: signals, gradients, supported problems, and accuracy."""
 
+import itertools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -172,19 +174,16 @@ def test_the_controls_and_the_alignment():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", list(SMALL))
-def test_every_network_takes_every_feedback(kind):
+@pytest.mark.parametrize(("kind", "matrix"), list(zip(SMALL, itertools.cycle(["optical", "gaussian"]))))
+def test_every_network_takes_feedback(kind, matrix):
     task = PROBLEMS[kind](2, **SMALL[kind])
     params = task.initial(jax.random.key(0))
     arguments = (params, task.shards, jnp.int32(1), jax.random.key(4), jnp.uint32(0))
-    exact = task.gradient(*arguments)
-    for feedback in (Feedback(), Feedback(matrix="optical")):
-        updates = jax.jit(task.oracle(feedback))(*arguments, UNIT)
-        assert jax.tree.map(jnp.shape, updates) == jax.tree.map(jnp.shape, exact)
-        jax.tree.map(
-            lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-3, atol=1e-5), updates[-1], exact[-1]
-        )
-        assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(updates))
+    exact = jax.jit(task.gradient)(*arguments)
+    updates = jax.jit(task.oracle(Feedback(matrix=matrix)))(*arguments, UNIT)
+    assert jax.tree.map(jnp.shape, updates) == jax.tree.map(jnp.shape, exact)
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-3, atol=1e-5), updates[-1], exact[-1])
+    assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(updates))
 
 
 @pytest.mark.slow

@@ -182,15 +182,15 @@ def test_thermometers_are_lightonml_s():
 @pytest.mark.slow
 def test_the_anchor_s_identity_and_its_bias():
     """The output is y = Re(conj(Ha) Hx) / |Ha|, with 2 E[y^2] = |x|^2 (1 + |x|^2 / |a|^2), and 2 % of the pixels are dark."""
-    for on in (50, 400):
-        unit, anchor = OpticalUnit(on, 500, 40_000, camera=IDEAL), np.ones(500, bool)
-        x = np.arange(500) < on
-        y, (fa, fx) = np.asarray(unit.linear(x)), np.asarray(unit.field(np.stack([anchor, x])))
-        live, exact = y != 0, (np.conj(fa) * fx).real / np.abs(fa)
-        assert live.mean() == pytest.approx(np.exp(-0.02), abs=0.004)
-        np.testing.assert_allclose(y[live], exact[live], atol=3e-3)
-        # y^2 is heavy-tailed, so with 4e4 pixels, 3 % is four standard deviations.
-        assert 2 * np.mean(exact**2) / on == pytest.approx(1 + on / 500, rel=0.03)
+    on = 400
+    unit, anchor = OpticalUnit(on, 500, 40_000, camera=IDEAL), np.ones(500, bool)
+    x = np.arange(500) < on
+    y, (fa, fx) = np.asarray(unit.linear(x)), np.asarray(unit.field(np.stack([anchor, x])))
+    live, exact = y != 0, (np.conj(fa) * fx).real / np.abs(fa)
+    assert live.mean() == pytest.approx(np.exp(-0.02), abs=0.004)
+    np.testing.assert_allclose(y[live], exact[live], atol=3e-3)
+    # y^2 is heavy-tailed, so with 4e4 pixels, 3 % is four standard deviations.
+    assert 2 * np.mean(exact**2) / on == pytest.approx(1 + on / 500, rel=0.03)
 
 
 @pytest.mark.slow

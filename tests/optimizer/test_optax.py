@@ -112,8 +112,7 @@ def test_wrappers_equal_a_plain_loop(transformation):
 @pytest.mark.parametrize(
     "method",
     [
-        dc.SGD,
-        pytest.param(lambda given: dc.LocalSGD(given, local_steps=1, accumulators="average"), marks=SLOW),
+        lambda given: dc.LocalSGD(given, local_steps=1, accumulators="average"),
         pytest.param(lambda given: dc.DiLoCo(1.0, local_steps=1, outer_optimizer=given), marks=SLOW),
         pytest.param(
             lambda given: dc.SGD(optax.partition({0: given, 1: given}, {"body": 0, "head": 1})), marks=SLOW
@@ -166,7 +165,8 @@ def test_a_reset_keeps_gradients_that_wait_for_a_step():
     np.testing.assert_allclose(optimizer.descend(x, 3 * x, optimizer.reset(x, state))[0], -1)
 
 
-@pytest.mark.parametrize("accumulators", ["reset", pytest.param("average", marks=SLOW)])
+@SLOW
+@pytest.mark.parametrize("accumulators", ["reset", "average"])
 def test_a_mask_may_be_a_tree(accumulators):
     arguments = {"learning_rate": 0.1, "weight_decay": 0.5, "mask": {"body": True, "head": False}}
     algorithm = dc.LocalSGD(Optimizer("adamw", **arguments), local_steps=STEPS, accumulators=accumulators)

@@ -275,10 +275,11 @@ def test_every_optimizer_descends_and_takes_its_own_defaults(kind):
 
     @jax.jit
     def after(optimizer):
-        x, state = start, optimizer.transformation().init(start)
-        for _ in range(3):
-            x, state = optimizer.descend(x, x, state)  # the gradient of |x|^2 / 2
-        return x
+        def step(_, carry):
+            x, state = carry
+            return optimizer.descend(x, x, state)  # the gradient of |x|^2 / 2
+
+        return jax.lax.fori_loop(0, 3, step, (start, optimizer.transformation().init(start)))[0]
 
     plain, same = (after(Optimizer(kind, learning_rate=0.01, **own)) for own in ({}, given))
     assert all((leaf < 1).all() for leaf in jax.tree.leaves(plain)) or kind == "noisy_sgd"

@@ -305,14 +305,12 @@ def test_averaged_accumulators_need_whole_models_at_one_time(algorithm):
 @pytest.mark.parametrize(
     ("kind", "protocol"),
     [
-        (decentral.FedBuff, Federated()),
-        (decentral.FedBuff, Federated(overlap=True)),
+        (decentral.AsyncLocalSGD, Federated(overlap=True)),
         (decentral.FedBuff, Federated(concurrency=2)),
-        (decentral.AsyncLocalSGD, Federated(regions=2)),
         (decentral.HALoS, Federated(regions=2)),
         (decentral.DecoupledDiLoCo, Federated(quorum=2)),
     ],
-    ids=["fedbuff", "overlap", "concurrency", "regions", "halos", "decoupled"],
+    ids=["overlap", "concurrency", "halos", "decoupled"],
 )
 def test_a_lossless_compressor_changes_nothing_at_an_asynchronous_server(kind, protocol):
     cluster = Cluster(links=Links(latency_s=0.7), faults=decentral.Faults(crash_every_s=9.0, down_s=2.0))

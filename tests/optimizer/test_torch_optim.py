@@ -125,8 +125,9 @@ def test_other_classes_are_rejected(net, cls):
         dc.SGD(cls(net.parameters()))
 
 
-@pytest.mark.parametrize("from_torch", [True, False])
-@pytest.mark.parametrize(("method", "options"), [(dc.PETRA, {}), (dc.Gossip, {"local": ["*.bias"]})])
+@pytest.mark.parametrize(
+    ("method", "options", "from_torch"), [(dc.PETRA, {}, True), (dc.Gossip, {"local": ["*.bias"]}, False)]
+)
 def test_groups_reach_equal_stages_and_local_parameters(net, method, options, from_torch):
     chosen = {name: name in ("3.weight", "2.bias") for name in net.state_dict()}
     optimizer = optax.partition({True: optax.adam(0.1), False: optax.set_to_zero()}, chosen)

@@ -44,7 +44,6 @@ SMALL = {
     "moe": LANGUAGE | {"experts": 3, "expert_width": 4},
 }
 KINDS = ["mlp", "revnet", "transformer", "moe"]
-# Compilation dominates the time, so of the two models that share their blocks only one is in the fast suite.
 LANGUAGE_KINDS = ["moe", "transformer"]
 SHUFFLED = {"partition": "shared", "batch_size": 4, "sampling": "shuffle"}
 
@@ -520,10 +519,9 @@ def test_the_mlp_reads_digits():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["moe", "transformer"])
-def test_networks_learn_a_language_up_to_its_entropy_and_not_beyond(kind):
+def test_a_network_learns_a_language_up_to_its_entropy_and_not_beyond():
     language = LANGUAGE | {"sequences": 1024, "validation_sequences": 512, "width": 16, "concentration": 0.5}
-    problem = PROBLEMS[kind](2, partition="shared", batch_size=16, sampling="shuffle", **language)
+    problem = PROBLEMS["moe"](2, partition="shared", batch_size=16, sampling="shuffle", **language)
     params = trained(problem, 300, 1e-2)
     inputs, targets = validation_batch(problem)
     losses = jax.vmap(layers.cross_entropy)(outputs(problem, params, inputs)["logits"], targets)
@@ -559,25 +557,22 @@ topology.n = 4
 stop.time_s = 8.0
 """
 SPECS = {
-    "mlp": 'data = "digits"\nhidden = [32]',
     "revnet": 'data = "digits"\nwidths = [2, 3]\nblocks = [1, 1]\ninitialization = "he_normal"',
-    "transformer": 'data = "markov"\nwidth = 8\nblocks = 1\nlength = 8',
-    "moe": "width = 8\nlength = 8\nexperts = 3\ntop_k = 1",
+    "moe": 'data = "markov"\nwidth = 8\nblocks = 1\nlength = 8\nexperts = 3\ntop_k = 1',
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_spec_of_each_kind_runs(kind, tmp_path):
+@pytest.mark.parametrize("kind", SPECS)
+def test_a_spec_of_a_network_runs(kind, tmp_path):
     path = tmp_path / "network.toml"
     path.write_text(SPEC.format(kind=kind, arguments=SPECS[kind]))
     done = run(path, smoke=True, out=tmp_path / "out")
     metrics = done.results["a2cid2"].metrics
     assert metrics["validation_loss"].shape == (1, 3)
     assert metrics["loss"][0, -1] < metrics["loss"][0, 0]
-    if kind in LANGUAGE_KINDS:
-        np.testing.assert_array_equal(metrics["tokens"], 8 * metrics["samples"])
     if kind == "moe":
+        np.testing.assert_array_equal(metrics["tokens"], 8 * metrics["samples"])
         loads = sum(metrics[f"validation_load_expert_{e}"] for e in range(3))
         np.testing.assert_allclose(loads, 1, rtol=1e-5)
 

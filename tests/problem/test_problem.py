@@ -328,7 +328,7 @@ def log_loss(x, sample):
 
 
 @pytest.mark.slow
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25, deadline=None, derandomize=True)
 @given(st.lists(st.integers(1, 6), min_size=3, max_size=3), st.integers(0, 2**31))
 def test_padding_changes_nothing(counts, seed):
     rng = np.random.default_rng(seed)
@@ -572,7 +572,7 @@ def test_heterogeneity_of_quadratics_vanishes_at_a_shared_minimizer():
 # ------------------------------------------------------------------------------------------------------- partitions
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60, deadline=None, derandomize=True)
 @given(
     st.lists(st.integers(0, 4), min_size=1, max_size=80),
     st.integers(1, 8),

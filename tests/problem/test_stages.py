@@ -85,8 +85,7 @@ def assert_close(actual, expected):
 @pytest.mark.parametrize(
     ("executor", "n", "method"),
     mostly_slow(
-        [("batched", 4, PETRA), ("sequential", 2, PETRA), ("batched", 4, DFA), ("sequential", 4, DFA)],
-        [("batched", 4, PETRA)],
+        [("batched", 4, PETRA), ("sequential", 2, PETRA), ("sequential", 4, DFA)], [("batched", 4, PETRA)]
     ),
 )
 def test_one_batch_at_a_time_equals_a_single_worker(executor, n, method):
@@ -103,6 +102,7 @@ def test_one_batch_at_a_time_equals_a_single_worker(executor, n, method):
         assert_close(actual.metrics[metric][0, -1], expected.metrics[metric][0, -1])
 
 
+@pytest.mark.slow
 def test_a_flush_weights_its_batches_by_their_labels():
     task = token_problem(2, list(zip(TOKENS, LABELS, strict=True)))  # Python reads these samples.
     result = simulate(
@@ -170,7 +170,7 @@ def test_pipelines_use_the_data_of_all_their_workers():
         n=4, data=[(PAIRS[0][k : k + 8], PAIRS[1][k : k + 8]) for k in range(0, 32, 8)]
     ).pipelined()
     assert (task.n_workers, task.workers_per_model) == (4, 2)
-    rows = RNG.permutation(16)
+    rows = np.random.default_rng(0).permutation(16)
     np.testing.assert_array_equal(task.data[1].read(rows)[0], PAIRS[0][16 + rows])
 
 

@@ -66,7 +66,7 @@ def test_results_equal_the_golden_values(cell, monkeypatch):
 
 
 @pytest.mark.filterwarnings("ignore:.* is not used", "ignore::decentral.RunWarning")
-@pytest.mark.parametrize("cell", golden.QUICK)
+@pytest.mark.parametrize("cell", mostly_slow(golden.QUICK, golden.QUICK[2::4]))
 def test_results_in_32_bit_mode(cell):
     """Users run without ``jax_enable_x64``. Their results must agree with those in float64 to single precision."""
     expected = json.loads(golden.NOISELESS.read_text())[cell]
@@ -77,8 +77,21 @@ def test_results_in_32_bit_mode(cell):
         np.testing.assert_allclose(values, expected[name], rtol=tolerance, atol=tolerance, err_msg=name)
 
 
+def covering_cells() -> list[str]:
+    """Return cells in which every algorithm and protocol occurs, without the variants that only change step sizes."""
+    cells = []
+    seen = set()
+    # test_golden_sensitivity.py already runs the first cells of each algorithm sequentially.
+    for cell in reversed(RESULTS):
+        parts = set(cell.split(" | "))
+        if "theory" not in cell and not parts <= seen:
+            cells.append(cell)
+            seen |= parts
+    return cells
+
+
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("cell", RESULTS)
+@pytest.mark.parametrize("cell", covering_cells())
 def test_one_event_after_another(cell):
     assert not golden.changed({cell: RESULTS[cell]}, {cell: golden.plain(cell)})

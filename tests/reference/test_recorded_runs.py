@@ -15,9 +15,18 @@ def pytest_generate_tests(metafunc):
         metafunc.parametrize("name", sorted(recorded.load(folder)))
 
 
-def test_every_stored_state_is_reached(name, recorded_dir):
-    run, data = recorded.load(recorded_dir)[name], recorded.arrays(recorded_dir, name)
+def test_recorded_states_and_metrics_are_reached(name, recorded_dir):
+    run = recorded.load(recorded_dir)[name]
+    data = recorded.arrays(recorded_dir, name)
     result, references = recorded.replay(run, data)
+    assert_states_match(run, result, references)
+    if run["algo"] in ("MSDA", "Continuized"):
+        assert_dual_distances_match(run, data, result, references)
+    else:
+        assert_metrics_match(run, result, references)
+
+
+def assert_states_match(run, result, references):
     for events, state in zip(references, result.states, strict=True):
         for field, reference in references[events].items():
             if run["algo"] == "async baseline" and field == "x_tilde":
@@ -26,12 +35,8 @@ def test_every_stored_state_is_reached(name, recorded_dir):
             assert worst <= 1e-10 * max(1.0, np.abs(reference).max()), f"{field} after {events} events"
 
 
-def test_recorded_metrics_are_reached(name, recorded_dir):
+def assert_metrics_match(run, result, references):
     """The authors compute the distance and the consensus from the states as they are stored."""
-    run, data = recorded.load(recorded_dir)[name], recorded.arrays(recorded_dir, name)
-    if run["algo"] in ("MSDA", "Continuized"):
-        pytest.skip("Their metrics use an extra dual gradient, which the next test computes.")
-    result, references = recorded.replay(run, data)
     points = {point["k"]: point for point in run["trajectory"]}
     for column, events in enumerate(references):
         point = points.get(events, {})
@@ -49,13 +54,9 @@ def test_recorded_metrics_are_reached(name, recorded_dir):
                 )
 
 
-@pytest.mark.parametrize("field", ["x", "z"])
-def test_recorded_distances_of_dual_methods_are_reached(name, field, recorded_dir):
+def assert_dual_distances_match(run, data, result, references):
     """For their metrics, the authors recompute the dual gradient, at x for MSDA and at z for Continuized."""
-    run, data = recorded.load(recorded_dir)[name], recorded.arrays(recorded_dir, name)
-    if run["algo"] != {"x": "MSDA", "z": "Continuized"}[field]:
-        pytest.skip("another method")
-    result, references = recorded.replay(run, data)
+    field = "x" if run["algo"] == "MSDA" else "z"
     problem = recorded.problem_of(run, data)
     primal = jax.vmap(problem.dual_gradient)
     points = {point["k"]: point for point in run["trajectory"]}
