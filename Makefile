@@ -48,8 +48,9 @@ frameworks: $(VENV)/.installed-test ## add PyTorch, Flax, Equinox and Hugging Fa
 	$(BIN)/python -m pip install --quiet '$(TORCH)' --editable '.[frameworks]'
 	$(BIN)/python -c 'import datasets, equinox, flax.linen, flax.nnx, torch, transformers'
 
-demo: $(VENV)/.installed-run ## run the quickstart, which prints a table and the path of a plot
+demo: $(VENV)/.installed-run ## run the quickstart, and project tokens/s and MFU on 8 H100 with and without an OPU
 	$(BIN)/decentral run quickstart
+	$(BIN)/decentral cost opu_rack --model 1b --algorithms all_reduce,a2cid2,dadao,optical_dfa
 
 plan: $(VENV)/.installed-run ## recommend a method to train a 1B model on 32 A40 GPUs with 25 GbE (several minutes)
 	$(BIN)/decentral plan a40_25gbe --model 1b

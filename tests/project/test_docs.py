@@ -7,6 +7,7 @@ import tomllib
 from pathlib import Path
 from urllib.parse import unquote
 
+import jax
 import numpy as np
 import pytest
 
@@ -49,6 +50,7 @@ NOT_RUN = {
 """The number of blocks on each page that are marked as not run, so that none is added by accident."""
 PAGES = pages()
 README = [block for block in blocks("README.md") if block.language == "python"]
+README_COMPARISON, README_COST = (block.text for block in blocks("README.md") if block.language == "text")
 
 
 @pytest.mark.parametrize("page", PAGES)
@@ -91,10 +93,19 @@ COMPILES = ("problem.mlp", "PETRA", "tune_by_gradient", "decentral.sweep", "dece
         for number, block in enumerate(README)
     ],
 )
-def test_readme_code_runs(number, tmp_path, monkeypatch):
+def test_readme_code_runs(number, tmp_path, monkeypatch, capsys):
     """Each block runs on its own, because a reader may copy only one."""
     monkeypatch.chdir(tmp_path)
-    exec(compile(README[number].text, str(README[number]), "exec"), {"__name__": "readme"})
+    with jax.enable_x64(False):  # This is JAX's default for users.
+        exec(compile(README[number].text, str(README[number]), "exec"), {"__name__": "readme"})
+    if number == 0:
+        # The tolerances allow for the last printed digit, and for the rounding of a loss in float32.
+        shown = pytest.approx(decimals(README_COMPARISON), rel=0.05, abs=3e-7)
+        assert decimals(capsys.readouterr().out) == shown
+
+
+def decimals(text):
+    return [float(number) for number in re.findall(r"\d+\.\d+(?:e-\d+)?", text)]
 
 
 def test_readme_is_short():
@@ -104,12 +115,12 @@ def test_readme_is_short():
 
 
 @pytest.mark.slow
-def test_readme_shows_the_output_of_the_demo(tmp_path, monkeypatch, capsys):
+def test_getting_started_shows_the_output_of_the_demo(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert main(["run", "quickstart"]) == 0
     printed = capsys.readouterr().out
-    (shown,) = (block.text for block in blocks("README.md") if block.language == "text")
-    for cell in re.split(r"\s{2,}|\n", shown.strip()):  # The README shows only some of the columns.
+    (shown,) = (block.text for block in blocks("docs/getting_started.md") if block.language == "text")
+    for cell in re.split(r"\s{2,}|\n", shown.strip()):  # The page shows only some of the columns.
         assert cell in printed
 
 
@@ -215,7 +226,13 @@ def tutorial_page(output):
     )
 
 
+def readme_page(output):
+    """Check that the README shows the table that its command prints."""
+    assert README_COST in output.out
+
+
 AFTER = {
+    "README.md": readme_page,
     "docs/tutorial.md": tutorial_page,
     "docs/cost_model.md": cost_page,
     "docs/file_formats.md": formats_page,
