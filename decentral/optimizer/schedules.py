@@ -126,7 +126,7 @@ class LearningRateSchedule(Recipe):
     so changing one causes a new compilation.
 
     Args:
-        kind: The name of the schedule: "constant", "step", "goyal", "cosine", "linear" or "wsd" (see :doc:`/recipes`).
+        kind: The name of the schedule: "constant", "step", "goyal", "cosine", "linear" or "wsd" (see :doc:`/optimizers`).
         **arguments: The arguments of the function with that name in this module, such as ``steps`` and ``warmup_steps``.
 
     Raises:
