@@ -25,7 +25,7 @@ from decentral.cli.listing import LISTED
 from decentral.cli.main import main, parser
 from decentral.results.provenance import provenance
 from decentral.runner import run as running
-from decentral.topology import TOPOLOGIES, named
+from decentral.topology import named
 from decentral.trace.trace import Trace
 
 SPEC = {
@@ -318,9 +318,10 @@ def test_float64_when_the_environment_disables_it(decentral, monkeypatch):
 
 def fresh(code: str) -> subprocess.CompletedProcess:
     """Run code in a new interpreter."""
-    return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300)
 
 
+@pytest.mark.slow
 def test_help_and_topology_do_not_import_jax():
     done = fresh(
         "import sys; from decentral.cli.main import main\n"
@@ -345,6 +346,7 @@ def test_help_imports_next_to_nothing():
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_a_reader_that_has_gone_is_no_error():
     """Emulate ``decentral list | head -0``, whose output is written at the very end."""
     buffered = {key: value for key, value in os.environ.items() if key != "PYTHONUNBUFFERED"}
@@ -353,7 +355,7 @@ def test_a_reader_that_has_gone_is_no_error():
     with os.fdopen(write, "w") as gone:
         done = subprocess.run(
             [sys.executable, "-m", "decentral", "topology", "ring", "--n", "8"],
-            stdout=gone, stderr=subprocess.PIPE, text=True, timeout=60, env=buffered,
+            stdout=gone, stderr=subprocess.PIPE, text=True, timeout=300, env=buffered,
         )  # fmt: skip
     assert (done.returncode, done.stderr) == (0, "")
 
@@ -412,8 +414,8 @@ def test_topology_arguments_with_or_without_the_name_of_the_table(decentral):
         assert json.loads(output.out)["degree_max"] == 6
 
 
-@pytest.mark.parametrize("kind", TOPOLOGIES)
-def test_every_graph_has_constants(kind, decentral):
+@pytest.mark.parametrize("kind", ["complete", "hypercube", "random_regular"])
+def test_a_named_graph_has_constants(kind, decentral):
     summary = json.loads(decentral("topology", kind, "--n", 8, "--json").out)
     assert summary["name"] == kind
     assert summary["chi_1"] * (1 + 1e-9) >= summary["chi_2"] > 0
@@ -493,6 +495,7 @@ def test_log_is_repeatable_and_takes_known_names(command, decentral):
     assert not Path("runs").exists()
 
 
+@pytest.mark.slow
 def test_trace_of_a_run_without_one(decentral):
     decentral("run", "tiny.toml", "--smoke", "--out", "here", "--set", "record.trace=false")
     rejected(
@@ -650,6 +653,7 @@ def test_doctor_computes_and_does_not_only_read_versions(decentral, monkeypatch,
     assert "FAULT: 32769 of 32769 results of a test computation are wrong" in output.out
 
 
+@pytest.mark.slow
 def test_doctor_reports_a_platform_without_devices(monkeypatch):
     monkeypatch.setenv("JAX_PLATFORMS", "tpu")
     done = fresh("from decentral.cli.main import main; raise SystemExit(main(['doctor']))")

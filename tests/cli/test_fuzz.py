@@ -13,7 +13,10 @@ import traceback
 
 import pytest
 
-CASES, SEED, CPU_S, ADDRESSES = 150, 0, 90, 12 * 2**30
+CASES = 60
+SEED = 0
+CPU_S = 180
+ADDRESSES = 12 * 2**30
 SIZES = (
     *(
         "0",

@@ -361,14 +361,21 @@ def test_figures_from_nothing_and_again(root, capsys):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "script",
-    ["a2cid2/gossip", "acco/parity", "dadao/rate", "optical/sketch", "petra/accuracy",
-     "methods/slow_links"],
-)  # fmt: skip
+    [
+        "a2cid2/gossip",
+        "acco/heterogeneity",
+        "dadao/changing_graphs",
+        "optical/ridge",
+        "petra/throughput",
+        "methods/slow_links",
+    ],
+)
 def test_a_figure_of_each_paper_in_its_small_version(script, tmp_path):
     """Check that a smoke test draws the figure, gives no verdicts, and leaves the table of claims unchanged."""
     table = (ROOT / "docs" / "claims.md").read_bytes()
     lines = []
-    assert make_figures(paper=script, smoke=True, runs=tmp_path, log=lines.append) == 0, "\n".join(lines)
+    failures = make_figures(paper=script, smoke=True, runs=tmp_path, jobs=1, log=lines.append)
+    assert failures == 0, "\n".join(lines)
     drawn = {path.stem for path in tmp_path.glob("*.pdf")}
     assert drawn == {path.stem for path in tmp_path.glob("*.png")}
     assert any(name.startswith(script.replace("/", "_")) for name in drawn)

@@ -54,7 +54,7 @@ def pages() -> list[str]:
     """Return the paths of the pages to check, relative to the root of the repository."""
     generated = {"docs/claims.md", "docs/validation.md"}
     found = [path for path in (ROOT / "docs").glob("*.md") if str(path.relative_to(ROOT)) not in generated]
-    found += [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *ROOT.glob("*/README.md")]
+    found += [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *ROOT.glob("[!.]*/README.md")]
     return sorted({str(path.relative_to(ROOT)) for path in found})
 
 

@@ -208,6 +208,7 @@ def test_idle_share_and_what_averaging_sends(both):
     assert re.search(r"sent \(k?B\)", decentral.Comparison([waiting]).table())
 
 
+@pytest.mark.slow
 def test_data_frame(both, monkeypatch):
     frame = both.to_dataframe()
     assert list(frame.columns[:4]) == ["algorithm", "seed", "record", "time_s"]
@@ -239,6 +240,7 @@ def test_topologies_are_drawn():
         plotting.topology_figure(topology.named("ring", n=401))
 
 
+@pytest.mark.slow
 def test_charts_call_workers_what_the_user_calls_them(tmp_path):
     names = ["10", "$9$", "Łódź", "x"]
     graph = topology.Topology.from_graph(nx.cycle_graph(names))
@@ -256,6 +258,7 @@ def test_charts_call_workers_what_the_user_calls_them(tmp_path):
     assert figure._repr_png_()[0].startswith(PNG)
 
 
+@pytest.mark.slow
 def test_a_progress_bar_is_closed_whatever_ends_the_run(capsys):
     quadratic, ring = problem.quadratic(n=4, d=2, dtype="float32"), topology.named("ring", n=4)
     run = {"record": decentral.Record(count=20), "progress": True}

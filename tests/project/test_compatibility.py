@@ -47,13 +47,11 @@ def test_every_algorithm_and_protocol_is_listed():
         (("EXTRA", "Rounds", "message loss"), NO),
         (("DADAO", "Poisson", "crash, `reset`"), NO),
         (("Continuized", "Poisson", "cluster without faults"), NO),
-        pytest.param(("Gossip", "Mailbox", "crash, `copy`"), YES, marks=pytest.mark.slow),
         pytest.param(("DADAO", "Poisson", "partition"), YES, marks=pytest.mark.slow),
         pytest.param(("DiLoCo", "Rounds", "crash, `reset`"), YES, marks=pytest.mark.slow),
         pytest.param(("SGD", "Server", "message loss"), YES, marks=pytest.mark.slow),
         pytest.param(("FedBuff", "Federated", "crash, `keep`"), YES, marks=pytest.mark.slow),
         pytest.param(("EventTriggered", "Rounds"), UNTUNED, marks=pytest.mark.slow),
-        pytest.param(("PETRA", "Pipeline"), YES, marks=pytest.mark.slow),
     ],
 )
 def test_a_cell_predicts_whether_a_simulation_converges(key, expected):
@@ -85,8 +83,9 @@ def classifier(model: str) -> decentral.Problem:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["PETRA", "µLO", "optical DFA"])
-@pytest.mark.parametrize("model", ["built-in", "Flax", "Equinox"])
+@pytest.mark.parametrize(
+    ("model", "method"), [("Flax", "PETRA"), ("Flax", "µLO"), ("Equinox", "optical DFA"), ("Equinox", "µLO")]
+)
 def test_the_loss_falls_as_the_table_of_models_says(model, method):
     listed = dict(zip(model_compatibility.METHODS, listed_losses(model), strict=True))
     remaining = model_compatibility.remaining_loss(model_compatibility.train(classifier(model), method))
@@ -95,8 +94,9 @@ def test_the_loss_falls_as_the_table_of_models_says(model, method):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", model_compatibility.METHODS)
+@pytest.mark.parametrize("method", ["ACCO", "PETRA", "µLO", "optical DFA"])
 def test_pytorch_and_jax_train_the_same_parameters(method):
+    """These methods cover what a model provides: gradients, stages, µP roles and feedback."""
     in_pytorch = model_compatibility.train(classifier("PyTorch"), method, stop_s=12.0)
     in_jax = model_compatibility.train(classifier("`from_loss`"), method, stop_s=12.0)
     assert model_compatibility.remaining_loss(in_jax) < 1

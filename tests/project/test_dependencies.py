@@ -36,9 +36,9 @@ def seconds_of_scan(steps: int) -> float:
     compiled = scan.lower(0.0).compile()
     times = []
     while len(times) < 5 and sum(times) < 1:  # With the bug, a single run takes long enough.
-        begin = time.perf_counter()
+        begin = time.process_time()
         jax.block_until_ready(compiled(0.0))
-        times.append(time.perf_counter() - begin)
+        times.append(time.process_time() - begin)
     return min(times)
 
 

@@ -31,7 +31,7 @@ from tests.helpers.pages import (
 )
 from tests.helpers.paths import ROOT
 
-QUICK = {"README.md", "docs/cost_model.md"}
+QUICK = {"docs/cost_model.md"}
 """The pages whose code runs in seconds. The slow tests run the others."""
 NOT_RUN = {
     "docs/cost_model.md": 1,
@@ -82,17 +82,8 @@ def test_links_between_files(page):
                 assert path.resolve().exists(), f"{page}: {target}"
 
 
-COMPILES = ("problem.mlp", "PETRA", "tune_by_gradient", "decentral.sweep", "decentral.compare")
-"""A README block that contains one of these names takes many seconds to compile."""
-
-
-@pytest.mark.parametrize(
-    "number",
-    [
-        pytest.param(number, marks=pytest.mark.slow if any(word in block.text for word in COMPILES) else ())
-        for number, block in enumerate(README)
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("number", range(len(README)))
 def test_readme_code_runs(number, tmp_path, monkeypatch, capsys):
     """Each block runs on its own, because a reader may copy only one."""
     monkeypatch.chdir(tmp_path)

@@ -3,11 +3,10 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-import tools.import_cycles
+from tests.helpers.paths import ROOT
 
 CONFIGURATION = """
 [tool.importlinter]
@@ -17,6 +16,7 @@ contracts = [{ name = "cycles", type = "no_import_cycles", package = "planted" }
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "reported"),
     [
@@ -44,7 +44,7 @@ def test_planted_cycles_are_reported(tmp_path, source, reported):
     done = subprocess.run(
         [sys.executable, "-c", "from importlinter.cli import lint_imports_command; lint_imports_command()"],
         cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": str(Path(tools.import_cycles.__file__).parents[1])},
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
     )

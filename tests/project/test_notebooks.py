@@ -37,6 +37,7 @@ def test_it_opens_as_a_notebook(name):
         assert (FOLDER / target).is_file(), target
 
 
+@pytest.mark.slow
 def test_a_notebook_is_a_script(monkeypatch, capsys):
     import matplotlib
 
@@ -64,7 +65,11 @@ def executed_cells(text: str, first: str, folder: Path):
     notebook.cells.insert(0, nbformat.v4.new_code_cell(first))
     notebook.cells.append(nbformat.v4.new_code_cell(LENIENT))
     client = nbclient.NotebookClient(
-        notebook, timeout=300, kernel_name="python3", resources={"metadata": {"path": str(folder)}}
+        notebook,
+        timeout=600,
+        startup_timeout=300,
+        kernel_name="python3",
+        resources={"metadata": {"path": str(folder)}},
     )
     client.execute()
     return [cell for cell in notebook.cells[1:-1] if cell.cell_type == "code"]

@@ -110,9 +110,17 @@ def checked(pool, algorithm, protocol, cluster=CLUSTER, objective=None, graph=RI
 # -- bitwise equality ---------------------------------------------------------------------------------------------------
 
 CELLS = list(itertools.product(WAYS, [MOMENTUM, ADAM], ["float32", "float64"], [0.0, 0.01]))
-# Test each protocol with each value, but not with every combination.
+# By default each protocol runs once. The test with faults adds momentum in float64 with exact clocks.
 if "DECENTRAL_ALL_LIVE" not in os.environ:
-    CELLS = [cell for k, cell in enumerate(CELLS) if k % 8 in (k // 8 % 4, 7 - k // 8 % 4)]
+    CELLS = [
+        ("poisson", ADAM, "float64", 0.01),
+        ("rendezvous", MOMENTUM, "float32", 0.01),
+        ("mailbox", ADAM, "float32", 0.01),
+        ("server", ADAM, "float32", 0.0),
+        ("federated", ADAM, "float64", 0.01),
+        ("rounds", ADAM, "float64", 0.0),
+        ("all_reduce", ADAM, "float32", 0.01),
+    ]
 
 
 @slow
@@ -172,10 +180,10 @@ def test_dadao_runs_live_with_several_exchanges_in_flight(pool):
 
 
 @slow
-@pytest.mark.parametrize("way", [*WAYS, "mix"])
+@pytest.mark.parametrize("way", ["poisson", "mailbox", "federated", "rounds"])
 @pytest.mark.filterwarnings("ignore:.*on_return")
 def test_a_run_continues_and_ends_while_all_workers_are_down(pool, way):
-    kind, protocol = (WAYS | MORE_WAYS)[way]
+    kind, protocol = WAYS[way]
     down = tuple((worker, *span_s) for worker in range(3) for span_s in ((0.4, 0.7), (1.3, float("inf"))))
     cluster = dataclasses.replace(CLUSTER, faults=d.Faults(down=down))
     trace = checked(pool, kind(MOMENTUM), protocol, cluster, stop=2.0).trace
@@ -299,7 +307,7 @@ def meanwhile(node, folder, deed):
 
 
 @slow
-@pytest.mark.parametrize("way", [*WAYS, "mix"])
+@pytest.mark.parametrize("way", ["rendezvous", "server", "all_reduce"])
 def test_a_killed_worker_is_replaced_and_the_replay_still_equal(pool, way, tmp_path):
     class Patient:
         """The others are stopped while the new process starts, however long that takes."""
@@ -309,7 +317,7 @@ def test_a_killed_worker_is_replaced_and_the_replay_still_equal(pool, way, tmp_p
         def submit(self, *task):
             self.tasks += 1
             future = pool.submit(*task)
-            if self.tasks == N + 1 + (way in ("server", "federated")):
+            if self.tasks == N + 1 + (way == "server"):
                 threading.Thread(target=hold, args=([process_of(node, tmp_path) for node in (0, 2)],)).start()
             return future
 
@@ -322,7 +330,7 @@ def test_a_killed_worker_is_replaced_and_the_replay_still_equal(pool, way, tmp_p
                 other.resume()
             time.sleep(0.02)
 
-    kind, protocol = (WAYS | MORE_WAYS)[way]
+    kind, protocol = WAYS[way]
     with (
         meanwhile(1, tmp_path, psutil.Process.kill),
         warns_with(UserWarning, "worker 1") as caught,

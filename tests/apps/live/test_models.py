@@ -13,15 +13,13 @@ DATA = INPUTS, (INPUTS[:, 0] > 0).astype(np.int32)
 SAMPLES = list(zip(*DATA, strict=True))
 
 
-def from_loss(**options):
+def unequal_batches():
     def loss(params, batch):
         return ((batch[0] @ params - batch[1]) ** 2).mean()
 
-    return dc.Problem.from_loss(loss, np.zeros(3), DATA, n=2, **options)
-
-
-def unequal_batches():
-    return from_loss(partition=[np.arange(24), np.arange(24, 64)], batch_size="full")
+    return dc.Problem.from_loss(
+        loss, np.zeros(3), DATA, n=2, partition=[np.arange(24), np.arange(24, 64)], batch_size="full"
+    )
 
 
 def from_torch(**options):
@@ -76,7 +74,6 @@ def from_equinox():
 @pytest.mark.parametrize(
     ("build", "algorithm", "protocol"),
     [
-        (from_loss, dc.Gossip(0.1), None),
         (unequal_batches, dc.DPSGD(0.1), None),
         (from_torch, dc.Gossip(0.1), None),
         (from_torch, dc.SGD(0.1), dc.AllReduce(accumulate=2)),

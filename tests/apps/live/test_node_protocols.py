@@ -4,13 +4,13 @@ import pytest
 
 import decentral as d
 from decentral import problem, topology
-from decentral.apps.live import live, verify
+from decentral.apps.live import Processes, live, verify
 from decentral.cluster.compute import Constant
 from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.node_protocols import SGD, Pull, protocol_of, times_of, trace_of
 
 
-def run_live(protocol, faults=d.Faults()):  # noqa: B008  frozen
+def run_live(pool, protocol, faults=d.Faults()):  # noqa: B008  frozen
     cluster = d.Cluster(Constant(0.01), d.Links(latency_s=0.002), faults)
     objective, graph = problem.quadratic(n=3, d=3, noise=0.1), topology.named("ring", n=3)
     return live(
@@ -21,39 +21,40 @@ def run_live(protocol, faults=d.Faults()):  # noqa: B008  frozen
         cluster,
         stop=d.StopAtGradients(300),
         record=d.Record(count=2),
+        processes=Processes(pool),
     )
 
 
 @pytest.mark.slow
-def test_a_users_protocol_runs_live_with_faults_and_is_verified():
+def test_a_users_protocol_runs_live_with_faults_and_is_verified(pool):
     """A reply is applied only if its tag, a dictionary with a tuple, has survived the wire unchanged."""
-    result = run_live(Pull(timeout_s=0.2), d.Faults(loss=0.1, down=((1, 0.2, 0.4),)))
+    result = run_live(pool, Pull(timeout_s=0.2), d.Faults(loss=0.1, down=((1, 0.2, 0.4),)))
     assert result.trace.counts["receive"] > 0
     assert max(times_of(result.trace, "gradient_commit", 1)) > 0.4
-    assert verify(result)
+    assert verify(result, launcher=pool)
 
 
 @pytest.mark.slow
-def test_a_mistake_in_a_live_run_names_the_node_and_the_time():
+def test_a_mistake_in_a_live_run_names_the_node_and_the_time(pool):
     protocol = protocol_of(
         on_gradient_done=lambda self: self.ctx.compute() if self.ctx.rank != 1 else self.missing
     )
     with raises_with(d.RunFailed, "Custom", "worker 1", "<lambda>", "AttributeError"):
-        run_live(protocol)
+        run_live(pool, protocol)
 
 
 @pytest.mark.slow
-def test_timing_that_depends_on_values_is_rejected():
+def test_timing_that_depends_on_values_is_rejected(pool):
     protocol = protocol_of(on_gradient_done=lambda self: self.ctx.observe(lambda worker: worker.drift))
     with raises_with(d.RunFailed, "ctx.observe", "decentral.simulate"):
-        run_live(protocol)
+        run_live(pool, protocol)
     algorithm = d.EventTriggered(SGD, gamma=0.5, threshold=0.1)
     with raises_invalid("algorithm", got="eventtriggered"):
         live(problem.quadratic(n=3, d=3), topology.named("ring", n=3), algorithm, d.Rounds(), stop=1.0)
 
 
 @pytest.mark.slow
-def test_a_worker_that_is_down_at_the_start_gets_the_same_handlers_as_in_a_simulation():
+def test_a_worker_that_is_down_at_the_start_gets_the_same_handlers_as_in_a_simulation(pool):
     def on_start(self):
         self.seen = ["start"]
         self.ctx.compute()
@@ -67,4 +68,4 @@ def test_a_worker_that_is_down_at_the_start_gets_the_same_handlers_as_in_a_simul
     )
     faults = d.Faults(down=((1, 0.0, 0.2),))
     assert times_of(trace_of(protocol, d.Cluster(faults=faults)), "send", 1) == [0.2]
-    assert len(times_of(run_live(protocol, faults).trace, "send", 1)) == 1
+    assert len(times_of(run_live(pool, protocol, faults).trace, "send", 1)) == 1

@@ -158,7 +158,7 @@ def test_a_winner_is_significantly_faster_on_both_proxies(small, large, spread, 
         ("a40_25gbe --model 1b --set cluster.workers=3", "1, 2, 4, 8, 16, 32"),
         ("a40_25gbe --model 1b --set cluster.workers=1", "workers"),
         ("a40_25gbe --model 1b --set cluster.worker=4", "workers"),
-        ("wan_five --model 1b --algorithms gossip:1", "'gossip:1'"),
+        pytest.param("wan_five --model 1b --algorithms gossip:1", "'gossip:1'", marks=pytest.mark.slow),
     ],
 )
 def test_bad_input_gets_one_message_and_nothing_is_written(arguments, expected, tmp_path, capsys):
