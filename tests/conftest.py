@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 for _name in ("OMP", "OPENBLAS", "MKL", "NUMEXPR", "NUMBA"):
@@ -17,6 +18,7 @@ from decentral.errors import InvalidInput
 with contextlib.suppress(InvalidInput):
     enable_compilation_cache()
 
+import hypothesis
 import jax
 import pytest
 
@@ -25,6 +27,12 @@ pytest.register_assert_rewrite("tests.helpers")
 from tests.helpers.paths import recorded_runs_dir
 
 jax.config.update("jax_enable_x64", True)
+
+# A test's verdict must not depend on chance or on the load of the machine.
+hypothesis.settings.register_profile(
+    "reproducible", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.load_profile("reproducible")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -39,6 +47,14 @@ def pytest_configure(config: pytest.Config) -> None:
     folder = config.getoption("--recorded-dir")
     if folder is not None and not any(folder.glob("*.npz")):
         raise pytest.UsageError(f"--recorded-dir: there is no .npz file in {folder}")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _cache_is_trimmed_once() -> Iterator[None]:
+    """Keep the hundreds of commands that tests run in this process from each scanning the whole cache."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("decentral.cache._trim_cache", lambda root: None)
+        yield
 
 
 @pytest.fixture(scope="module", autouse=True)

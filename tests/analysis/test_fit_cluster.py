@@ -95,8 +95,7 @@ def simulated_step_s(cluster, n, protocol=None, algorithm=None):
     return trace.time_s[-1] / trace.gradients_of_workers.mean()
 
 
-@pytest.mark.parametrize("old", [False, True], ids=["new", "old"])
-@pytest.mark.parametrize(("ranks", "steps"), [(2, 4), (8, 2), (2, 1)])
+@pytest.mark.parametrize(("ranks", "steps", "old"), [(2, 4, True), (8, 2, False), (2, 1, False)])
 @pytest.mark.parametrize("work", [host_bound, slow_data_loader, overlapped_buckets, straggler])
 def test_the_fitted_cluster_reproduces_the_step_time(tmp_path, work, ranks, steps, old):
     cluster = fitted(write_profiles(tmp_path / "logs", work, ranks=ranks, steps=steps, old=old), tmp_path)

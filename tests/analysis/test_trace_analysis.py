@@ -420,13 +420,15 @@ def test_perfetto(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EVERY)
-def test_a_chart_of_every_kind_of_trace(name, tmp_path):
-    files = [
-        save_figure(gantt_figure(EVERY[name], title=name, message_bytes=100), tmp_path / x)
-        for x in ("a.png", "b.png")
-    ]
-    assert files[0].read_bytes() == files[1].read_bytes()
+def test_a_chart_of_every_kind_of_trace(name):
+    gantt_figure(EVERY[name], title=name, message_bytes=100).draw_without_rendering()
     assert timeline_view(EVERY[name])["workers"] == 3
+
+
+@pytest.mark.slow
+def test_a_chart_is_reproducible(tmp_path):
+    files = [save_figure(gantt_figure(EVERY["paired"]), tmp_path / name) for name in ("a.png", "b.png")]
+    assert files[0].read_bytes() == files[1].read_bytes()
 
 
 def test_a_chart_rejects_invalid_arguments():

@@ -124,8 +124,10 @@ def test_the_shorter_of_parallel_cables_counts_in_any_order():
 # -- TopoHub -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_topohub_delays_are_its_shortest_paths():
-    topohub = pytest.importorskip("topohub")
+    import topohub
+
     network = read_cluster("topohub:topozoo/Geant2012")
     assert (len(network.sites), network.graph().number_of_edges()) == (37, 58)
     assert network.name == "topohub:topozoo/Geant2012"
@@ -141,8 +143,10 @@ def test_topohub_delays_are_its_shortest_paths():
     assert named_topology("network", n=37, name="topohub:topozoo/Geant2012").n == 37
 
 
+@pytest.mark.slow
 def test_both_ways_to_a_collections_network_agree():
-    topohub = pytest.importorskip("topohub")
+    import topohub
+
     by_name = read_cluster("topohub:topozoo/Abilene")
     file = Path(topohub.__file__).parent / "data/topozoo/Abilene.json"
     by_graph = Topology.from_graph(nx.node_link_graph(json.loads(file.read_text()), edges="edges"))
@@ -151,8 +155,8 @@ def test_both_ways_to_a_collections_network_agree():
     assert by_graph.labels[2] == "2"
 
 
+@pytest.mark.slow
 def test_an_unknown_topohub_cluster_names_the_nearest():
-    pytest.importorskip("topohub")
     with raises_invalid("cluster.file", "'topozoo/Geant2012'", got="topohub:topozoo/Geant2013"):
         read_cluster("topohub:topozoo/Geant2013")
     with raises_invalid("cluster.file", got="topohub:../../secret"):

@@ -111,6 +111,7 @@ def test_stragglers_may_be_asked_for_in_parts_and_in_any_order():
             np.testing.assert_array_equal(part, whole[worker, begin : begin + len(part)])
 
 
+@pytest.mark.slow
 def test_stragglers_of_many_seeds_cost_as_much_each():
     """Many seeds advance together, one part at a time. Restarting the chain for every part would cost 40 times as much."""
 

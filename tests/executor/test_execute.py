@@ -98,6 +98,7 @@ def test_draws_depend_on_seed_worker_and_count():
     assert draw(0, 1, 0) == draws[0]
 
 
+@pytest.mark.slow
 def test_row_widths_do_not_matter():
     """The result is the same for other batch widths on the same trace, and with ``scan_rows`` in place of the loop."""
     algorithm = A2CiD2(optimizer=MOMENTUM)

@@ -26,7 +26,27 @@ ADAM = {"kind": "adamw", "learning_rate": 0.01}
 DILOCO = decentral.DiLoCo(ADAM, local_steps=2)
 LATENCY = Cluster(links=Links(latency_s=0.3), speed_sigma=0.3)
 RECORDED = json.loads(golden.RESULTS.read_text())
-NEED_MORE_THAN_A_GRADIENT = ("continuized", "msda", "petra", "dfa")
+# Each kind of protocol, with algorithms that compress, split or extend the model.
+CELLS_WITH_MODEL_STATE = (
+    "a2cid2 | recorded",
+    "acco | overlapped",
+    "async_local_sgd | regions",
+    "choco | rounds",
+    "dadao | recorded",
+    "demo | pairs",
+    "event_triggered | rounds",
+    "gossip | edge clocks",
+    "gossip | mailbox",
+    "gossip | rendezvous",
+    "halos | quorum",
+    "ringleader | federated",
+    "sgd | all-reduce",
+    "sgd | server",
+    "sgd | server, batch",
+    "sgd | spanning tree",
+    "sparse_loco | pairs",
+    "streaming_diloco | pairs",
+)
 
 
 def every_algorithm_and_way():
@@ -62,9 +82,7 @@ def test_it_reproduces_the_golden_results(cell):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "cell", [cell for cell in every_algorithm_and_way() if not cell.startswith(NEED_MORE_THAN_A_GRADIENT)]
-)
+@pytest.mark.parametrize("cell", CELLS_WITH_MODEL_STATE)
 def test_both_executors_agree_on_a_model_with_state(cell):
     protocol, cluster = golden.WAYS[cell.partition(" | ")[2]]
     if cell.startswith("event_triggered"):
@@ -234,6 +252,8 @@ def test_states_that_do_not_fit_on_the_device_stay_on_the_host(algorithm, protoc
 
 
 def test_a_run_that_cannot_fit_is_rejected_before_its_states_exist(monkeypatch):
+    # Each rejection first collects garbage, which takes seconds late in a test session.
+    monkeypatch.setattr("decentral.host_memory.release_unused_memory", lambda: None)
     problem = models.network(12, 2**14, batch_size=2)
     monkeypatch.setattr("decentral.host_memory.available_bytes", lambda: 2**24)
     with raises_invalid("memory"):

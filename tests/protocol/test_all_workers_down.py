@@ -1,5 +1,6 @@
 """Every protocol ends, or continues, while all workers are down."""
 
+import itertools
 import math
 
 import numpy as np
@@ -11,6 +12,7 @@ from decentral.cluster.compute import Constant, LogNormal
 from decentral.protocol import Requirements
 from decentral.topology import named
 from tests.helpers import golden
+from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 LINKS = Links(latency_s=0.05, nic_bytes_per_s=1e4)
@@ -29,6 +31,7 @@ def supports_outages(name):
 
 
 PROTOCOLS = [name for name in golden.PROTOCOLS if supports_outages(name)]
+BASIC_PROTOCOLS = [name for name in PROTOCOLS if "," not in name]
 
 
 def timeline(name, faults, stop):
@@ -52,8 +55,7 @@ def test_all_down_intervals():
     assert Faults(down=down[:1]).all_down_s(1).tolist() == [[1.0, 4.0]]
 
 
-@pytest.mark.parametrize("stagger_s", [0.0, 0.13])
-@pytest.mark.parametrize("name", PROTOCOLS)
+@pytest.mark.parametrize(("name", "stagger_s"), list(zip(PROTOCOLS, itertools.cycle([0.0, 0.13]))))
 def test_a_run_ends_or_continues(name, stagger_s):
     """The events until the stop do not depend on whether the workers recover after it."""
     temporary, permanent = (everyone(10.0, until_s, stagger_s=stagger_s) for until_s in (40.0, math.inf))
@@ -67,7 +69,7 @@ def test_a_run_ends_or_continues(name, stagger_s):
         assert events(ended, 30.0) == events(continued, 30.0)
 
 
-@pytest.mark.parametrize("name", PROTOCOLS)
+@pytest.mark.parametrize("name", mostly_slow(PROTOCOLS, BASIC_PROTOCOLS))
 def test_a_stop_by_gradients_waits_for_the_recovery(name):
     recovery_s = 2e3 if name.startswith("poisson") else 1e9  # Edge clocks tick during an outage.
     trace = timeline(name, everyone(2.0, recovery_s), StopAtGradients(100))
@@ -77,11 +79,13 @@ def test_a_stop_by_gradients_waits_for_the_recovery(name):
 
 @pytest.mark.parametrize("name", PROTOCOLS)
 @pytest.mark.slow
-def test_a_stop_by_gradients_before_or_after_a_permanent_outage(name):
+def test_a_stop_by_gradients_before_or_after_a_permanent_outage(name, monkeypatch):
     """Gradients that were sent before the outage count even if they are applied during it."""
     faults = everyone(10.0, math.inf)
     possible = int(timeline(name, faults, StopAtTime(30.0)).gradients_of_events.sum())
     assert timeline(name, faults, StopAtGradients(possible)).gradients_of_events.sum() == possible
+    if name != "rendezvous":  # One protocol suffices to test the default.
+        monkeypatch.setattr("decentral.protocol.horizon.PATIENCE", 4)  # Shorten the futile search.
     with raises_invalid("stop.gradients", possible, "10 s"):
         timeline(name, faults, StopAtGradients(possible + 1))
 

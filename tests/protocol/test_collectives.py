@@ -104,7 +104,7 @@ def test_no_link_or_nic_carries_more_than_its_rate(name, has_barrier):
         protocol = dataclasses.replace(protocol, barrier=has_barrier)
     requirements = Requirements(patterns=(pattern,), gathered=collective == "gather")
     costs = StepCosts(message_bytes=SIZE, model_bytes=SIZE)
-    for seed in range(30):
+    for seed in range(10):  # Each of the five graphs occurs with and without crashes.
         rng = np.random.default_rng(seed)
         n = int(rng.integers(5, 11))
         random = RandomNetwork(rng, n)

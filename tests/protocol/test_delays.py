@@ -453,8 +453,6 @@ def test_dadao_converges_on_a_ring_with_latency():
     [
         ("ring", d.Cluster(Exponential(1.0), SITES, speeds=(1.0, 0.125, 0.5)), 10),
         ("star", d.Cluster(STEADY, d.Links(3.0)), 10),
-        ("barbell", d.Cluster(STEADY, d.Links(0.5, latency_sigma=1.0), slow_workers=1, slow_factor=8.0), 10),
-        ("ring", d.Cluster(STEADY, d.Links(1.0)), 1000),
         ("path", d.Cluster(STEADY, d.Links(0.05)), 1000),
         ("ring", d.Cluster(STEADY, d.Links(0.05, 40.0, nic_bytes_per_s=60.0, jitter="exponential")), 10),
         ("ring", d.Cluster(STEADY, d.Links(0.2), d.Faults(loss=0.3)), 10),

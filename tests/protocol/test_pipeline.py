@@ -78,7 +78,7 @@ def test_lock_step_is_a_loop_over_ticks(stages):
         assert (worker == j).sum() == 3 * stages + 21 - j
 
 
-@pytest.mark.parametrize("stages", range(2, 33))
+@pytest.mark.parametrize("stages", [2, 3, 4, 7, 10, 18, 32])
 def test_p3_p5_updates_between_the_passes_of_a_batch_and_batches_in_flight(stages):
     trace = run(LOCKSTEP, stages, 8.0 * stages)
     late = 2 * (stages - 1 - np.arange(stages))

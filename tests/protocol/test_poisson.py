@@ -172,6 +172,7 @@ def test_seeds_give_different_random_streams():
     assert hashes[0] == hashes[3]
 
 
+@pytest.mark.slow
 def test_the_same_in_another_process_without_jax():
     """The same seed gives the same hash, and generating a timeline does not import JAX."""
     code = (

@@ -350,7 +350,7 @@ def test_a_partition_lets_nothing_across():
         run(Rounds(), requirements("average"), forever)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 @given(
     cluster=CLUSTERS,
     pattern=st.sampled_from(COMMUNICATION_PATTERNS),

@@ -53,7 +53,14 @@ def scalars(directory, tag):
     return [(event.step, event.wall_time, value.simple_value) for event, value in values if value.tag == tag]
 
 
-@pytest.mark.parametrize("name", ["csv", "tensorboard", pytest.param("wandb", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "csv",
+        pytest.param("tensorboard", marks=pytest.mark.slow),
+        pytest.param("wandb", marks=pytest.mark.slow),
+    ],
+)
 def test_nothing_is_written_before_the_first_record(name, tmp_path):
     with from_name(name, tmp_path / "run"):
         pass
@@ -115,6 +122,7 @@ def test_csv_leaves_a_foreign_file_alone(tmp_path, text):
     assert (caught.value.name, path.read_text()) == ("path", text)
 
 
+@pytest.mark.slow
 def test_tensorboard_has_simulated_time_and_marks_restarts(tmp_path):
     with TensorBoardLogger(tmp_path) as logger:
         for each in (evaluation(0), evaluation(1, loss=0.5), evaluation(0, "b", seeds=(3,), accuracy=0.25)):

@@ -52,7 +52,8 @@ def language_model():
     return problem, {"record": {"count": 1, "workers": 1}}
 
 
-@pytest.mark.parametrize("case", [classifier, pytest.param(language_model, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("case", [classifier, language_model])
 def test_every_recorded_metric_and_every_column_is_defined(case):
     problem, options = case()
     algorithm = decentral.Gossip({"kind": "sgd", "learning_rate": 0.05})

@@ -63,7 +63,11 @@ def test_in_processes_of_this_machine(tmp_path):
         ("spawn:0", raises_invalid("launcher", got="spawn:0")),
         ("dask:4", raises_invalid("launcher", got="dask:4")),
         ("submitit?jobs=many", raises_invalid("launcher", got="submitit?jobs=many")),
-        ("submitit?minutes=5", raises_invalid("launcher", got="submitit?{'minutes': 5}")),
+        pytest.param(
+            "submitit?minutes=5",
+            raises_invalid("launcher", got="submitit?{'minutes': 5}"),
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_bad_names_are_rejected(words, rejected, tmp_path):
@@ -112,7 +116,7 @@ def test_processes_end_with_a_caller_that_dies_and_its_script_is_not_run_again(t
     finally:
         caller.send_signal(signal.SIGKILL)
         caller.wait()
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 45
     while alive(pid) and time.monotonic() < deadline:
         time.sleep(0.05)
     assert not alive(pid)
@@ -208,12 +212,15 @@ def test_an_unreachable_scheduler_is_rejected(monkeypatch, tmp_path):
 @pytest.mark.slow
 def test_jobs_of_submitit(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    # By default, submitit waits 15 s for the result of each job that has died.
+    monkeypatch.setattr("submitit.Job._results_timeout_s", 1)
     with launcher_from("submitit?cluster=local&jobs=2&timeout_min=5", tmp_path / "jobs") as opened:
         check_answers(opened)
         assert answers(opened, "settings", ())[0].value[1:3] == ("1", 1)
         assert answers(opened, "die", ())[0].died
 
 
+@pytest.mark.slow
 def test_slurm_options_without_slurm_give_a_warning(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with (

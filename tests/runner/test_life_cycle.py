@@ -104,7 +104,7 @@ def test_every_kind_of_cluster_is_compared():
     assert {(table or {}).get("kind", "uniform") for table in CLUSTERS.values()} == set(REGISTRIES["cluster"])
 
 
-@pytest.mark.parametrize("cluster", mostly_slow(CLUSTERS, ("ideal", "faults", "cost model")))
+@pytest.mark.parametrize("cluster", mostly_slow(CLUSTERS, ("faults",)))
 def test_simulate_run_sweep_and_load_give_the_same_result(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "cluster.toml").write_text(tomli_w.dumps(CLUSTERS["uniform"]))

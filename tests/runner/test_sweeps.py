@@ -388,7 +388,7 @@ def test_a_run_is_the_same_alone_under_every_protocol(changes):
     ]
     assert len(groups_of(merged.folder)) == 1
     for run in merged.having("finished"):
-        (alone,), (ours,) = decentral.run(run.tables), decentral.load(run.folder)
+        (alone,), (ours,) = decentral.run(run.tables, plot=False), decentral.load(run.folder)
         assert ours.metrics.keys() == alone.metrics.keys()
         for key, values in alone.metrics.items():
             np.testing.assert_allclose(ours.metrics[key], values, rtol=1e-4, atol=1e-5, err_msg=key)
@@ -398,11 +398,14 @@ def test_a_run_is_the_same_alone_under_every_protocol(changes):
 
 @pytest.mark.parametrize(
     ("launcher", "status"),
-    [("spawn:2", 0), ("submitit?cluster=local", 0), ("spwan", 2), ("submitit?cluster=local&timeout=5", 2)],
+    [
+        ("spawn:2", 0),
+        pytest.param("submitit?cluster=local", 0, marks=pytest.mark.slow),
+        ("spwan", 2),
+        pytest.param("submitit?cluster=local&timeout=5", 2, marks=pytest.mark.slow),
+    ],
 )
 def test_a_dry_run_checks_the_launcher_and_writes_nothing(launcher, status):
-    if launcher.startswith("submitit"):
-        pytest.importorskip("submitit")
     words = ["sweep", "quickstart", "--smoke", "--set", "topology.n=4,6", "--out", "there", "--dry-run"]
     assert cli.main([*words, "--launcher", launcher]) == status
     assert not Path("there").exists()
@@ -450,6 +453,7 @@ def test_a_long_run_that_keeps_no_trace_is_sized_as_a_stream():
     assert sizes["gossip"].memory_bytes < 2**30
 
 
+@pytest.mark.slow
 def test_a_batch_that_fails_is_reported_and_its_runs_are_computed_alone(monkeypatch):
     def broken(*arguments):
         raise RuntimeError("a fault in the batch")

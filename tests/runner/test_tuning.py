@@ -51,7 +51,7 @@ def tuned(source: dict, folder: Path, *warning: str) -> dict:
     """Return the first algorithm's entry of ``tuning.json``, after checking that the run issued the given warning or none."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        record = tuning_of(decentral.run(source, out=folder).folder)
+        record = tuning_of(decentral.run(source, out=folder, plot=False).folder)
     reported = [
         str(one.message) for one in caught if one.category is GridEdgeWarning or "grid" in str(one.message)
     ]
@@ -228,7 +228,7 @@ def test_a_tuned_run_is_that_of_what_was_chosen_also_when_it_was_interrupted(tmp
     plain["algorithm"] = [
         {"kind": kind, "optimizer": {"learning_rate": 1.0}} for kind in ("gossip", "a2cid2")
     ]
-    decentral.run(plain, out=tmp_path / "plain")
+    decentral.run(plain, out=tmp_path / "plain", plot=False)
     for name in ("metrics.npz", "summary.json"):
         assert (tmp_path / "cut" / name).read_bytes() == (whole / name).read_bytes(), name
     assert (tmp_path / "plain" / "metrics.npz").read_bytes() == (whole / "metrics.npz").read_bytes()
@@ -312,7 +312,7 @@ def test_a_trial_has_the_same_result_in_a_search_as_in_the_full_grid(tmp_path):
     source, scores = tables(grid, algorithm=[algorithm], cluster={"links": {"latency_s": 3.0}}), []
     for name, budget in (("grid", {}), ("search", {"trials": 50})):
         with warnings.catch_warnings(action="ignore"):
-            run = decentral.run(source | {"tune": source["tune"] | budget}, out=tmp_path / name)
+            run = decentral.run(source | {"tune": source["tune"] | budget}, out=tmp_path / name, plot=False)
         trials = tuning_of(run.folder)["algorithms"]["adpsgd"]["trials"]
         scores.append({tuple(trial["values"].values()): trial["score"] for trial in trials})
     assert len(scores[1]) == 12

@@ -160,6 +160,7 @@ def test_a_run_with_another_learning_rate_compiles_nothing(caplog):
     assert not compiled(0.02)
 
 
+@pytest.mark.slow
 def test_a_cached_kernel_follows_a_change_in_another_module(tmp_path):
     header = "from decentral.compiling import kernel, subroutine\n"
     (tmp_path / "outer.py").write_text(

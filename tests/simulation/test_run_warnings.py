@@ -333,6 +333,7 @@ def test_a_figure_may_diverge_on_purpose_without_a_warning(tmp_path):
     assert experiment.open(tmp_path).results["gossip"].diverged_seeds == (0, 1)
 
 
+@pytest.mark.slow
 def test_the_leaderboard_counts_a_diverged_run_as_failed(tmp_path):
     algorithms = [
         {"kind": "gossip", "name": name, "optimizer": sgd(rate)}

@@ -109,22 +109,14 @@ def semidefinite_optimum(topology: Topology) -> float:
         return 1 / (math.sqrt(2) * problem.solve(solver=cp.CLARABEL))
 
 
-def compare_with_semidefinite(kind: str, **arguments):
-    found = named(kind, rates="optimal", **arguments).with_total_rate(1.0)
-    assert sqrt_product(found) == pytest.approx(semidefinite_optimum(found), rel=WITHIN)
-
-
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "arguments"), [("barbell", {"n": 12}), ("random_geometric", {"n": 14, "seed": 1})]
+    ("kind", "arguments"),
+    [("barbell", {"n": 12}), ("random_geometric", {"n": 14, "seed": 1}), ("watts_strogatz", {"n": 30})],
 )
 def test_optimal_is_that_of_a_semidefinite_program(kind, arguments):
-    compare_with_semidefinite(kind, **arguments)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["random_geometric", "erdos_renyi", "watts_strogatz", "lollipop", "grid"])
-def test_optimal_is_that_of_a_semidefinite_program_at_30(kind):
-    compare_with_semidefinite(kind, n=30)
+    topology = named(kind, rates="optimal", **arguments).with_total_rate(1.0)
+    assert sqrt_product(topology) == pytest.approx(semidefinite_optimum(topology), rel=WITHIN)
 
 
 def test_the_bound_is_below_what_other_rates_reach():

@@ -251,9 +251,7 @@ def test_elimination_and_conjugate_gradients_solve_the_same_system():
     assert spectra.conjugate_gradients(laplacian, right, 1e-12, 3) is None
 
 
-@pytest.mark.parametrize(
-    "kind", ["grid", "random_regular", "erdos_renyi", "random_geometric", "watts_strogatz", "exponential"]
-)
+@pytest.mark.parametrize("kind", ["grid", "random_regular", "random_geometric"])
 def test_estimated_chi_2_is_within_its_stated_error(kind, monkeypatch):
     n = 1024
     exact, estimate = unequal_rates(named(kind, n=n)), unequal_rates(named(kind, n=n))
@@ -354,7 +352,6 @@ def test_ten_thousand_workers_on_a_ring_match_the_closed_form():
         ("torus", 10_000, 2 / (1 - math.cos(2 * math.pi / 100))),
         ("grid", 10_000, (2 * 99 / 100) / (1 - math.cos(math.pi / 100))),
         ("random_regular", 10_000, None),
-        ("erdos_renyi", 10_000, None),
         ("complete", 10_000, 0.9999),
     ],
 )

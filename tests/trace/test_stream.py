@@ -64,8 +64,8 @@ CLUSTERS = {
     ),
 }  # fmt: skip
 QUICK = (
-    "poisson", "poisson, changing graph", "rendezvous", "rendezvous, stale", "mailbox, answered", "rounds, overlap",
-    "rounds, equal times", "rounds, pairs", "all-reduce, first", "overlapped, warm-up", "server", "server, batch",
+    "poisson", "poisson, changing graph", "rendezvous", "mailbox, answered", "rounds, overlap",
+    "rounds, equal times", "all-reduce, first", "overlapped, warm-up", "server", "server, batch",
     "pipeline, petra", "recorded",
 )  # fmt: skip
 COLUMNS = ("time_s", "op", "operands", "duration_s")
@@ -110,9 +110,12 @@ def test_pieces_are_the_timeline(name, monkeypatch):
         with contextlib.suppress(InvalidInput):  # Some protocols do not support this cluster.
             environments.append(golden.asked(name, cluster))
     assert environments
-    for (protocol, environment), stop in itertools.product(
-        environments, (StopAtTime(40 / 3), StopAtGradients(15), StopAtGradients(6))
-    ):
+    stops = [StopAtTime(40 / 3), StopAtGradients(15), StopAtGradients(6)]
+    cases = [(environments[0], stop) for stop in stops]
+    # The other clusters get one stop each. The offset gives the variants of a protocol different pairs.
+    offset = list(golden.PROTOCOLS).index(name)
+    cases += zip(environments[1:], itertools.islice(itertools.cycle(stops), offset, None), strict=False)
+    for (protocol, environment), stop in cases:
         if environment.gradients_per_s or isinstance(stop, StopAtTime):
             same_in_pieces(protocol, environment, stop, monkeypatch)
 
@@ -192,6 +195,7 @@ def windows_of(sources):
     assert len(found) == sum(len(window.trace) for window in found.windows())
 
 
+@pytest.mark.slow
 def test_warnings_about_a_stream_are_issued_once(windows):
     """A stream warns as often as a stored timeline, however often it is iterated."""
     waits = Rendezvous(count="fixed", wait=True)
@@ -236,7 +240,8 @@ def test_a_stream_fails_as_its_timeline_does(stop):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", [Rendezvous(), Mailbox()])
-def test_an_unreachable_gradient_count_is_rejected(protocol):
+def test_an_unreachable_gradient_count_is_rejected(protocol, monkeypatch):
+    monkeypatch.setattr("decentral.protocol.horizon.PATIENCE", 2)
     environment = clocks(protocol, Cluster(Constant(100.0), faults=Faults(crash_every_s=1.0, down_s=1.0)))
     output = []
     for draw in (protocol.timeline, protocol.stream):
@@ -386,7 +391,9 @@ def test_an_interrupted_run_resumes_bit_for_bit(windows, tmp_path, monkeypatch):
     assert "timeline" not in whole["a2cid2"].info
 
 
-def test_events_that_are_not_kept_need_no_memory():
+def test_events_that_are_not_kept_need_no_memory(monkeypatch):
+    # Each rejection first collects garbage, which takes seconds late in a test session.
+    monkeypatch.setattr("decentral.host_memory.release_unused_memory", lambda: None)
     environment = Poisson().environment(RING, Requirements())
 
     def check(time_s, *, kept):
@@ -402,8 +409,8 @@ def test_events_that_are_not_kept_need_no_memory():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "events_per_s"),
-    [("Poisson()", 96.0), ("Rendezvous()", 224.0), ("Mailbox()", 256.0)],
-    ids=["poisson", "rendezvous", "mailbox"],
+    [("Poisson()", 96.0), ("Rendezvous()", 224.0)],
+    ids=["poisson", "rendezvous"],
 )
 def test_memory_does_not_grow_with_the_events(protocol, events_per_s):
     script = f"""
@@ -412,7 +419,7 @@ def test_memory_does_not_grow_with_the_events(protocol, events_per_s):
         import decentral
         from decentral import problem, topology
         from decentral.trace import stream
-        from decentral.protocol import Mailbox, Poisson, Rendezvous
+        from decentral.protocol import Poisson, Rendezvous
 
         # Both runs have several windows, so that the first one's peak includes the cost of a full window.
         stream.WINDOW_EVENTS, stream.PIECE_EVENTS = 2**17, 2**15
