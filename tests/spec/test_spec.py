@@ -21,6 +21,7 @@ from decentral.protocol import PROTOCOLS, STOPS
 from decentral.results.record import Record
 from decentral.spec.spec import Spec, load_spec, validate
 from decentral.topology import TOPOLOGIES
+from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 
@@ -151,7 +152,10 @@ def test_a_spec_survives_toml(n, seed, seeds, time_s, times_s, learning_rate, al
     assert again.seed_list == list(range(seed, seed + seeds))
 
 
-@pytest.mark.parametrize("name", packaged("experiments"))
+# The experiment "geant" needs topohub, which only the slow tests install.
+@pytest.mark.parametrize(
+    "name", mostly_slow(packaged("experiments"), set(packaged("experiments")) - {"geant"})
+)
 def test_packaged_experiments_are_valid(name):
     """``--smoke`` must be smaller in workers, seeds, time or gradients."""
     full, smoke = load_spec(name), load_spec(name, smoke=True)
