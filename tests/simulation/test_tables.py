@@ -15,6 +15,7 @@ from decentral.cluster.compute import Exponential
 from decentral.config.overrides import algorithm_tables, packaged, read_tables
 from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
 from decentral.spec.spec import load_spec
+from tests.helpers.cases import mostly_slow
 
 EXPERIMENTS = [name for name in packaged("experiments") if "pes" not in read_tables(name)]
 TABLES = {
@@ -35,7 +36,8 @@ def construct(category, table):
     return REGISTRIES[category][arguments.pop("kind", DEFAULT_KINDS.get(category))](**arguments)
 
 
-@pytest.mark.parametrize("name", EXPERIMENTS)
+# The experiment "geant" needs topohub, which only the slow tests install.
+@pytest.mark.parametrize("name", mostly_slow(EXPERIMENTS, set(EXPERIMENTS) - {"geant"}))
 def test_constructors_build_what_the_spec_builds(name):
     tables, spec = read_tables(name), load_spec(name)
     for own_name, table in zip(spec.algorithm_names(), algorithm_tables(tables), strict=True):
