@@ -1,0 +1,1 @@
+"""The measurements of ``benchmarks/bench.py``. Each is a function of ``(table, quick)``."""

@@ -1,0 +1,82 @@
+"""The CPU time of whole commands, including imports and compilation, in two checkouts."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from speed.measuring import best_times
+from speed.table import Table
+
+CHECKOUT = Path(__file__).resolve().parents[2]
+SIMULATE = """
+import decentral as d
+if d.Cluster.__module__.startswith("decentral.timing"):  # The layout of older checkouts.
+    from decentral.timing.compute import LogNormal
+else:
+    from decentral.cluster.compute import LogNormal
+cluster = d.Cluster(LogNormal(1.0, 0.3), d.Links(latency_s=0.05, bandwidth_bytes_per_s=1e8))
+gossip = d.Gossip({{"kind": "sgd", "learning_rate": 0.01}})
+result = d.simulate({problem}, d.topology.named("ring", n=64), gossip, {arguments})
+assert 0.95e6 < len(result.trace) / {millions} < 1.05e6, len(result.trace)
+"""
+RENDEZVOUS = SIMULATE.format(
+    problem="d.problem.digits(64, partition='iid', batch_size=8, dtype='float32')",
+    arguments="d.Rendezvous(), cluster=cluster, stop=4480.0",
+    millions=1,
+)
+POISSON = SIMULATE.format(
+    problem="d.problem.quadratic(64, d=5, dtype='float32')", arguments="stop=52000.0", millions=5
+)
+
+
+class Command(NamedTuple):
+    """Python's arguments, and the largest allowed ratio to commit 2ec6891 by state of the caches."""
+
+    title: str
+    arguments: list[str]
+    at_most: dict[str, float]
+
+
+COMMANDS = (
+    Command(
+        "decentral run stragglers", ["-m", "decentral", "run", "stragglers"], {"empty": 0.5, "warm": 0.5}
+    ),
+    Command("a million events on digits, rendezvous", ["-c", RENDEZVOUS], {"warm": 1.8}),
+    Command("five million events on ideal Poisson clocks", ["-c", POISSON], {"warm": 1.05}),
+)
+
+
+def against_baseline(table: Table, baseline: Path) -> None:
+    """Compare each command in this checkout and in another one, with empty and warm caches."""
+    table.section(f"CPU time of whole commands, here / in {baseline}")
+    for command in COMMANDS:
+        with tempfile.TemporaryDirectory() as folder:
+            timers = {
+                "here": partial(_cpu_s, command, CHECKOUT, Path(folder, "here")),
+                "baseline": partial(_cpu_s, command, baseline.resolve(), Path(folder, "baseline")),
+            }
+            for caches, rounds in (("empty", 1), ("warm", 2)):
+                best_s = best_times(timers, rounds)
+                label = (
+                    f"{command.title}, {caches} caches ({best_s['here']:.1f} s / {best_s['baseline']:.1f} s)"
+                )
+                table.add(
+                    label, best_s["here"] / best_s["baseline"], "x", at_most=command.at_most.get(caches)
+                )
+
+
+def _cpu_s(command: Command, checkout: Path, cache: Path) -> float:
+    """Time a command, which runs in the folder that contains ``cache``."""
+    variables = os.environ | {"PYTHONPATH": str(checkout), "XDG_CACHE_HOME": str(cache)}
+    before = os.times()
+    subprocess.run(
+        [sys.executable, *command.arguments], cwd=cache.parent, env=variables, capture_output=True, check=True
+    )
+    after = os.times()
+    return after.children_user + after.children_system - before.children_user - before.children_system

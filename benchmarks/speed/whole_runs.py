@@ -1,0 +1,109 @@
+"""The time and memory of whole calls of ``decentral.simulate``."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+
+import decentral
+from decentral import Cluster, Faults, Links, Problem, Topology
+from decentral.problem import Quadratic
+from speed.by_hand import a2cid2_event_loop
+from speed.measuring import best_times, in_new_process, peak_memory_bytes
+from speed.table import Table
+from speed.workloads import DIMENSION, SGD, check_poisson_counts
+
+
+def realistic_links(table: Table, quick: bool) -> None:
+    """Compare whole runs of A2CiD2 on slow or lossy links with a hand-written loop that models latencies only."""
+
+    table.section("A2CiD2 on a ring with unequal speeds and latencies, gradients per CPU second")
+    links = partial(Links, latency_s=0.1, latency_sigma=1.0)
+    clusters = {
+        "latency": Cluster(speed_sigma=0.3, links=links()),
+        "bandwidth": Cluster(speed_sigma=0.3, links=links(bandwidth_bytes_per_s=4e3)),
+        "NICs": Cluster(speed_sigma=0.3, links=links(nic_bytes_per_s=4e3)),
+        "1% loss": Cluster(speed_sigma=0.3, links=links(), faults=Faults(loss=0.01)),
+    }
+    algorithm = decentral.A2CiD2({"kind": "sgd", "learning_rate": 0.01})
+    record = decentral.Record(count=10)
+
+    def simulate(problem: Problem, graph: Topology, cluster: Cluster, stop_s: float) -> int:
+        result = decentral.simulate(problem, graph, algorithm, cluster=cluster, stop=stop_s, record=record)
+        return int(result.metrics["gradients"][0, -1])
+
+    def cpu_s_per_gradient(run: Callable[..., int], *arguments) -> float:
+        start_s = time.process_time()
+        gradients = run(*arguments)
+        return (time.process_time() - start_s) / gradients
+
+    sizes = (64,) if quick else (64, 1024)
+    total_gradients = 20_000 if quick else 100_000
+    for n in sizes:
+        stop_s = total_gradients / n
+        rng = np.random.default_rng(0)
+        curvatures = np.linspace(0.1, 1, n)
+        centers = rng.normal(1.0, size=(n, DIMENSION))  # With mean 0, the run would start at the optimum.
+        compute_s = rng.lognormal(0.0, 0.3, n).tolist()
+        latency_s = rng.lognormal(math.log(0.1), 1.0, n).tolist()
+        problem = Quadratic.of(curvatures, centers, dtype="float32")
+        graph = decentral.topology.named("ring", n=n)
+        timers = {
+            name: partial(cpu_s_per_gradient, simulate, problem, graph, cluster, stop_s)
+            for name, cluster in clusters.items()
+        }
+        timers["loop"] = partial(
+            cpu_s_per_gradient, a2cid2_event_loop, curvatures, centers, compute_s, latency_s, stop_s
+        )
+        # The first round includes compilation.
+        best_s = best_times(timers, 2 if quick else 3)
+        table.add(f"heapq and NumPy loop, n={n:,}", 1 / best_s["loop"], "gradients/s")
+        for name in clusters:
+            table.add(
+                f"{name}, n={n:,}: speed / that of the loop", best_s["loop"] / best_s[name], "x", at_least=1
+            )
+
+
+class _WideRun(NamedTuple):
+    events: int
+    run_s: float
+    total_s: float
+    peak_bytes: int
+
+
+def _wide_run(time_s: float) -> _WideRun:
+    """Measure gossip among 100,000 workers. This needs a new process."""
+    n = 100_000
+    d = 16
+    centers = np.random.default_rng(0).standard_normal((n, d))
+    problem = Quadratic.of(np.ones(n), centers, dtype="float32", initial="per_worker")
+    start_s = time.perf_counter()
+    result = decentral.simulate(
+        problem,
+        decentral.topology.named("ring", n=n),
+        decentral.Gossip(SGD),
+        decentral.Poisson(gradients_per_s=0.0),
+        stop=time_s,
+        record=decentral.Record(count=4, evaluate=False),
+    )
+    check_poisson_counts(result.trace, time_s, gradients_per_s=0.0)
+    distance = result.metrics["consensus_distance"][0]
+    if not (np.isfinite(distance).all() and distance[-1] < 0.1 * distance[0]):
+        raise SystemExit(f"Gossip did not reduce the consensus distance tenfold: {distance}")
+    total_s = time.perf_counter() - start_s
+    return _WideRun(len(result.trace), result.wall_s["run"], total_s, peak_memory_bytes())
+
+
+def wide(table: Table, quick: bool) -> None:
+    """Measure the time and memory of 10^7 exchanges among 100,000 workers."""
+    time_s = 20.0 if quick else 200.0
+    table.section("Gossip among 100,000 workers, ring, d=16, float32, in a separate process")
+    run = in_new_process(_wide_run, time_s)
+    table.add(f"{run.events:,} exchanges, run stage", run.events / run.run_s, "events/s")
+    table.add("total time (setup, timeline, batching, compilation, run, evaluation)", run.total_s, "s")
+    table.add("peak resident memory", run.peak_bytes / 1e9, "GB", at_most=4.0)
