@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import importlib
-import json
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
 from decentral.config.plugins import make_importable
 from decentral.errors import InvalidInput, suggest
@@ -22,39 +21,31 @@ from decentral.plotting.style import save_figure
 from decentral.results import folder as folders
 from decentral.runner.interrupt import interruptible
 from decentral.runner.launchers import launcher_from, run_tasks
-from paper_figures._lib.claims import Claim, changed_verdicts, markdown_table
+from paper_figures._lib.claims import Claim
+from paper_figures._lib.claims_table import ClaimsByScript, changed_verdicts, read_table, write_table
 from paper_figures._lib.runs import Experiment, Runs
-
-if TYPE_CHECKING:
-    pass
 
 RUNS = Path("runs") / "figures"
 SCRIPTS = Path(__file__).resolve().parents[1]
-TABLE = "docs/claims.md"
 
 
 def find_scripts(paper: str | None = None, package: Path = SCRIPTS) -> list[Path]:
-    """Return the files of the figure scripts, sorted.
+    """Return the sorted files of the scripts that match ``paper``, or of all scripts.
 
-    Args:
-        paper: A paper (``"a2cid2"``), one of its scripts (``"a2cid2/order"``), or the name of a script alone
-            (``"slow_links"``). The first words of a script's name are enough. None selects all scripts.
-        package: The directory that holds one folder per paper.
-
-    Raises:
-        InvalidInput: No script matches.
+    ``paper`` is a paper (``"a2cid2"``), one of its scripts (``"a2cid2/order"``), or the name of a script alone
+    (``"slow_links"``). The first words of a name are enough.
     """
     scripts = sorted(package.glob("[!_]*/[!_]*.py"))
     if paper is None:
         return scripts
     prefix = paper.removesuffix(".py").strip("/").replace("/", "_") + "_"
-    chosen = [script for script in scripts if f"{figure_name(script)}_".startswith(prefix)]
-    chosen = chosen or [script for script in scripts if f"{script.stem}_".startswith(prefix)]
-    if not chosen:
-        known = {script.parent.name for script in scripts}
-        known |= {f"{script.parent.name}/{script.stem}" for script in scripts}
-        raise InvalidInput("--paper", paper, "a paper or one of its scripts", suggest(paper, known))
-    return chosen
+    matches = [script for script in scripts if f"{figure_name(script)}_".startswith(prefix)]
+    matches = matches or [script for script in scripts if f"{script.stem}_".startswith(prefix)]
+    if not matches:
+        names = {script.parent.name for script in scripts}
+        names |= {f"{script.parent.name}/{script.stem}" for script in scripts}
+        raise InvalidInput("--paper", paper, "a paper or one of its scripts", suggest(paper, names))
+    return matches
 
 
 def figure_name(script: Path) -> str:
@@ -70,8 +61,10 @@ def import_script(script: Path) -> ModuleType:
 
 
 def experiments_of(module: ModuleType, *, smoke: bool = False) -> tuple[Experiment, ...]:
-    """Return the experiments that a script needs. For a smoke test, these are its ``SMOKE_EXPERIMENTS`` if it has any."""
-    return tuple(getattr(module, "SMOKE_EXPERIMENTS", module.EXPERIMENTS) if smoke else module.EXPERIMENTS)
+    """Return the experiments that a script needs."""
+    if smoke and hasattr(module, "SMOKE_EXPERIMENTS"):
+        return tuple(module.SMOKE_EXPERIMENTS)
+    return tuple(module.EXPERIMENTS)
 
 
 def publish(
@@ -82,43 +75,33 @@ def publish(
     smoke: bool = False,
     log: Callable[[str], None] = lambda line: None,
 ) -> list[Claim]:
-    """Save a script's figures as PDF and PNG, check its claims, and write the claims as JSON next to the figures.
+    """Write a script's figures and claims to ``out``, and return the claims."""
+    module = import_script(script)
+    experiments = experiments_of(module, smoke=smoke)
+    run_folders = Runs(runs, smoke=smoke)
+    for experiment in experiments:
+        run_folders[experiment]  # Report a missing or outdated run before anything is drawn.
 
-    Args:
-        script: The file of the script.
-        runs: The directory that contains the run folders.
-        out: The directory to which the figures are written.
-        smoke: Whether to use the small smoke-test runs. The claims then get no verdict.
-        log: A function that is called with each line of output.
-
-    Returns:
-        The claims that the script checked.
-
-    Raises:
-        InvalidInput: A run folder is missing, unfinished or outdated. The message names the command that creates it.
-    """
-    module, opened = import_script(script), Runs(runs, smoke=smoke)
-    for experiment in experiments_of(module, smoke=smoke):
-        opened[experiment]
-    drawn = module.draw(opened)
-    figures = drawn if isinstance(drawn, Mapping) else {figure_name(script): drawn}
+    figures = module.draw(run_folders)
+    if not isinstance(figures, Mapping):
+        figures = {figure_name(script): figures}
     out.mkdir(parents=True, exist_ok=True)
-    small = "-smoke" if smoke else ""
+    suffix = "-smoke" if smoke else ""
     for name, figure in figures.items():
-        for kind in ("pdf", "png"):
-            log(str(save_figure(figure, out / f"{name}{small}.{kind}")))
-    checked = module.claims(opened) if hasattr(module, "claims") else []
-    for claim in checked:
+        for extension in ("pdf", "png"):
+            log(str(save_figure(figure, out / f"{name}{suffix}.{extension}")))
+
+    claims = module.claims(run_folders) if hasattr(module, "claims") else []
+    for claim in claims:
         log(claim.line(judged=not smoke))
-    if checked:
-        used = [one.path(runs, smoke=smoke).name for one in experiments_of(module, smoke=smoke)]
-        plain = {
+    if claims:
+        summary = {
             "script": f"{script.parent.name}/{script.name}",
-            "runs": used,
-            "claims": [claim.as_dict(judged=not smoke) for claim in checked],
+            "runs": [experiment.path(runs, smoke=smoke).name for experiment in experiments],
+            "claims": [claim.as_dict(judged=not smoke) for claim in claims],
         }
-        folders.write_json(out / f"{figure_name(script)}{small}.json", plain)
-    return checked
+        folders.write_json(out / f"{figure_name(script)}{suffix}.json", summary)
+    return claims
 
 
 def make_figures(
@@ -151,65 +134,119 @@ def make_figures(
     Raises:
         InvalidInput: No script matches ``paper``.
     """
-    root, scripts = package.parent, find_scripts(paper, package)
+    root = package.parent
+    scripts = find_scripts(paper, package)
     runs.mkdir(parents=True, exist_ok=True)
-    began, cpu_began, tasks_cpu_s, failed = time.perf_counter(), time.process_time(), 0.0, []
-    before = {} if smoke else read_table(root)
-    needs = {
-        script.relative_to(root).as_posix(): experiments_of(import_script(script), smoke=smoke)
-        for script in scripts
-    }
-    experiments = {e.name: e for of in needs.values() for e in of}
-    missing = {name for name, e in experiments.items() if not _ready(e, runs, smoke)}
+    start_s = time.perf_counter()
+    start_cpu_s = time.process_time()
+    earlier_claims = {} if smoke else read_table(root)
+
+    queue = _TaskQueue(root, scripts, runs, out or runs, smoke)
     log(
-        f"Figure scripts: {len(scripts)}. Experiments: {len(experiments)}, of which {len(missing)} must be run."
+        f"Figure scripts: {len(scripts)}. Experiments: {len(queue.experiments)}, of which {len(queue.missing)} must be run."
     )
-    for name in sorted(missing):
-        with contextlib.suppress(InvalidInput):  # An invalid spec is reported when its run fails.
-            if message := experiments[name].set_aside(runs, smoke=smoke):
-                log(message)
-    work: dict[str, tuple] = {
-        name: (_make, e, runs, smoke) for name, e in experiments.items() if name in missing
-    }
-
-    def draw_what_is_ready() -> None:
-        """Queue the scripts whose runs have finished ahead of the remaining experiments, which may take hours."""
-        later = {name: work.pop(name) for name in list(work)}
-        for script in [script for script, of in needs.items() if missing.isdisjoint(e.name for e in of)]:
-            del needs[script]
-            work[script] = _publish, root / script, runs, out or runs, smoke
-        work.update(later)
-
-    claims: dict[str, list[Claim]] = {}
-    place = launcher_from("spawn" if jobs is None else f"spawn:{jobs}", runs / "jobs")
-    with interruptible() as resume_hint, place as (launcher, at_once):
-        resume_hint("Finished runs are kept. Repeat the same command to resume.")
-        draw_what_is_ready()
-        for name, outcome in run_tasks(launcher, at_once, "operator:call", work):
-            missing.discard(name)
-            draw_what_is_ready()
-            if outcome.error is not None:
-                failed.append(name)
-                log(f"failed: {name}: {outcome.error}")
-                continue
-            cpu_s, lines, checked = outcome.value
-            tasks_cpu_s += cpu_s
-            log("\n  ".join([f"{name} in {cpu_s:.1f} s of CPU time", *lines]))
-            if name not in experiments:
-                claims[name] = checked
+    queue.set_aside_outdated_runs(log)
+    reports, failed = _run_queue(queue, jobs, log)
     if not smoke:
-        present = [script.relative_to(root).as_posix() for script in find_scripts(None, package)]
-        log(str(write_table(root, claims, present)))
-        changes = changed_verdicts(before, read_table(root))
-        log("\n  ".join([f"Verdicts that changed: {len(changes)}", *changes]))
-    cpu_s, wall_s = tasks_cpu_s + time.process_time() - cpu_began, time.perf_counter() - began
-    log(f"Total: {cpu_s:.0f} s of CPU time, {wall_s:.0f} s of wall time")
+        claims = {name: report.claims for name, report in reports.items() if name not in queue.experiments}
+        _update_table(package, earlier_claims, claims, log)
+
+    cpu_s = sum(report.cpu_s for report in reports.values()) + time.process_time() - start_cpu_s
+    log(f"Total: {cpu_s:.0f} s of CPU time, {time.perf_counter() - start_s:.0f} s of wall time")
     if failed:
         log(f"{len(failed)} failed: {', '.join(failed)}")
     return len(failed)
 
 
-def _ready(experiment: Experiment, runs: Path, smoke: bool) -> bool:
+class _TaskReport(NamedTuple):
+    """The outcome of running an experiment or a script."""
+
+    cpu_s: float
+    lines: list[str]
+    claims: list[Claim]
+
+
+class _TaskQueue:
+    """The missing experiments, and the scripts that wait for them.
+
+    ``tasks`` holds ``(function, *arguments)`` by name. The launcher consumes it while it is changed in place.
+    """
+
+    def __init__(self, root: Path, scripts: Sequence[Path], runs: Path, out: Path, smoke: bool) -> None:
+        self.root = root
+        self.runs = runs
+        self.out = out
+        self.smoke = smoke
+        self.experiments: dict[str, Experiment] = {}
+        self.waiting_scripts: dict[Path, set[str]] = {}
+        for script in scripts:
+            experiments = experiments_of(import_script(script), smoke=smoke)
+            self.experiments.update({experiment.name: experiment for experiment in experiments})
+            self.waiting_scripts[script] = {experiment.name for experiment in experiments}
+        self.tasks: dict[str, tuple] = {
+            name: (_run_experiment, experiment, runs, smoke)
+            for name, experiment in self.experiments.items()
+            if not _is_ready(experiment, runs, smoke)
+        }
+        self.missing = set(self.tasks)
+        self._queue_ready_scripts()
+
+    def set_aside_outdated_runs(self, log: Callable[[str], None]) -> None:
+        for name in sorted(self.missing):
+            with contextlib.suppress(InvalidInput):  # An invalid spec is reported when its run fails.
+                message = self.experiments[name].set_aside(self.runs, smoke=self.smoke)
+                if message:
+                    log(message)
+
+    def task_ended(self, name: str) -> None:
+        self.missing.discard(name)
+        self._queue_ready_scripts()
+
+    def _queue_ready_scripts(self) -> None:
+        """Put scripts whose runs have ended ahead of the other tasks, which may take hours."""
+        other_tasks = dict(self.tasks)
+        self.tasks.clear()
+        for script, experiment_names in list(self.waiting_scripts.items()):
+            if self.missing.isdisjoint(experiment_names):
+                del self.waiting_scripts[script]
+                name = script.relative_to(self.root).as_posix()
+                self.tasks[name] = (_run_script, script, self.runs, self.out, self.smoke)
+        self.tasks.update(other_tasks)
+
+
+def _run_queue(
+    queue: _TaskQueue, jobs: int | None, log: Callable[[str], None]
+) -> tuple[dict[str, _TaskReport], list[str]]:
+    """Return the reports of the tasks that succeeded, and the names of those that failed."""
+    reports = {}
+    failed = []
+    processes = launcher_from("spawn" if jobs is None else f"spawn:{jobs}", queue.runs / "jobs")
+    with interruptible() as resume_hint, processes as (launcher, at_once):
+        resume_hint("Finished runs are kept. Repeat the same command to resume.")
+        for name, outcome in run_tasks(launcher, at_once, "operator:call", queue.tasks):
+            queue.task_ended(name)
+            if outcome.error is None:
+                report = outcome.value
+                reports[name] = report
+                log("\n  ".join([f"{name} in {report.cpu_s:.1f} s of CPU time", *report.lines]))
+            else:
+                failed.append(name)
+                log(f"failed: {name}: {outcome.error}")
+    return reports, failed
+
+
+def _update_table(
+    package: Path, earlier_claims: ClaimsByScript, claims: ClaimsByScript, log: Callable[[str], None]
+) -> None:
+    """Write the table of claims, and log the verdicts that changed."""
+    root = package.parent
+    present = [script.relative_to(root).as_posix() for script in find_scripts(None, package)]
+    log(str(write_table(root, claims, present)))
+    changes = changed_verdicts(earlier_claims, read_table(root))
+    log("\n  ".join([f"Verdicts that changed: {len(changes)}", *changes]))
+
+
+def _is_ready(experiment: Experiment, runs: Path, smoke: bool) -> bool:
     try:
         experiment.open(runs, smoke=smoke)
     except InvalidInput:
@@ -217,47 +254,14 @@ def _ready(experiment: Experiment, runs: Path, smoke: bool) -> bool:
     return True
 
 
-Made = tuple[float, list[str], list[Claim]]
-"""The CPU seconds of a task, its lines of output, and the claims that it checked."""
-
-
-def _make(experiment: Experiment, runs: Path, smoke: bool) -> Made:
-    """Run an experiment and return the CPU time that it took, with no output lines and no claims."""
-    began = time.process_time()
+def _run_experiment(experiment: Experiment, runs: Path, smoke: bool) -> _TaskReport:
+    start_s = time.process_time()
     experiment.make(runs, smoke=smoke)
-    return time.process_time() - began, [], []
+    return _TaskReport(time.process_time() - start_s, lines=[], claims=[])
 
 
-def _publish(script: Path, runs: Path, out: Path, smoke: bool) -> Made:
-    """Draw a script's figures and return the CPU time, the lines of output and the checked claims."""
-    began, lines = time.process_time(), list[str]()
-    checked = publish(script, runs, out, smoke=smoke, log=lines.append)
-    return time.process_time() - began, lines, checked
-
-
-def read_table(root: Path) -> dict[str, list[Claim]]:
-    """Return the recorded claims of each script in the checkout ``root``. The result is empty if there is no table yet."""
-    data = (root / TABLE).with_suffix(".json")
-    plain = folders.read_json(data, "table of claims") if data.exists() else {}
-    return {script: [Claim.from_dict(claim) for claim in claims] for script, claims in plain.items()}
-
-
-def write_table(root: Path, claims: Mapping[str, Sequence[Claim]], present: Iterable[str]) -> Path:
-    """Write the table of all claims. Scripts that are missing from ``claims`` keep their recorded rows.
-
-    Args:
-        root: The root directory of the checkout.
-        claims: The newly checked claims of each script, by the script's path in the checkout.
-        present: The paths of all existing scripts. The rows of any other script are removed.
-
-    Returns:
-        The path of the Markdown table. Its data are stored next to it as JSON.
-    """
-    table = root / TABLE
-    merged = read_table(root) | dict(claims)
-    merged = {script: merged[script] for script in sorted(present) if merged.get(script)}
-    plain = {script: [claim.as_dict() for claim in of] for script, of in merged.items()}
-    text = json.dumps(plain, indent=1, ensure_ascii=False) + "\n"
-    folders.write_bytes(table.with_suffix(".json"), text.encode())
-    folders.write_bytes(table, markdown_table(merged).encode())
-    return table
+def _run_script(script: Path, runs: Path, out: Path, smoke: bool) -> _TaskReport:
+    start_s = time.process_time()
+    lines: list[str] = []
+    claims = publish(script, runs, out, smoke=smoke, log=lines.append)
+    return _TaskReport(time.process_time() - start_s, lines, claims)

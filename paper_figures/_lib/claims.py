@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,13 +38,14 @@ TIERS = {
 }
 """The kinds of evidence with which a statement is checked."""
 VERDICTS = ("holds", "does not hold", "undecided")
-_SHOWN = {"holds": "mechanism shown", "does not hold": "mechanism not shown"}
-_CONFIRMED = {"holds": "confirmed", "does not hold": "not confirmed", "undecided": "inconclusive"}
+TOY_VERDICTS = {"holds": "mechanism shown", "does not hold": "mechanism not shown"}
+CONJECTURE_VERDICTS = {"holds": "confirmed", "does not hold": "not confirmed", "undecided": "inconclusive"}
 RULES = ("inside", "overlaps")
 NOT_JUDGED = "smoke test: not judged"
-_ACROSS = "the interval contains a bound of the accepted range"
+_CONTAINS_BOUND = "the interval contains a bound of the accepted range"
 
 Interval = tuple[float, float]
+Measurement = ArrayLike | tuple[float, Interval | None] | Paired
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,7 +103,11 @@ class Claim:
     @property
     def _range(self) -> Interval:
         low, high = self.accepted
-        return -math.inf if low is None else low, math.inf if high is None else high
+        if low is None:
+            low = -math.inf
+        if high is None:
+            high = math.inf
+        return low, high
 
     @property
     def verdict(self) -> str:
@@ -113,7 +118,9 @@ class Claim:
         least, most = self.interval or (self.measured, self.measured)
         if not math.isfinite(self.measured) or most < low or least > high:
             return "does not hold"
-        return "holds" if self.rule == "overlaps" or low <= least <= most <= high else "undecided"
+        if self.rule == "overlaps" or low <= least <= most <= high:
+            return "holds"
+        return "undecided"
 
     @property
     def is_open(self) -> bool:
@@ -124,7 +131,7 @@ class Claim:
     def reason(self) -> str:
         """The reason why the statement is undecided or has no finite value, or an empty string if neither is the case."""
         if self.verdict == "undecided":
-            return self.undecided or f"{_ACROSS}: more seeds are needed, {self._more_seeds}"
+            return self.undecided or f"{_CONTAINS_BOUND}: more seeds are needed, {self._more_seeds}"
         return "" if math.isfinite(self.measured) else "no finite value was measured"
 
     @property
@@ -134,21 +141,25 @@ class Claim:
         It assumes that the measured value stays the same and that the interval shrinks as one over the square root of the
         number of seeds. With few seeds the interval shrinks faster, so this is an upper estimate.
         """
-        middle, (least, most) = self.measured, self.interval or (self.measured, self.measured)
-        with np.errstate(divide="ignore"):
-            times = max(
-                np.divide((most if edge > middle else least) - middle, edge - middle) ** 2
-                for edge in self._range
-                if least <= edge <= most
-            )
-        return f"up to {math.ceil(times)} times as many" if times < 100 else "perhaps over 100 times as many"
+        least, most = self.interval or (self.measured, self.measured)
+        factors = []
+        for bound in self._range:
+            if least <= bound <= most:
+                end = most if bound > self.measured else least
+                with np.errstate(divide="ignore"):
+                    factors.append(np.divide(end - self.measured, bound - self.measured) ** 2)
+        if max(factors) < 100:
+            return f"up to {math.ceil(max(factors))} times as many"
+        return "perhaps over 100 times as many"
 
     @property
     def verdict_text(self) -> str:
         """The verdict as it is printed, which is worded differently for conjectures and for claims checked on a toy network."""
         if self.origin == "ours":
-            return _CONFIRMED[self.verdict]
-        return _SHOWN.get(self.verdict, self.verdict) if self.tier == "toy network" else self.verdict
+            return CONJECTURE_VERDICTS[self.verdict]
+        if self.tier == "toy network":
+            return TOY_VERDICTS.get(self.verdict, self.verdict)
+        return self.verdict
 
     @property
     def measured_text(self) -> str:
@@ -159,38 +170,49 @@ class Claim:
 
     def line(self, *, judged: bool = True) -> str:
         """Return the line that is printed for the statement. It contains no verdict if ``judged`` is false."""
-        verdict = self.verdict_text + (f" ({self.reason})" if self.reason else "") if judged else NOT_JUDGED
+        if not judged:
+            verdict = NOT_JUDGED
+        elif self.reason:
+            verdict = f"{self.verdict_text} ({self.reason})"
+        else:
+            verdict = self.verdict_text
+        note = f" [{self.note}]" if self.note else ""
         return (
             f"{self.id} ({self.paper}, {self.tier}; {self.tag}: {self.source}) {self.statement}: {self.measured_text}, "
-            f"accepted {format_range(self.accepted)}: {verdict}" + (f" [{self.note}]" if self.note else "")
+            f"accepted {format_range(self.accepted)}: {verdict}{note}"
         )
 
     def as_dict(self, *, judged: bool = True) -> dict[str, Any]:
         """Return the statement as a JSON-compatible dictionary that includes the verdict and its reason."""
-        judgment = (self.verdict, self.verdict_text, self.reason) if judged else (None, NOT_JUDGED, "")
-        plain = dataclasses.asdict(self) | {
-            "accepted": list(self.accepted),
-            "measured": self.measured if math.isfinite(self.measured) else None,
-            "interval": self.interval and list(self.interval),
-        }
-        del plain["undecided"]  # It is stored as "reason".
-        ends = {"note": plain.pop("note"), "cause": plain.pop("cause") if judged and self.is_open else ""}
-        return plain | dict(zip(("verdict", "words", "reason"), judgment, strict=True)) | ends
+        entry = dataclasses.asdict(self)
+        # "undecided" is stored as "reason", and the other two follow the verdict.
+        del entry["undecided"], entry["note"], entry["cause"]
+        entry["accepted"] = list(self.accepted)
+        if not math.isfinite(self.measured):
+            entry["measured"] = None
+        if self.interval is not None:
+            entry["interval"] = list(self.interval)
+        if judged:
+            entry.update(verdict=self.verdict, words=self.verdict_text, reason=self.reason)
+        else:
+            entry.update(verdict=None, words=NOT_JUDGED, reason="")
+        entry["note"] = self.note
+        entry["cause"] = self.cause if judged and self.is_open else ""
+        return entry
 
     @classmethod
-    def from_dict(cls, plain: Mapping[str, Any]) -> Claim:
+    def from_dict(cls, entry: Mapping[str, Any]) -> Claim:
         """Return the statement that is described by a dictionary from :meth:`as_dict`."""
-        fields = {field.name: plain[field.name] for field in dataclasses.fields(cls) if field.name in plain}
-        given = plain["verdict"] == "undecided" and not plain["reason"].startswith(_ACROSS)
-        return cls(
-            **fields
-            | {
-                "accepted": tuple(plain["accepted"]),
-                "measured": math.nan if plain["measured"] is None else plain["measured"],
-                "interval": plain["interval"] and tuple(plain["interval"]),
-                "undecided": plain["reason"] if given else "",
-            }
-        )
+        fields = {field.name: entry[field.name] for field in dataclasses.fields(cls) if field.name in entry}
+        fields["accepted"] = tuple(entry["accepted"])
+        if entry["measured"] is None:
+            fields["measured"] = math.nan
+        if entry["interval"] is not None:
+            fields["interval"] = tuple(entry["interval"])
+        # A reason that follows from the interval is computed again.
+        if entry["verdict"] == "undecided" and not entry["reason"].startswith(_CONTAINS_BOUND):
+            fields["undecided"] = entry["reason"]
+        return cls(**fields)
 
 
 class Claims(list[Claim]):
@@ -211,7 +233,7 @@ class Claims(list[Claim]):
         'holds'
     """
 
-    def __init__(self, paper: str, causes: Mapping[str, str] | None = None, **common: Any) -> None:
+    def __init__(self, paper: str, causes: Mapping[str, str] | None = None, **common: str) -> None:
         super().__init__()
         self.causes = causes or {}
         self.common = {"paper": paper, **common}
@@ -221,8 +243,8 @@ class Claims(list[Claim]):
         id: str,
         statement: str,
         accepted: tuple[float | None, float | None],
-        measured: ArrayLike | tuple[float, Interval | None] | Paired,
-        **own: Any,
+        measured: Measurement,
+        **attributes: str,
     ) -> None:
         """Check a statement against a measurement and append it to the list.
 
@@ -232,16 +254,31 @@ class Claims(list[Claim]):
             accepted: The accepted range ``(low, high)``. A bound of None is unlimited.
             measured: The measurement. It is a number, an array with one value per seed (whose mean and 95% confidence interval
                 are used), a pair ``(value, interval)``, or a paired comparison of two algorithms (whose ratio is used).
-            own: Other attributes of :class:`Claim`, such as ``note`` and ``cause``.
+            attributes: Other attributes of :class:`Claim`, such as ``note`` and ``cause``.
         """
-        value: Any = measured
-        if isinstance(measured, Paired):
-            value = math.nan if measured.ratio is None else measured.ratio, measured.ratio_interval
-        elif not isinstance(measured, tuple):
-            value = over_seeds(measured) if np.ndim(measured) else (measured, None)
-        cause = next((why for key, why in self.causes.items() if key in f"{id} {statement}"), "")
-        claim = {"id": id, "statement": statement, "accepted": accepted, "cause": cause, **self.common, **own}
-        self.append(Claim(**claim, measured=float(value[0]), interval=value[1]))
+        value, interval = _value_and_interval(measured)
+        cause = next((cause for key, cause in self.causes.items() if key in f"{id} {statement}"), "")
+        attributes = {"cause": cause, **self.common, **attributes}
+        claim = Claim(
+            id=id,
+            statement=statement,
+            accepted=accepted,
+            measured=float(value),
+            interval=interval,
+            **attributes,
+        )
+        self.append(claim)
+
+
+def _value_and_interval(measured: Measurement) -> tuple[ArrayLike, Interval | None]:
+    if isinstance(measured, Paired):
+        ratio = math.nan if measured.ratio is None else measured.ratio
+        return ratio, measured.ratio_interval
+    if isinstance(measured, tuple):
+        return measured[0], measured[1]
+    if np.ndim(measured):
+        return over_seeds(measured)
+    return measured, None
 
 
 def number(value: float, digits: int = 4) -> str:
@@ -265,142 +302,22 @@ def format_range(accepted: tuple[float | None, float | None]) -> str:
 
 
 def over_seeds(values: ArrayLike) -> tuple[float, Interval]:
-    """Return the mean over seeds and its 95% confidence interval (Student's t). The interval is NaN for a single seed.
-
-    Args:
-        values: One value per seed, shape ``(seeds,)``.
-    """
-    mean, half = mean_interval(np.asarray(values, float))
-    return float(mean), (float(mean - half), float(mean + half))
+    """Return the mean over seeds and its 95% Student's t interval, which is NaN for one seed."""
+    mean, half_width = mean_interval(np.asarray(values, float))
+    return float(mean), (float(mean - half_width), float(mean + half_width))
 
 
-def ratio_over_seeds(above: ArrayLike, below: ArrayLike) -> tuple[float, Interval]:
-    """Return the ratio of two means over paired seeds, and its 95% confidence interval.
+def ratio_over_seeds(numerators: ArrayLike, denominators: ArrayLike) -> tuple[float, Interval]:
+    """Return the ratio of two positive means over paired seeds, and its 95% confidence interval.
 
     The interval is a Student's t interval of the jackknifed logarithm of the ratio. Theoretical results concern expectations,
     so the ratio of the means is the right estimate, whereas the mean of the ratios is biased.
-
-    Args:
-        above: The positive values of the numerator, shape ``(seeds,)``.
-        below: The positive values of the denominator for the same seeds, shape ``(seeds,)``.
-
-    Raises:
-        InvalidInput: The two arrays have different numbers of seeds.
     """
-    above, below = in_pairs(above, below)
-    seeds, whole = len(above), np.log(above.mean() / below.mean())
+    numerators, denominators = in_pairs(numerators, denominators)
+    seeds = len(numerators)
+    log_ratio = np.log(numerators.mean() / denominators.mean())
     if seeds == 1:
-        return float(np.exp(whole)), (math.nan, math.nan)
-    without = np.log((above.sum() - above) / (below.sum() - below))
-    mean, half = mean_interval(seeds * whole - (seeds - 1) * without)
-    return float(np.exp(whole)), (float(np.exp(mean - half)), float(np.exp(mean + half)))
-
-
-def markdown_table(checked: Mapping[str, Sequence[Claim]]) -> str:
-    """Return the Markdown page that counts claims and conjectures separately and lists those that are open.
-
-    Args:
-        checked: The statements of each script, by the script's path in the checkout.
-    """
-    rows = [(claim, script) for script, claims in checked.items() for claim in claims]
-    lines = [
-        "# Claims and conjectures",
-        "",
-        "<!-- Generated by `decentral figures`. Do not edit. -->",
-        "",
-        "The scripts in `paper_figures/` compare statements with measurements. There are two kinds of statement:",
-        "",
-        f"* **Claim of a paper.** {ORIGINS['paper']}",
-        f"* **Conjecture of ours.** {ORIGINS['ours']} A conjecture that is not confirmed is no evidence against any paper.",
-        "",
-        "This page counts all statements, and lists those that failed or could not be decided. [claims.json](claims.json) "
-        "contains every statement with its source, accepted range and measured value. Some were not checked against the source; "
-        "they have the tag `not checked` there.",
-        "",
-        "The *tier* is the kind of evidence:",
-        "",
-        *(
-            f"* *{name}*: {meaning}."
-            for name, meaning in TIERS.items()
-            if any(one.tier == name for one, _ in rows)
-        ),
-        "",
-        "Brackets give 95% confidence intervals over seeds. There is no verdict if the interval contains a bound of the "
-        "accepted range, or for the reason that follows the verdict. The last line of each entry gives the likely cause.",
-    ]
-    for origin, title, noun, label in (
-        ("paper", "Claims of papers", "claim", (VERDICTS[0], _SHOWN["holds"], VERDICTS[1], _SHOWN["does not hold"], VERDICTS[2])),
-        ("ours", "Our own conjectures", "conjecture", tuple(_CONFIRMED.values())),
-    ):  # fmt: skip
-        if own := [row for row in rows if row[0].origin == origin]:
-            lines += ["", f"## {title}", "", *_section(own, noun, label)]
-    return "\n".join(lines) + "\n"
-
-
-def _section(rows: Sequence[tuple[Claim, str]], noun: str, verdicts: Sequence[str]) -> list[str]:
-    """Return the lines that count statements of one origin by topic and list the open ones."""
-    topics = {
-        topic: [row for row in rows if row[0].paper == topic]
-        for topic in sorted({claim.paper for claim, _ in rows})
-    }
-    label = [word for word in verdicts if any(claim.verdict_text == word for claim, _ in rows)]
-    lines = [_row("topic", f"{noun}s", *label), _row("---", *["---:"] * (1 + len(label)))]
-    for topic, own in {**topics, "**all**": rows}.items():
-        found = [claim.verdict_text for claim, _ in own]
-        lines.append(_row(topic, len(found), *(found.count(word) or "" for word in label)))
-    for topic, own in topics.items():
-        open_ones = [row for row in own if row[0].is_open]
-        if not open_ones:
-            continue
-        lines += ["", f"### {topic}: open {noun}s", ""]
-        for one, script in sorted(open_ones, key=lambda row: _natural(row[0].id)):
-            extra = "; ".join(text for text in (one.reason, one.note) if text)
-            lines += [
-                f"* **{one.id}.** {one.statement}",
-                f"  * Measured: {one.measured_text}. Accepted: {format_range(one.accepted)}. Tier: {one.tier}. "
-                f"Script: [{script.partition('/')[2]}](../{script}).",
-                f"  * Verdict: **{one.verdict_text}**" + (f" ({extra})." if extra else "."),
-                *([f"  * {one.cause}"] if one.cause else []),
-            ]
-    return lines
-
-
-def changed_verdicts(
-    before: Mapping[str, Sequence[Claim]], after: Mapping[str, Sequence[Claim]]
-) -> list[str]:
-    """Return one line for each statement whose printed verdict differs between two tables, or that only one table has.
-
-    Statements are matched by script, id and position among those of that id, because their wording may change.
-
-    Args:
-        before: The earlier statements of each script.
-        after: The later statements of each script.
-    """
-
-    def keyed(table: Mapping[str, Sequence[Claim]]) -> dict[tuple[str, str, int], Claim]:
-        return {
-            (script, claim.id, sum(other.id == claim.id for other in claims[:position])): claim
-            for script, claims in table.items()
-            for position, claim in enumerate(claims)
-        }
-
-    old, new, lines = keyed(before), keyed(after), []
-    for key, claim in (old | new).items():
-        pair = old.get(key), new.get(key)
-        if len({one and one.verdict_text for one in pair}) > 1:
-            change = " -> ".join(
-                f"{one.verdict_text} ({one.measured_text})" if one else "absent" for one in pair
-            )
-            kind = "claim" if claim.origin == "paper" else "conjecture"
-            lines.append(f"{key[0]}, {kind} {claim.id}: {change}: {claim.statement}")
-    return lines
-
-
-def _row(*cells: object) -> str:
-    return "| " + " | ".join(str(cell).replace("|", "\\|") for cell in cells) + " |"
-
-
-def _natural(text: str) -> tuple[str, int, str]:
-    """Return a sort key that orders labels by their numeric suffix, so that B2 comes before B10."""
-    letters = text.rstrip("0123456789")
-    return letters, int(text[len(letters) :] or 0), text
+        return float(np.exp(log_ratio)), (math.nan, math.nan)
+    leave_one_out = np.log((numerators.sum() - numerators) / (denominators.sum() - denominators))
+    mean, half_width = mean_interval(seeds * log_ratio - (seeds - 1) * leave_one_out)
+    return float(np.exp(log_ratio)), (float(np.exp(mean - half_width)), float(np.exp(mean + half_width)))

@@ -56,10 +56,13 @@ def curves(
         against: The quantity on the horizontal axis, a key of ``decentral.plotting.metrics.AXES``.
         common: Arguments of :func:`curve` that apply to all curves, such as ``band``.
     """
-    for name, style in (styles(run.algorithms) if line_styles is None else line_styles).items():
-        if name in run.algorithms or not run.diverged:
-            values = run.metric(name, metric) if isinstance(metric, str) else metric(run, name)
-            curve(axes, run.metric(name, against), values, **{"label": name, **common, **style})
+    if line_styles is None:
+        line_styles = styles(run.algorithms)
+    for name, style in line_styles.items():
+        if run.diverged and name not in run.algorithms:
+            continue
+        values = run.metric(name, metric) if isinstance(metric, str) else metric(run, name)
+        curve(axes, run.metric(name, against), values, **{"label": name, **common, **style})
     axes.set_xlabel(AXES[against])
 
 
@@ -85,11 +88,13 @@ def bars(
 
     ``label_space`` is the space reserved for the notes, as a fraction of the longest bar with its error bar.
     """
-    drawn = axes.barh(
+    rectangles = axes.barh(
         names, values, 0.7, color=colors, xerr=errors, error_kw={"capsize": 2.5, "linewidth": 1}
     )
-    axes.bar_label(drawn, notes, padding=4, fontsize=7.5)
-    axes.set_xlim(0, (1 + label_space) * (np.max(np.add(values, 0 if errors is None else errors)) or 1))
+    axes.bar_label(rectangles, notes, padding=4, fontsize=7.5)
+    ends = values if errors is None else np.add(values, errors)
+    longest = np.max(ends) or 1
+    axes.set_xlim(0, (1 + label_space) * longest)
     axes.invert_yaxis()
     axes.grid(axis="y", visible=False)
 
@@ -107,9 +112,13 @@ def ticks(axes: Axes, x: Sequence[float] = (), y: Sequence[float] = ()) -> None:
 def legend_above(axes: Axes, title: str, columns: int = 4) -> None:
     """Put a title and the legend of ``axes`` above all panels of a figure whose ``canvas`` has no title."""
     axes.figure.legend(
-        *axes.get_legend_handles_labels(), loc="outside upper left", ncols=columns, alignment="left", title=title,
+        *axes.get_legend_handles_labels(),
+        loc="outside upper left",
+        ncols=columns,
+        alignment="left",
+        title=title,
         title_fontproperties={"size": 11, "weight": "bold"},
-    )  # fmt: skip
+    )
 
 
 def final(run: RunFolder, algorithm: str, metric: str) -> np.ndarray:
@@ -146,20 +155,22 @@ def edge_of_tuning(run: RunFolder, *algorithms: str) -> str:
 
     The sentence serves as the reason why a claim about these algorithms is undecided.
     """
-    found = [name for name in algorithms if run.tuning["algorithms"][name]["edge"]]
-    return f"the learning rate of {', '.join(found)} is on the edge of its grid" if found else ""
+    on_edge = [name for name in algorithms if run.tuning["algorithms"][name]["edge"]]
+    if not on_edge:
+        return ""
+    return f"the learning rate of {', '.join(on_edge)} is on the edge of its grid"
 
 
 def pipeline_trace(protocol: Pipeline, stages: int, stop: Stop, cluster: Cluster | None = None) -> Trace:
     """Simulate the events of a pipeline of identical stages, one per worker, without training a model."""
-    dfa = protocol.schedule == "dfa"
-    inner = [StageShape("block", "x", "x")] * (stages - 2)
+    is_dfa = protocol.schedule == "dfa"
+    blocks = [StageShape("block", "x", "x")] * (stages - 2)
     requirements = Requirements(
-        patterns=("feedback" if dfa else "stages",),
+        patterns=("feedback" if is_dfa else "stages",),
         local_steps=protocol.micro_batches or 1,
     )
-    costs = StepCosts(stages=(StageShape("stem", "", "x"), *inner, StageShape("head", "x", "")))
-    graph = named("pipelines", n=stages, stages=stages, broadcast=dfa)
+    costs = StepCosts(stages=(StageShape("stem", "", "x"), *blocks, StageShape("head", "x", "")))
+    graph = named("pipelines", n=stages, stages=stages, broadcast=is_dfa)
     return protocol.timeline(protocol.environment(graph, requirements, cluster, costs), stop, seed=0)
 
 
@@ -170,6 +181,5 @@ def all_reduce_trace(
     pattern = "batches" if isinstance(protocol, Overlapped) else "gradient"
     requirements = Requirements(patterns=(pattern,))
     costs = StepCosts(model_bytes=int(model_bytes))
-    return protocol.timeline(
-        protocol.environment(named("complete", n=n), requirements, cluster, costs), stop, seed=1
-    )
+    environment = protocol.environment(named("complete", n=n), requirements, cluster, costs)
+    return protocol.timeline(environment, stop, seed=1)

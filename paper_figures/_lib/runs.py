@@ -36,15 +36,13 @@ def code_hash(package: Path) -> str:
 
     The hash covers the source and data files of the package, the folders in :data:`DATA`, and the versions of
     the numerical libraries. It is computed once per process, because a process keeps running the code that it has imported.
-
-    Args:
-        package: The directory of the ``decentral`` package.
     """
     digest = hashlib.sha256(" ".join(map(importlib.metadata.version, LIBRARIES)).encode())
     skipped = [package / name for name in NOT_HASHED]
-    for path in sorted(
-        [*package.rglob("*"), *(file for name in DATA for file in (package.parent / name).rglob("*"))]
-    ):
+    paths = list(package.rglob("*"))
+    for folder in DATA:
+        paths.extend((package.parent / folder).rglob("*"))
+    for path in sorted(paths):
         name = path.relative_to(package.parent)
         generated = any(part == "__pycache__" or part.startswith(".") for part in name.parts)
         unused = path.suffix in NOT_HASHED_SUFFIXES or any(map(path.is_relative_to, skipped))
@@ -74,9 +72,11 @@ class Experiment:
         """The name of the run folder. A hash keeps default names distinct if they must be shortened or escaped."""
         if self.folder:
             return self.folder
-        full = ",".join([self.spec.replace("/", "-"), *self.overrides])
-        safe = re.sub(r"[^\w.,=+-]", "_", full)[:LONGEST_NAME]
-        return safe if safe == full else f"{safe}-{hashlib.sha256(full.encode()).hexdigest()[:8]}"
+        full_name = ",".join([self.spec.replace("/", "-"), *self.overrides])
+        safe_name = re.sub(r"[^\w.,=+-]", "_", full_name)[:LONGEST_NAME]
+        if safe_name == full_name:
+            return safe_name
+        return f"{safe_name}-{hashlib.sha256(full_name.encode()).hexdigest()[:8]}"
 
     def path(self, runs: Path, *, smoke: bool = False) -> Path:
         """Return the run folder inside the directory ``runs``."""
@@ -84,9 +84,12 @@ class Experiment:
 
     def command(self, runs: Path, *, smoke: bool = False) -> str:
         """Return the equivalent ``decentral run`` command, which the manifest records."""
-        label = ["decentral", "run", self.spec, *(["--smoke"] if smoke else [])]
-        label += ["--set", *self.overrides] if self.overrides else []
-        return shlex.join([*label, "--out", str(self.path(runs, smoke=smoke))])
+        words = ["decentral", "run", self.spec]
+        if smoke:
+            words.append("--smoke")
+        if self.overrides:
+            words += ["--set", *self.overrides]
+        return shlex.join([*words, "--out", str(self.path(runs, smoke=smoke))])
 
     def load_spec(self, *, smoke: bool = False):
         """Return the validated spec."""
@@ -95,11 +98,7 @@ class Experiment:
         return load_spec(self.spec, overrides=self.overrides, smoke=smoke)
 
     def outdated(self, runs: Path, *, smoke: bool = False) -> str:
-        """Return why the existing run folder is out of date, or an empty string if it is current or absent.
-
-        Raises:
-            InvalidInput: The spec is invalid.
-        """
+        """Return why the existing run folder is out of date, or an empty string if it is current or absent."""
         from decentral.spec.hashing import source_hash
 
         path = self.path(runs, smoke=smoke)
@@ -109,32 +108,31 @@ class Experiment:
             manifest = folders.read_manifest(path)
         except InvalidInput:
             return "its manifest cannot be read"
-        made_by = manifest.get("code_hash")
-        if made_by is None and _marker(path).is_file():
-            made_by = _marker(path).read_text()
-        if made_by is None:
+        recorded_hash = manifest.get("code_hash")
+        if recorded_hash is None and _marker(path).is_file():
+            recorded_hash = _marker(path).read_text()
+        if recorded_hash is None:
             return "it does not record which code made it"
-        if made_by != code_hash(PACKAGE):
+        if recorded_hash != code_hash(PACKAGE):
             return "it was made by other code"
         if manifest.get("source_hash") != source_hash(self.load_spec(smoke=smoke)):
             return f"it was made from another version of {self.spec}"
         return ""
 
     def open(self, runs: Path, *, smoke: bool = False) -> RunFolder:
-        """Return the finished run.
-
-        Raises:
-            InvalidInput: The run is missing, unfinished or failed, or it was made by other code or from another spec.
-        """
+        """Return the run, or raise ``InvalidInput`` if it is missing, unfinished or outdated."""
         path = self.path(runs, smoke=smoke)
-        command = ["decentral", "figures", "--runs", str(runs), *(["--smoke"] if smoke else [])]
+        command = ["decentral", "figures", "--runs", str(runs)]
+        if smoke:
+            command.append("--smoke")
         advice = f"To create it, run: {shlex.join(command)}"
         if not (path / "manifest.json").is_file():
             raise Conflict("run folder", f"There is no run at {path}. {advice}")
-        if reason := self.outdated(runs, smoke=smoke):
+        reason = self.outdated(runs, smoke=smoke)
+        if reason:
             raise Conflict("run folder", f"The run at {path} is outdated because {reason}. {advice}")
         run = RunFolder(path)
-        if not run.finished and not (self.may_diverge and run.diverged):
+        if not self._is_usable(run):
             status = run.manifest.get("status")
             problem = (
                 f"The run at {path} has not finished (status: {status}, error: {run.manifest.get('error')})."
@@ -143,29 +141,23 @@ class Experiment:
         return run
 
     def set_aside(self, runs: Path, *, smoke: bool = False) -> str:
-        """Move an outdated run folder into ``runs/outdated``, and return a message about it (empty if nothing moved).
-
-        Raises:
-            InvalidInput: The spec is invalid.
-        """
+        """Move an outdated run folder into ``runs/outdated``, and return a message about it (empty if nothing moved)."""
         reason = self.outdated(runs, smoke=smoke)
         if not reason:
             return ""
-        path, kept = self.path(runs, smoke=smoke), runs / OUTDATED
-        kept.mkdir(exist_ok=True)
-        candidates = (kept / f"{path.name}-{time.strftime('%Y%m%d')}-{number}" for number in count(1))
+        path = self.path(runs, smoke=smoke)
+        archive = runs / OUTDATED
+        archive.mkdir(exist_ok=True)
+        candidates = (archive / f"{path.name}-{time.strftime('%Y%m%d')}-{number}" for number in count(1))
         target = path.rename(next(candidate for candidate in candidates if not candidate.exists()))
         return f"{path.name} is run again because {reason}. The old folder is now {target}."
 
     def make(self, runs: Path, *, smoke: bool = False) -> None:
-        """Run the experiment, or resume it if the same code began it. An outdated folder is set aside first.
-
-        Raises:
-            DecentralError: The run could not finish. Divergence counts as a failure unless ``may_diverge`` is set.
-        """
+        """Run the experiment, or resume it if the same code began it. An outdated folder is set aside first."""
         from decentral.runner.batch import run_alone
 
-        spec, path = self.load_spec(smoke=smoke), self.path(runs, smoke=smoke)
+        spec = self.load_spec(smoke=smoke)
+        path = self.path(runs, smoke=smoke)
         self.set_aside(runs, smoke=smoke)
         runs.mkdir(parents=True, exist_ok=True)
         # The run rewrites its manifest until it ends, and it may be killed, so the hash waits in a file beside the folder.
@@ -174,9 +166,12 @@ class Experiment:
         manifest = folders.read_manifest(path) | {"code_hash": code_hash(PACKAGE)}
         folders.write_json(path / "manifest.json", manifest)
         _marker(path).unlink()
-        made = RunFolder(path)
-        if not made.finished and not (self.may_diverge and made.diverged):
-            raise RunFailed(made.manifest["error"])
+        run = RunFolder(path)
+        if not self._is_usable(run):
+            raise RunFailed(run.manifest["error"])
+
+    def _is_usable(self, run: RunFolder) -> bool:
+        return run.finished or (self.may_diverge and run.diverged)
 
 
 def _marker(folder: Path) -> Path:
@@ -192,7 +187,8 @@ class Runs:
     """
 
     def __init__(self, root: Path, *, smoke: bool = False) -> None:
-        self.root, self.smoke = root, smoke
+        self.root = root
+        self.smoke = smoke
         self._opened: dict[Experiment, RunFolder] = {}
 
     def __getitem__(self, experiment: Experiment) -> RunFolder:

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from decentral.analysis.statistics import decay_rate, paired, slopes
-from paper_figures._lib.claims import Claim, Claims, changed_verdicts, markdown_table, over_seeds
+from paper_figures._lib.claims import Claim, Claims, over_seeds
+from paper_figures._lib.claims_table import changed_verdicts, markdown_table
 from tests.helpers.errors import raises_invalid
 
 

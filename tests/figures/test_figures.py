@@ -22,9 +22,9 @@ from paper_figures._lib.build import (
     import_script,
     make_figures,
     publish,
-    write_table,
 )
 from paper_figures._lib.claims import NOT_JUDGED, Claims
+from paper_figures._lib.claims_table import write_table
 from paper_figures._lib.helpers import all_reduce_trace, curves, pipeline_trace, series
 from paper_figures._lib.runs import Experiment, code_hash
 from tests.helpers.errors import raises_invalid
