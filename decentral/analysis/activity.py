@@ -1,4 +1,4 @@
-"""Summaries of a trace: the activity of each worker over time, utilization, staleness, and the traffic on each link.
+"""The activity of each worker of a trace over time, and the resulting utilization and throughput.
 
 Only what the trace contains is counted. A computation that the end of the run interrupts is included if its start is an event
 (``gradient_start``, ``forward``, ``error``). It is missing if only its end would have been an event (``gradient``, ``evaluate``,
@@ -19,29 +19,25 @@ from decentral.analysis.events import (
     Slots,
     events_of,
     members,
+    read_at,
     require_one_replica,
     slots_of,
     sort_keys,
     spans_s,
     where,
 )
-from decentral.analysis.pipeline import delays
 from decentral.compiling import njit
 from decentral.errors import Conflict, check_integer
-from decentral.trace.ops import DOWNLOAD, GRADIENT_START, MIX, REQUEST, SERVE, SERVER, SYNC, UNKNOWN
+from decentral.trace.ops import GRADIENT_START, MIX, REQUEST, SERVE, UNKNOWN
 from decentral.trace.trace import Trace
 
 __all__ = [
     "Activity",
     "Intervals",
     "Outcome",
-    "Staleness",
     "Throughput",
-    "Traffic",
     "Utilization",
     "activity",
-    "bytes_per_link",
-    "staleness",
     "throughput",
     "utilization",
 ]
@@ -154,7 +150,7 @@ def activity(trace: Trace) -> Activity:
             [
                 _timed_computations(trace),
                 _started_computations(trace, slots),
-                _gradients_of_groups(trace, slots),
+                gradients_of_groups(trace, slots),
             ]
         ),
         communication=_joined([direct_messages.where(~between_passes), group_operations]),
@@ -272,7 +268,7 @@ def _request_times_s(trace: Trace) -> np.ndarray:
     return request_s
 
 
-def _gradients_of_groups(trace: Trace, slots: Slots) -> Intervals:
+def gradients_of_groups(trace: Trace, slots: Slots) -> Intervals:
     """Infer when each worker computed its gradients for each all-reduce, sorted by all-reduce."""
     reductions = np.flatnonzero(where(trace, lambda op: op.is_reduction))
     boundaries_s = np.concatenate([[0.0], trace.actual_time_s[reductions]])
@@ -290,7 +286,7 @@ def _gradients_of_groups(trace: Trace, slots: Slots) -> Intervals:
     start_s = np.maximum(np.minimum(previous_reduction_s(event), reduced_s - duration_s), 0)
     start_s = np.where(duration_s > 0, start_s, reduced_s)
 
-    read_event = _read_at(trace, slots)[event]
+    read_event = read_at(trace, slots)[event]
     overlaps = read_event < event
     if overlaps.any():  # The check avoids an unnecessary numba compilation.
         earliest_s = previous_reduction_s(read_event[overlaps])
@@ -555,227 +551,3 @@ def without_overlap(lane, start_s, end_s, lanes):
         begin_s[index] = min(max(start_s[index], reach_s[lane[index]]), end_s[index])
         reach_s[lane[index]] = max(reach_s[lane[index]], end_s[index])
     return begin_s
-
-
-class Staleness(NamedTuple):
-    """The staleness of gradients and messages at the time when they were applied.
-
-    Attributes:
-        worker: The worker that computed each applied gradient, int64 of shape ``(gradients,)``.
-        updates: The staleness of each gradient, int64 of shape ``(gradients,)``. This is the number of parameter changes between
-            reading the parameters for the gradient and applying the gradient. It is 0 for instantaneous gradients and synchronous
-            steps. What counts as a change depends on where the parameters are held:
-
-            - At a worker, each of its other gradients, exchanges, received messages and gossip rounds counts.
-            - At a server, the gradients and steps of other workers count.
-            - At a pipeline stage, each backward pass or update by direct feedback alignment counts.
-        delay_s: The seconds between reading the parameters (or starting to compute) and applying each gradient, float64 of shape
-            ``(gradients,)``.
-        message_age_s: The seconds between creating and applying each delayed message, float64 of shape ``(messages,)``. The
-            messages of instantaneous exchanges and of synchronous gossip rounds are applied at once, so they are not listed.
-        server_steps: The staleness of each message that a worker sends to a server, int64 of shape ``(server messages,)``. This
-            is the number of other messages that the server has processed since the worker last received the server's model. It is
-            reported for algorithms whose workers keep their own states, as in federated learning.
-    """
-
-    worker: np.ndarray
-    updates: np.ndarray
-    delay_s: np.ndarray
-    message_age_s: np.ndarray
-    server_steps: np.ndarray
-
-
-def staleness(trace: Trace) -> Staleness:
-    """Return the staleness of every applied gradient, in updates and in seconds, and the age of every delayed message.
-
-    Args:
-        trace: A trace with one replica (seed). Use ``trace.replica(index)`` to select one.
-
-    Returns:
-        The arrays that :class:`Staleness` describes.
-
-    Raises:
-        InvalidInput: The trace has several replicas, or an event uses a gradient or message that no earlier event started.
-
-    Example:
-        Worker 0 starts a gradient at 0 s and applies it at 2 s. In between, two exchanges change its parameters.
-
-        >>> from decentral import Trace
-        >>> from decentral.analysis.activity import staleness
-        >>> trace = Trace.from_arrays(
-        ...     time_s=[0.0, 0.5, 1.5, 2.0],
-        ...     op=["gradient_start", "exchange", "exchange", "gradient_commit"],
-        ...     operands=[[0, 0], [0, 1], [0, 2], [0, 0]],
-        ...     n_workers=3,
-        ...     ops=["gradient_start", "gradient_commit", "exchange"],
-        ... )
-        >>> stale = staleness(trace)
-        >>> stale.updates.tolist(), stale.delay_s.tolist()
-        ([2], [2.0])
-    """
-    slots = slots_of(trace)
-    received = slots.where(
-        where(trace, lambda op: op.changes("worker") and not op.gradients)[slots.used] & slots.reads
-    )
-    ages_s = trace.actual_time_s[received.used] - trace.actual_time_s[received.put]
-    if trace.has_stages:
-        delayed = delays(trace)
-        return Staleness(delayed.worker, delayed.updates, delayed.seconds, ages_s, np.zeros(0, np.int64))
-    event, worker = trace.applied
-    read = _read_at(trace, slots)
-    began_s = np.where(read < np.arange(len(trace)), trace.actual_time_s[read], spans_s(trace)[0])[event]
-    is_reduced = where(trace, lambda op: op.is_reduction)[event]
-    if is_reduced.any():
-        gradients = _gradients_of_groups(trace, slots)
-        gradient_keys = gradients.event * trace.n_workers + gradients.worker
-        applied_keys = (event * trace.n_workers + worker)[is_reduced]
-        began_s[is_reduced] = gradients.start_s[np.searchsorted(gradient_keys, applied_keys)]
-    updates = _changes_between(trace, worker, read[event], event)
-    return Staleness(worker, updates, trace.actual_time_s[event] - began_s, ages_s, _server_steps(trace))
-
-
-def _changes_between(trace: Trace, worker: np.ndarray, read: np.ndarray, applied: np.ndarray) -> np.ndarray:
-    """Count the parameter changes between the events ``read`` and ``applied`` of each gradient."""
-    at_server = where(trace, lambda op: op.changes("server"))
-    server_version = np.cumsum(at_server) - at_server
-    updates = np.where(at_server[applied], server_version[applied] - server_version[read], 0)
-    # Every mixing step changes all workers, so the long list of changes is built only if it is needed.
-    delayed = np.flatnonzero(~at_server[applied] & (read < applied))
-    if delayed.size:
-        changes = _changes_of_workers(trace)
-        read_version = np.searchsorted(changes, sort_keys(trace, worker[delayed], read[delayed]))
-        applied_version = np.searchsorted(changes, sort_keys(trace, worker[delayed], applied[delayed]))
-        updates[delayed] = applied_version - read_version
-    return updates
-
-
-def _read_at(trace: Trace, slots: Slots) -> np.ndarray:
-    """Return the event that read the parameters for each event's gradient, or the event itself."""
-    read = np.arange(len(trace))
-    applied = slots.where(where(trace, lambda op: op.gradients or op.is_reduction)[slots.used] & slots.reads)
-    read[applied.used] = applied.opened
-    return read
-
-
-def _changes_of_workers(trace: Trace) -> np.ndarray:
-    """Return the sorted :func:`sort_keys` of all changes to the workers' parameters."""
-    group_events = np.flatnonzero(where(trace, lambda op: op.is_group and not op.is_reduction))
-    event, entry = members(trace, group_events)
-    receiver = trace.groups.receiver[entry]
-    keys = [sort_keys(trace, receiver, event)[receiver >= 0]]
-    for code, op in enumerate(trace.ops):
-        if not op.changes("worker"):
-            continue
-        events = np.flatnonzero(trace.op == code)
-        for place, operand in enumerate(op.operands):
-            if operand.bank == "worker" and operand.writes:
-                keys.append(sort_keys(trace, trace.operands[events, place], events))
-    return np.unique(np.concatenate(keys))
-
-
-def _server_steps(trace: Trace) -> np.ndarray:
-    """Count, for each message to a server, the other messages since its sender got the model."""
-    syncs = np.flatnonzero(where(trace, lambda op: op.pattern == SYNC.pattern))
-    workers = trace.operands[syncs, 0]
-    downloads = events_of(trace, DOWNLOAD)
-    if downloads.size:
-        # A sampled worker has the model of its latest download, which is newer than its previous message.
-        download_keys = np.sort(np.append(sort_keys(trace, trace.operands[downloads, 0], downloads), -1))
-        sync_keys = sort_keys(trace, workers, syncs)
-        events_since_download = sync_keys - download_keys[np.searchsorted(download_keys, sync_keys) - 1]
-        return np.arange(syncs.size) - np.searchsorted(syncs, syncs - events_since_download)
-    steps = np.zeros(syncs.size, np.int64)
-    for server in np.unique(trace.operands[syncs, 1:2]):
-        at_server = trace.operands[syncs, 1] == server
-        steps[at_server] = _gaps_between_repeats(workers[at_server])
-    return steps
-
-
-def _gaps_between_repeats(workers: np.ndarray) -> np.ndarray:
-    """Count the entries since the previous entry of the same worker, or since the beginning."""
-    positions = np.argsort(workers, kind="stable")
-    is_repeat = np.diff(workers[positions], prepend=-1) == 0
-    previous_positions = np.where(is_repeat, np.roll(positions, 1), -1)
-    gaps = np.empty_like(positions)
-    gaps[positions] = positions - previous_positions - 1
-    return gaps
-
-
-class Traffic(NamedTuple):
-    """The messages and bytes on each directed link, and the totals of the collectives. Links are sorted by sender and receiver.
-
-    Attributes:
-        sender: The sender of each link, or :data:`SERVER` for the server, int64 of shape ``(links,)``.
-        receiver: The receiver of each link, or :data:`SERVER` for the server, int64 of shape ``(links,)``.
-        messages: The number of messages sent, int64 of shape ``(links,)``. A message that is still in flight at the end of the
-            run is not counted if the trace does not name its receiver.
-        lost: The number of these messages that were lost, int64 of shape ``(links,)``.
-        bytes_sent: The bytes sent, float64 of shape ``(links,)``.
-        bytes_lost: The bytes of the lost messages, float64 of shape ``(links,)``.
-        collectives: A dictionary from each type of all-reduce to its totals ``"events"``, ``"messages"`` and ``"bytes"``. The
-            entry ``"events"`` is the number of all-reduces, and ``"messages"`` is their traffic expressed as a number of
-            full-size messages.
-    """
-
-    sender: np.ndarray
-    receiver: np.ndarray
-    messages: np.ndarray
-    lost: np.ndarray
-    bytes_sent: np.ndarray
-    bytes_lost: np.ndarray
-    collectives: dict[str, dict[str, float]]
-
-
-def bytes_per_link(trace: Trace, message_bytes: float, model_bytes: float | None = None) -> Traffic:
-    """Return the number of messages and bytes on each link of a trace, and the totals of its all-reduces.
-
-    A trace does not record the sizes of messages, so they are given as arguments.
-
-    Args:
-        trace: A trace with one replica (seed). Use ``trace.replica(index)`` to select one.
-        message_bytes: The size in bytes of the algorithm's own message, which may be compressed. It applies to:
-
-            - Messages between workers, and all-reduces of such messages.
-            - Messages to a server from workers that keep their own models, as in federated averaging.
-
-        model_bytes: The size in bytes of a full model or gradient. The default is ``message_bytes``. It applies to:
-
-            - All messages from a server.
-            - Gradients that workers send to a server that holds the only model.
-            - All-reduces of gradients.
-
-    Returns:
-        A :class:`Traffic` with one entry per directed link.
-
-    Raises:
-        InvalidInput: The trace has several replicas.
-    """
-    model_bytes = message_bytes if model_bytes is None else model_bytes
-    sent = activity(trace).messages
-    sent = sent.where(sent.receiver != UNKNOWN)
-    # The keys of the links number the nodes from the server on.
-    nodes = trace.n_workers + 1
-    keys, link = np.unique((sent.sender - SERVER) * nodes + sent.receiver - SERVER, return_inverse=True)
-    sender = keys // nodes + SERVER
-    receiver = keys % nodes + SERVER
-    messages = np.bincount(link, minlength=keys.size)
-    lost = np.bincount(link[sent.outcome == Outcome.LOST], minlength=keys.size)
-    carries_gradients = (receiver == SERVER) & all(op.pattern != SYNC.pattern for op in trace.ops)
-    size_bytes = np.where((sender == SERVER) | carries_gradients, model_bytes, float(message_bytes))
-    collectives = _collective_totals(trace, message_bytes, model_bytes)
-    return Traffic(sender, receiver, messages, lost, messages * size_bytes, lost * size_bytes, collectives)
-
-
-def _collective_totals(trace: Trace, message_bytes: float, model_bytes: float) -> dict[str, dict[str, float]]:
-    totals = {}
-    for code, op in enumerate(trace.ops):
-        if op.is_group and op.pattern != MIX.pattern:
-            is_op = trace.op == code
-            messages = int(trace.messages_of_events[is_op].sum())
-            size_bytes = model_bytes if op.is_reduction else message_bytes
-            totals[op.name] = {
-                "events": int(is_op.sum()),
-                "messages": messages,
-                "bytes": messages * size_bytes,
-            }
-    return totals

@@ -159,3 +159,11 @@ def _accesses(trace: Trace, kinds: tuple[str, ...]) -> _Accesses:
 def _latest(mask: np.ndarray) -> np.ndarray:
     """Return the index of the latest true value up to each position, or -1."""
     return np.maximum.accumulate(np.where(mask, np.arange(mask.size), -1))
+
+
+def read_at(trace: Trace, slots: Slots) -> np.ndarray:
+    """Return the event that read the parameters for each event's gradient, or the event itself."""
+    read = np.arange(len(trace))
+    applied = slots.where(where(trace, lambda op: op.gradients or op.is_reduction)[slots.used] & slots.reads)
+    read[applied.used] = applied.opened
+    return read

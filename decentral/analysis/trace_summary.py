@@ -6,8 +6,9 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from decentral.analysis.activity import Outcome, activity, staleness, utilization
+from decentral.analysis.activity import Outcome, activity, utilization
 from decentral.analysis.pipeline import changes_of, delays, in_flight
+from decentral.analysis.staleness import staleness
 from decentral.analysis.tables import Row, comparison_table, format_interval
 from decentral.trace.trace import Trace
 

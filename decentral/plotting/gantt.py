@@ -12,17 +12,15 @@ from decentral.analysis.activity import (
     Intervals,
     Outcome,
     Served,
-    Staleness,
-    Traffic,
     Utilization,
     activity,
-    bytes_per_link,
     served,
-    staleness,
     utilization,
 )
 from decentral.analysis.events import where
 from decentral.analysis.pipeline import broadcasts_errors, changes_of
+from decentral.analysis.staleness import Staleness, staleness
+from decentral.analysis.traffic import Traffic, bytes_per_link
 from decentral.errors import InvalidInput
 from decentral.plotting.canvas import add_legend, add_note
 from decentral.plotting.style import BLUE, OTHERS, PURPLE, RED, STYLE
@@ -204,7 +202,7 @@ def gantt_figure(
         message_bytes: The size in bytes of one message of the algorithm. If it is omitted, the traffic panel shows numbers of
             messages instead of bytes.
         model_bytes: The size in bytes of the parameters and gradients that travel to and from a server. The default is
-            ``message_bytes``. See :func:`~decentral.analysis.activity.bytes_per_link` for details.
+            ``message_bytes``. See :func:`~decentral.analysis.traffic.bytes_per_link` for details.
 
     Returns:
         A matplotlib figure that is not registered with pyplot. :func:`~decentral.plotting.save_figure` writes it to a file.

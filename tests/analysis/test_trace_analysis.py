@@ -9,16 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentral.analysis.activity import (
-    Outcome,
-    activity,
-    bytes_per_link,
-    served,
-    staleness,
-    utilization,
-)
+from decentral.analysis.activity import Outcome, activity, served, utilization
 from decentral.analysis.perfetto import write_perfetto
+from decentral.analysis.staleness import staleness
 from decentral.analysis.trace_summary import summary_of, trace_table
+from decentral.analysis.traffic import bytes_per_link
 from decentral.apps.report.timeline import timeline_view
 from decentral.plotting import gantt_figure, save_figure
 from decentral.protocol import Poisson, Requirements, StopAtTime

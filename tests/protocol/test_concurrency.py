@@ -15,7 +15,8 @@ from decentral import (
     StopAtTime,
     simulate,
 )
-from decentral.analysis.activity import bytes_per_link, staleness
+from decentral.analysis.staleness import staleness
+from decentral.analysis.traffic import bytes_per_link
 from decentral.cluster.compute import LogNormal
 from decentral.problem import quadratic
 from decentral.protocol import Requirements

@@ -8,8 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentral.analysis import pipeline as pipeline_analysis
-from decentral.analysis.activity import bytes_per_link, staleness, utilization
+from decentral.analysis.activity import utilization
+from decentral.analysis.staleness import staleness
 from decentral.analysis.trace_summary import trace_table
+from decentral.analysis.traffic import bytes_per_link
 from decentral.cluster import Cluster, Faults, Links, NodeLinks
 from decentral.cluster.compute import LogNormal
 from decentral.cost.step.pipeline import bubble_s, dfa_times

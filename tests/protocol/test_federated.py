@@ -25,7 +25,9 @@ from decentral import (
     simulate,
 )
 from decentral.algorithm import Ringleader
-from decentral.analysis.activity import Outcome, activity, bytes_per_link, staleness
+from decentral.analysis.activity import Outcome, activity
+from decentral.analysis.staleness import staleness
+from decentral.analysis.traffic import bytes_per_link
 from decentral.cluster.compute import LogNormal
 from decentral.executor.batched.schedule import make_plan
 from decentral.problem import Quadratic

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentral.analysis.activity import bytes_per_link
+from decentral.analysis.traffic import bytes_per_link
 from decentral.cluster import Cluster, Faults, Links, NodeLinks, Purpose, uniforms
 from decentral.cluster.compute import Constant, Exponential, RecordedTimes
 from decentral.protocol.base import Requirements

@@ -5,7 +5,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentral.analysis.activity import bytes_per_link, utilization
+from decentral.analysis.activity import utilization
+from decentral.analysis.traffic import bytes_per_link
 from decentral.cluster import Cluster, Faults, Links, NodeLinks
 from decentral.cluster.compute import Constant, Exponential, LogNormal, RecordedTimes
 from decentral.errors import RunFailed

@@ -19,7 +19,8 @@ from decentral import (
     problem,
     simulate,
 )
-from decentral.analysis.activity import bytes_per_link, utilization
+from decentral.analysis.activity import utilization
+from decentral.analysis.traffic import bytes_per_link
 from decentral.cluster.compute import LogNormal
 from decentral.protocol import Requirements, StepCosts
 from decentral.protocol.tree_root import fastest_roots, link_seconds

@@ -1,0 +1,151 @@
+"""The staleness of the gradients and messages of a trace, in updates and in seconds."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.analysis.activity import gradients_of_groups
+from decentral.analysis.events import events_of, members, read_at, slots_of, sort_keys, spans_s, where
+from decentral.analysis.pipeline import delays
+from decentral.trace.ops import DOWNLOAD, SYNC
+from decentral.trace.trace import Trace
+
+__all__ = ["Staleness", "staleness"]
+
+
+class Staleness(NamedTuple):
+    """The staleness of gradients and messages at the time when they were applied.
+
+    Attributes:
+        worker: The worker that computed each applied gradient, int64 of shape ``(gradients,)``.
+        updates: The staleness of each gradient, int64 of shape ``(gradients,)``. This is the number of parameter changes between
+            reading the parameters for the gradient and applying the gradient. It is 0 for instantaneous gradients and synchronous
+            steps. What counts as a change depends on where the parameters are held:
+
+            - At a worker, each of its other gradients, exchanges, received messages and gossip rounds counts.
+            - At a server, the gradients and steps of other workers count.
+            - At a pipeline stage, each backward pass or update by direct feedback alignment counts.
+        delay_s: The seconds between reading the parameters (or starting to compute) and applying each gradient, float64 of shape
+            ``(gradients,)``.
+        message_age_s: The seconds between creating and applying each delayed message, float64 of shape ``(messages,)``. The
+            messages of instantaneous exchanges and of synchronous gossip rounds are applied at once, so they are not listed.
+        server_steps: The staleness of each message that a worker sends to a server, int64 of shape ``(server messages,)``. This
+            is the number of other messages that the server has processed since the worker last received the server's model. It is
+            reported for algorithms whose workers keep their own states, as in federated learning.
+    """
+
+    worker: np.ndarray
+    updates: np.ndarray
+    delay_s: np.ndarray
+    message_age_s: np.ndarray
+    server_steps: np.ndarray
+
+
+def staleness(trace: Trace) -> Staleness:
+    """Return the staleness of every applied gradient, in updates and in seconds, and the age of every delayed message.
+
+    Args:
+        trace: A trace with one replica (seed). Use ``trace.replica(index)`` to select one.
+
+    Returns:
+        The arrays that :class:`Staleness` describes.
+
+    Raises:
+        InvalidInput: The trace has several replicas, or an event uses a gradient or message that no earlier event started.
+
+    Example:
+        Worker 0 starts a gradient at 0 s and applies it at 2 s. In between, two exchanges change its parameters.
+
+        >>> from decentral import Trace
+        >>> from decentral.analysis.staleness import staleness
+        >>> trace = Trace.from_arrays(
+        ...     time_s=[0.0, 0.5, 1.5, 2.0],
+        ...     op=["gradient_start", "exchange", "exchange", "gradient_commit"],
+        ...     operands=[[0, 0], [0, 1], [0, 2], [0, 0]],
+        ...     n_workers=3,
+        ...     ops=["gradient_start", "gradient_commit", "exchange"],
+        ... )
+        >>> stale = staleness(trace)
+        >>> stale.updates.tolist(), stale.delay_s.tolist()
+        ([2], [2.0])
+    """
+    slots = slots_of(trace)
+    received = slots.where(
+        where(trace, lambda op: op.changes("worker") and not op.gradients)[slots.used] & slots.reads
+    )
+    ages_s = trace.actual_time_s[received.used] - trace.actual_time_s[received.put]
+    if trace.has_stages:
+        delayed = delays(trace)
+        return Staleness(delayed.worker, delayed.updates, delayed.seconds, ages_s, np.zeros(0, np.int64))
+    event, worker = trace.applied
+    read = read_at(trace, slots)
+    began_s = np.where(read < np.arange(len(trace)), trace.actual_time_s[read], spans_s(trace)[0])[event]
+    is_reduced = where(trace, lambda op: op.is_reduction)[event]
+    if is_reduced.any():
+        gradients = gradients_of_groups(trace, slots)
+        gradient_keys = gradients.event * trace.n_workers + gradients.worker
+        applied_keys = (event * trace.n_workers + worker)[is_reduced]
+        began_s[is_reduced] = gradients.start_s[np.searchsorted(gradient_keys, applied_keys)]
+    updates = _changes_between(trace, worker, read[event], event)
+    return Staleness(worker, updates, trace.actual_time_s[event] - began_s, ages_s, _server_steps(trace))
+
+
+def _changes_between(trace: Trace, worker: np.ndarray, read: np.ndarray, applied: np.ndarray) -> np.ndarray:
+    """Count the parameter changes between the events ``read`` and ``applied`` of each gradient."""
+    at_server = where(trace, lambda op: op.changes("server"))
+    server_version = np.cumsum(at_server) - at_server
+    updates = np.where(at_server[applied], server_version[applied] - server_version[read], 0)
+    # Every mixing step changes all workers, so the long list of changes is built only if it is needed.
+    delayed = np.flatnonzero(~at_server[applied] & (read < applied))
+    if delayed.size:
+        changes = _changes_of_workers(trace)
+        read_version = np.searchsorted(changes, sort_keys(trace, worker[delayed], read[delayed]))
+        applied_version = np.searchsorted(changes, sort_keys(trace, worker[delayed], applied[delayed]))
+        updates[delayed] = applied_version - read_version
+    return updates
+
+
+def _changes_of_workers(trace: Trace) -> np.ndarray:
+    """Return the sorted :func:`sort_keys` of all changes to the workers' parameters."""
+    group_events = np.flatnonzero(where(trace, lambda op: op.is_group and not op.is_reduction))
+    event, entry = members(trace, group_events)
+    receiver = trace.groups.receiver[entry]
+    keys = [sort_keys(trace, receiver, event)[receiver >= 0]]
+    for code, op in enumerate(trace.ops):
+        if not op.changes("worker"):
+            continue
+        events = np.flatnonzero(trace.op == code)
+        for place, operand in enumerate(op.operands):
+            if operand.bank == "worker" and operand.writes:
+                keys.append(sort_keys(trace, trace.operands[events, place], events))
+    return np.unique(np.concatenate(keys))
+
+
+def _server_steps(trace: Trace) -> np.ndarray:
+    """Count, for each message to a server, the other messages since its sender got the model."""
+    syncs = np.flatnonzero(where(trace, lambda op: op.pattern == SYNC.pattern))
+    workers = trace.operands[syncs, 0]
+    downloads = events_of(trace, DOWNLOAD)
+    if downloads.size:
+        # A sampled worker has the model of its latest download, which is newer than its previous message.
+        download_keys = np.sort(np.append(sort_keys(trace, trace.operands[downloads, 0], downloads), -1))
+        sync_keys = sort_keys(trace, workers, syncs)
+        events_since_download = sync_keys - download_keys[np.searchsorted(download_keys, sync_keys) - 1]
+        return np.arange(syncs.size) - np.searchsorted(syncs, syncs - events_since_download)
+    steps = np.zeros(syncs.size, np.int64)
+    for server in np.unique(trace.operands[syncs, 1:2]):
+        at_server = trace.operands[syncs, 1] == server
+        steps[at_server] = _gaps_between_repeats(workers[at_server])
+    return steps
+
+
+def _gaps_between_repeats(workers: np.ndarray) -> np.ndarray:
+    """Count the entries since the previous entry of the same worker, or since the beginning."""
+    positions = np.argsort(workers, kind="stable")
+    is_repeat = np.diff(workers[positions], prepend=-1) == 0
+    previous_positions = np.where(is_repeat, np.roll(positions, 1), -1)
+    gaps = np.empty_like(positions)
+    gaps[positions] = positions - previous_positions - 1
+    return gaps
