@@ -53,11 +53,8 @@ def add_imports(parser: argparse.ArgumentParser) -> None:
 
 
 def add_launcher(parser: argparse.ArgumentParser, default: str | None, help: str) -> None:
-    """Add the option ``--launcher``, which selects where processes are started.
-
-    The alias ``--executor`` is kept because scripts outside the repository use it.
-    """
-    parser.add_argument("--launcher", "--executor", metavar="LAUNCHER", default=default, help=help)
+    """Add the option ``--launcher``, which selects where processes are started."""
+    parser.add_argument("--launcher", metavar="LAUNCHER", default=default, help=help)
 
 
 def save_requested_figure(option: str, target: str, figure: Any) -> str:

@@ -15,7 +15,7 @@ import numpy as np
 from decentral.data.checks import check_dtype
 from decentral.data.conversion import as_columns
 from decentral.data.sampling import SAMPLINGS, batch_rows
-from decentral.data.stacked import check_samples, in_chunks, stacked_shards
+from decentral.data.stacked import check_samples, stacked_shards
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.model.mup import check_roles
 from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
@@ -63,7 +63,6 @@ class FiniteSum(Problem):
     sampling: str = "replacement"
     sharing: int | None = None
     sample_scores: Callable[[PyTree, PyTree], dict[str, jax.Array]] | None = None
-    is_deep: bool = False
     roles: PyTree | None = None
     activations: Callable[[PyTree, PyTree], dict[str, jax.Array]] | None = None
     constants: Callable[[], tuple[Any, Any]] = lambda: (None, None)
@@ -209,8 +208,7 @@ class FiniteSum(Problem):
 
     def _per_sample(self, function: Callable[[PyTree, PyTree], Any], params: PyTree, samples: PyTree) -> Any:
         """Return ``function(params, sample)`` for every sample, stacked along the first axis."""
-        of_many = jax.vmap(partial(function, params))
-        return in_chunks(of_many, samples) if self.is_deep else of_many(samples)
+        return jax.vmap(partial(function, params))(samples)
 
     def train_metrics(self, params: PyTree, shard: PyTree) -> dict[str, tuple[jax.Array, jax.Array]]:
         count = shard["count"].astype(self.dtype)
@@ -323,7 +321,6 @@ def from_sample_loss(
     validation: PyTree | None = None,
     accuracy: Callable[[PyTree, PyTree], jax.Array] | None = None,
     scores: Callable[[PyTree, PyTree], dict[str, jax.Array]] | None = None,
-    is_deep: bool = False,
     roles: PyTree | None = None,
     activations: Callable[[PyTree, PyTree], dict[str, jax.Array]] | None = None,
     mu: float | None = None,
@@ -360,13 +357,6 @@ def from_sample_loss(
         validation: The validation samples, in the format of ``data`` without the worker axis.
         accuracy: A function ``(params, sample) -> scalar`` whose mean is reported as the accuracy.
         scores: A function ``(params, sample) -> {name: scalar}`` for further metrics, whose means are reported.
-        is_deep: Whether to save memory during evaluation, which is useful if the model's activations are much larger than its
-            inputs. Setting it to True has these effects:
-
-            - The samples are evaluated in chunks.
-            - The workers' models are evaluated one at a time.
-            - If there is a validation set, the individual workers' models are not evaluated on the training data.
-
         roles: A pytree like ``params`` with one :class:`Role` per array, for a model in the maximal update parametrization
             (µP). Optimizers with ``parametrization="mup"`` use it to scale their updates.
         activations: A function ``(params, sample) -> {layer: pre-activations}`` for µP coordinate checks, which test that the
@@ -426,7 +416,6 @@ def from_sample_loss(
         initial_per_worker=initial_per_worker,
         sharing=sharing,
         sample_scores=named_scores(accuracy, scores),
-        is_deep=is_deep,
         roles=roles,
         activations=activations,
         constants=lambda: (mu, L),

@@ -482,12 +482,6 @@ def test_gantt_charts_are_drawn_on_request_by_the_command_that_a_run_suggests(de
     rejected(decentral("trace", "my run", "--only", "nobody", "--gantt", "two.svg"), "--only")
 
 
-@pytest.mark.parametrize("command", ["sweep", "live", "verify", "plan"])
-def test_executor_is_a_second_spelling_of_launcher(command):
-    old, new = (parser().parse_args([command, "x", flag, "spawn:3"]) for flag in ("--executor", "--launcher"))
-    assert old.launcher == new.launcher == "spawn:3"
-
-
 @pytest.mark.parametrize("command", ["run", "live", "resume"])
 def test_log_is_repeatable_and_takes_known_names(command, decentral):
     assert parser().parse_args([command, "x", "--log", "csv", "--log", "wandb"]).log == ["csv", "wandb"]
