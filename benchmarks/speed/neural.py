@@ -35,7 +35,7 @@ def networks(table: Table, quick: bool) -> None:
     loop()  # Compile.
     best_s = best_times({"replay": replay, "loop": loop}, 2 if quick else 5)
     loop_weights = np.stack([x[0]["weight"] for x, _, _ in loop.states])
-    check_same_state("networks", replay.result.final.x[0]["weight"], loop_weights, 1e-3)
+    check_same_state("networks", replay.result.final.algorithm.x[0]["weight"], loop_weights, 1e-3)
 
     table.add("simulate", len(trace) / best_s["replay"], "events/s")
     table.add("Python loop over jitted per-worker steps", len(trace) / best_s["loop"], "events/s")
