@@ -8,6 +8,7 @@ import os
 import platform
 import re
 import sys
+import time
 import warnings
 from collections.abc import Callable
 from pathlib import Path
@@ -30,6 +31,8 @@ THRESHOLDS = {
 """The JAX options that make the compilation cache store small programs too, because a run compiles many of them."""
 LARGEST_BYTES = 2**30
 """The size limit of the default cache. The oldest files are deleted first."""
+TRIM_INTERVAL_S = 600.0
+"""The time between two checks of that limit. A check reads the size of every file, which can take a second."""
 LARGEST_MAPPING_FRACTION = 0.25
 """The part of the limit on memory mappings above which compiled programs are unloaded."""
 
@@ -206,6 +209,10 @@ def _processor_folder() -> str:
 
 def _trim_cache(root: Path) -> None:
     """Delete the oldest files under a cache directory until its size is at most ``LARGEST_BYTES``."""
+    stamp = root / ".trimmed"
+    if stamp.exists() and abs(time.time() - stamp.stat().st_mtime) < TRIM_INTERVAL_S:
+        return
+    stamp.touch()
     entries = []
     for folder, _, names in os.walk(root):  # This covers the caches of both JAX and numba.
         for name in names:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
 from pathlib import Path
 
 for _name in ("OMP", "OPENBLAS", "MKL", "NUMEXPR", "NUMBA"):
@@ -47,14 +46,6 @@ def pytest_configure(config: pytest.Config) -> None:
     folder = config.getoption("--recorded-dir")
     if folder is not None and not any(folder.glob("*.npz")):
         raise pytest.UsageError(f"--recorded-dir: there is no .npz file in {folder}")
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _cache_is_trimmed_once() -> Iterator[None]:
-    """Keep the hundreds of commands that tests run in this process from each scanning the whole cache."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("decentral.cache._trim_cache", lambda root: None)
-        yield
 
 
 @pytest.fixture(scope="module", autouse=True)

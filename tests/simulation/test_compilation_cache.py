@@ -191,3 +191,22 @@ def test_programs_are_unloaded_before_they_exhaust_the_memory_mappings():
         decentral.simulate(problem.quadratic(n=2, d=2), "complete", decentral.Gossip(), stop=3.0)
     double(1.0)
     assert len(traced_shapes) == 2
+
+
+def test_the_oldest_files_of_a_full_cache_are_deleted_from_time_to_time(tmp_path):
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("JAX_")}
+    environment["XDG_CACHE_HOME"] = str(tmp_path)
+    program = "from decentral import cache; cache.LARGEST_BYTES = 15; cache.enable_compilation_cache()"
+    root = tmp_path / "decentral"
+
+    def programs_after_a_start():
+        subprocess.run([sys.executable, "-c", program], env=environment, check=True)
+        return {path.stem for path in root.glob("*.program")}
+
+    programs_after_a_start()
+    for name in ("old", "new"):
+        (root / f"{name}.program").write_bytes(bytes(10))
+    os.utime(root / "old.program", (0, 0))
+    assert programs_after_a_start() == {"old", "new"}
+    os.utime(root / ".trimmed", (0, 0))
+    assert programs_after_a_start() == {"new"}
