@@ -443,6 +443,7 @@ class Environment:
 
         If two algorithms use the same protocol and have equal tuples, their events are simulated only once and shared.
         """
+        # Settings that cannot affect the timing are reset below, so that more algorithms have equal keys.
         rates = getattr(self.topology, "edge_rates", np.zeros(0)).tobytes()
         # The edge rates already reflect exchanges_per_time_unit, and the two flags are only used to validate the settings.
         requirements = dataclasses.replace(
@@ -451,6 +452,7 @@ class Environment:
         if self.cluster is None or self.cluster.faults == Faults():
             requirements = dataclasses.replace(requirements, common_state=False, on_return="keep")
         costs = self.costs
+        # The size of the state matters only if a worker downloads it after an outage.
         has_global_model = "gradient" in requirements.patterns or "batches" in requirements.patterns
         keeps_own_model = self.on_return != "copy" and not has_global_model
         if keeps_own_model or not self.cluster_or_default.faults.outage:

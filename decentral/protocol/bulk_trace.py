@@ -3,6 +3,10 @@
 The nodes in ``edge_clocks`` define the protocol. Unless workers fail, the times of its ticks and gradients do not depend on
 any message, so the same trace can be generated in bulk. Only the transfers on links of limited bandwidth are then simulated
 one by one.
+
+A *tick* of an edge's clock starts an exchange. A *row* is the record of one event, and a *border* is the time
+at which a piece of the trace ends. Each gradient and message has a numbered buffer *slot*, which its start
+opens and its *commit*, the event that applies it, closes.
 """
 
 from __future__ import annotations
@@ -55,6 +59,7 @@ def bulk_pieces(
     gradients = _Gradients(environment, seed, ops, horizon_s)
     exchanges = _Exchanges(protocol, environment, seed, horizon_ns)
     ticks_per_s = topology.total_rate / environment.time_unit_s
+    # A gradient has a start and a commit, and an exchange has a start and two commits.
     events_per_s = 2 * topology.n * environment.gradients_per_s + 3 * ticks_per_s
     # Every piece reads every clock, so pieces must not be much smaller than the graph.
     span_ns = expected_span_ns(max(events, topology.n + len(topology.edges)), events_per_s)
@@ -125,47 +130,52 @@ class _Gradients:
         self._n = n
         self._horizon_s = horizon_s
         self._speeds = cluster.speed_of(n, seed)
-        self._start = ops.index(GRADIENT_START)
-        self._commit = ops.index(GRADIENT_COMMIT)
-        self._workers = np.arange(n if environment.gradients_per_s else 0)
-        self._drawn = np.zeros(len(self._workers), np.int64)
+        self._start_code = ops.index(GRADIENT_START)
+        self._commit_code = ops.index(GRADIENT_COMMIT)
+        self._workers = np.arange(n if environment.gradients_per_s else 0)  # those that compute
+        # How many compute times each worker has drawn, and when the last of these gradients ends.
+        self._n_drawn = np.zeros(len(self._workers), np.int64)
         self._drawn_until_ns = np.zeros(len(self._workers), np.int64)
-        self._open_slot = self._workers.copy()
-        self._started = 0  # gradients of all workers, which number the slots
+        self._open_slot = self._workers.copy()  # the slot of each worker's gradient in progress
+        self._n_started = 0  # gradients of all workers, which number the slots
+        # Drawn, but ending after the last border.
         self._pending = _DrawnGradients(*np.zeros((3, 0), np.int64))
 
     def _draw(self, workers: np.ndarray, border_ns: int) -> _DrawnGradients:
         """Draw the next gradients of ``workers``, very likely enough to last until ``border_ns``."""
         left_s = (border_ns - self._drawn_until_ns[workers]) / 1e9
+        # The expected number, with a margin.
         counts = (1.02 * left_s * self._speeds[workers] / self._compute.mean_s).astype(np.int64) + 4
         worker = np.repeat(workers, counts)
-        draws_s = self._compute.draw(self._seed, workers, self._drawn[workers], counts, self._n)
+        draws_s = self._compute.draw(self._seed, workers, self._n_drawn[workers], counts, self._n)
         took_ns = duration_ns(draws_s, self._speeds[worker])
         end_ns = _cumsum_by_group(took_ns, counts, self._drawn_until_ns[workers])
         is_too_late = end_ns > LONGEST_NS
         if is_too_late.any():  # A worker's later sums may have overflowed.
             end_ns[_cumsum_by_group(is_too_late, counts) > 0] = AFTER_ANY_RUN_NS
-        self._drawn[workers] += counts
-        self._drawn_until_ns[workers] = end_ns[np.cumsum(counts) - 1]
-        check_surprise(self._compute, self._speeds, self._drawn.sum(), self._horizon_s)
+        self._n_drawn[workers] += counts
+        last_of_worker = np.cumsum(counts) - 1
+        self._drawn_until_ns[workers] = end_ns[last_of_worker]
+        check_surprise(self._compute, self._speeds, self._n_drawn.sum(), self._horizon_s)
         return _DrawnGradients(end_ns, took_ns, worker)
 
     def until(self, border_ns: int) -> tuple[np.ndarray, np.ndarray]:
         """Return the commits and the starts since the previous call, both sorted by time."""
         due = self._take_due(border_ns)
         by_time = np.argsort(due.end_ns, kind="stable")
-        unstarted = self._workers[self._started :]  # all workers in the first call, and later none
-        self._started += len(unstarted)
+        unstarted = self._workers[self._n_started :]  # all workers in the first call, and later none
+        self._n_started += len(unstarted)
+        # Each commit is followed at once by the worker's next start. These starts get their slots in order of time.
         opened_slots = np.empty(len(by_time), np.int64)
-        opened_slots[by_time] = _slots(self._started, len(by_time))
-        self._started += len(by_time)
+        opened_slots[by_time] = _slots(self._n_started, len(by_time))
+        self._n_started += len(by_time)
         closed_slots = self._replace_slots(due.worker, opened_slots)
 
         due = due.select(by_time)
-        commits = _rows(self._commit, due.end_ns, due.took_ns, due.worker, closed_slots[by_time])
-        starts = _rows(self._start, due.end_ns, 0, due.worker, opened_slots[by_time])
+        commits = _rows(self._commit_code, due.end_ns, due.took_ns, due.worker, closed_slots[by_time])
+        starts = _rows(self._start_code, due.end_ns, 0, due.worker, opened_slots[by_time])
         if len(unstarted):
-            at_time_zero = _rows(self._start, np.zeros_like(unstarted), 0, unstarted, unstarted)
+            at_time_zero = _rows(self._start_code, np.zeros_like(unstarted), 0, unstarted, unstarted)
             starts = np.concatenate([at_time_zero, starts])
         return commits, starts
 
@@ -199,18 +209,23 @@ class _Exchanges:
 
     Exchange k on edge e sends message 2k over link 2e to the worker of lower rank, and message 2k + 1 over link 2e + 1
     to the other worker.
+
+    Times are rounded, so an update of the transmission rates can end further messages at the same instant. The
+    *substep* of an arrival counts the updates that precede it at its instant. If it is positive, the arrival
+    follows the other events.
     """
 
     def __init__(self, protocol: ProtocolRules, environment: Environment, seed: int, horizon_ns: int) -> None:
         ops = protocol.ops(environment)
-        self._start = ops.index(EXCHANGE_START)
-        self._commit = ops.index(EXCHANGE_COMMIT)
-        self._cancel = ops.index(CANCEL)
-        self._messages = 0
+        self._start_code = ops.index(EXCHANGE_START)
+        self._commit_code = ops.index(EXCHANGE_COMMIT)
+        self._cancel_code = ops.index(CANCEL)
+        self._n_sent = 0
+        # The arrival event, the number and the latency of each message in flight, in order of sending.
         self._in_flight = np.zeros(0, _ROW)
         self._in_flight_numbers = np.zeros(0, np.int64)
         self._in_flight_latency_ns = np.zeros(0, np.int64)
-        self._postponed = np.zeros(0, _ROW)
+        self._postponed = np.zeros(0, _ROW)  # cancellations that wait for the partner's
 
         cluster = environment.cluster_or_default
         topology = environment.undirected
@@ -225,10 +240,11 @@ class _Exchanges:
         if cluster.links == Links():  # Instant links need no table, which is large on dense graphs.
             return
         table = protocol.links(environment, seed)
-        self._table_rows = np.empty(len(table), np.int64)  # the row in the table of each link
-        self._table_rows[np.lexsort((self._target, source))] = np.lexsort((table.target, table.source))
-        self._latency_ns = table.latency_ns[self._table_rows]
-        self._is_limited = table.transmission_ns[self._table_rows] > 0
+        # The table lists the same links in another order. Sorting both by (source, target) matches them.
+        self._index_in_table = np.empty(len(table), np.int64)
+        self._index_in_table[np.lexsort((self._target, source))] = np.lexsort((table.target, table.source))
+        self._latency_ns = table.latency_ns[self._index_in_table]
+        self._is_limited = table.transmission_ns[self._index_in_table] > 0
         if self._is_limited.any():
             self._transfers = Transfers(table, cluster, seed, topology.n, horizon_ns)
 
@@ -254,6 +270,7 @@ class _Exchanges:
 
         is_instant = (arrivals["took_ns"] == 0) & (substep == 0)
         if is_instant.any():  # An instant message must be applied before the next exchange starts.
+            # Interleave (start, arrival, arrival) of each new exchange, and keep only the instant arrivals.
             by_exchange = np.column_stack([starts, arrivals[first_new:].reshape(-1, 2)])
             is_kept = np.column_stack([np.ones(len(edge), bool), is_instant[first_new:].reshape(-1, 2)])
             starts = by_exchange.compress(is_kept.ravel())
@@ -264,34 +281,35 @@ class _Exchanges:
 
     def _send(self, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
         """Put two messages per exchange in flight, and return the events that start the exchanges."""
-        numbers = self._messages + np.arange(len(links))
-        slots = _slots(self._messages, len(links))
-        self._messages += len(links)
+        numbers = self._n_sent + np.arange(len(links))
+        slots = _slots(self._n_sent, len(links))
+        self._n_sent += len(links)
         target = self._target[links]
         latency_ns = self._latency_ns[links]
-        arrivals = _rows(self._commit, sent_ns + latency_ns, latency_ns, target, slots)
+        arrivals = _rows(self._commit_code, sent_ns + latency_ns, latency_ns, target, slots)
         if self._losses is not None:
             is_lost = self._losses.draw(links)
             exchange_fails = is_lost[::2] | is_lost[1::2]
-            arrivals["op"][np.repeat(exchange_fails, 2)] = self._cancel
+            arrivals["op"][np.repeat(exchange_fails, 2)] = self._cancel_code
         self._in_flight = np.concatenate([self._in_flight, arrivals])
         self._in_flight_numbers = np.concatenate([self._in_flight_numbers, numbers])
         self._in_flight_latency_ns = np.concatenate([self._in_flight_latency_ns, latency_ns])
-        return _rows(self._start, sent_ns[::2], 0, target[::2], target[1::2], slots[::2], slots[1::2])
+        return _rows(self._start_code, sent_ns[::2], 0, target[::2], target[1::2], slots[::2], slots[1::2])
 
     def _transfer(self, border_ns: int, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
         """Delay the messages in flight by their transmissions, given the links and times of the newest.
 
-        The result is each arrival's substep, which is positive if it comes last at its instant.
+        The result is the substep of each message in flight.
         """
         substep = np.zeros(len(self._in_flight), np.int64)
         if self._transfers is None:
             return substep
+        # The new messages on links of limited bandwidth, as indices into links and into the messages in flight.
         limited = np.flatnonzero(self._is_limited[links])
         started = len(self._in_flight) - len(links) + limited
-        table_rows = self._table_rows[links[limited]]
+        table_indices = self._index_in_table[links[limited]]
         ends = self._transfers.until(
-            border_ns, sent_ns[limited], table_rows, self._in_flight_numbers[started]
+            border_ns, sent_ns[limited], table_indices, self._in_flight_numbers[started]
         )
         # The end of a transfer can depend on later messages, so it stays in flight until its arrival is known.
         _reschedule(self._in_flight, started, AFTER_ANY_RUN_NS)
@@ -309,18 +327,21 @@ class _Exchanges:
         if self._losses is None:
             return rows
         rows = np.concatenate([self._postponed, rows])
-        canceled = np.flatnonzero(rows["op"] == self._cancel)
-        exchange, canceled = sorted_by_key(rows["operands"][canceled, 1] // 2, canceled)
+        canceled = np.flatnonzero(rows["op"] == self._cancel_code)
+        slots = rows["operands"][canceled, 1]
+        # Sorted by exchange, two cancellations that belong together are adjacent. Those that are still alone must wait.
+        exchange, canceled = sorted_by_key(slots // 2, canceled)
         pairs = np.flatnonzero(np.diff(exchange) == 0)
         first = canceled[pairs]
         second = canceled[pairs + 1]
         self._postponed = rows[np.delete(canceled, np.append(pairs, pairs + 1))]
         rows["took_ns"][canceled] = 0
         rows["time_ns"][first] = rows["time_ns"][second]
-        is_in_place = rows["op"] != self._cancel
+        is_in_place = rows["op"] != self._cancel_code
         is_in_place[second] = True
         in_place = np.flatnonzero(is_in_place)
-        return rows.take(np.insert(in_place, np.searchsorted(in_place, second) + 1, first))
+        behind_second = np.searchsorted(in_place, second) + 1
+        return rows.take(np.insert(in_place, behind_second, first))
 
     def saturation_warning(self) -> str | None:
         """Return the text of a warning about a saturated link or NIC in the finished run, or None."""

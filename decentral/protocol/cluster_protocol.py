@@ -143,18 +143,23 @@ class ClusterProtocol:
         return self._source(environment, stop, seed, keeps=False)
 
     def _source(self, environment: Environment, stop: Stop, seed: int, *, keeps: bool) -> Pieces:
+        """Return the lazy trace of a run up to ``stop``, which stores its events if ``keeps`` is set."""
         if self.completes_rounds and isinstance(stop, StopAtGradients):
             environment = dataclasses.replace(environment, gradient_budget=stop.gradients)
         source = Pieces(partial(self.run, environment, int(seed)), int(seed), keeps, self.completes_rounds)
 
         def up_to(horizon_s: float) -> Pieces:
-            if keeps and not self.waits:
+            if keeps and not self.waits:  # Reject a run that is too long to store.
                 n = environment.topology.n
+                # The intervals (from, until) in which all workers are down.
                 all_down_s = environment.cluster_or_default.faults.all_down_s(n).clip(max=horizon_s)
                 working_s = horizon_s - np.diff(all_down_s).sum()
-                draws = working_s * environment.gradients_per_s * n
+                expected_gradients = working_s * environment.gradients_per_s * n
                 check_draws(
-                    "stop", stop, draws, "To run without storing the events, set record.trace = false."
+                    "stop",
+                    stop,
+                    expected_gradients,
+                    "To run without storing the events, set record.trace = false.",
                 )
             return dataclasses.replace(source, until_s=horizon_s, horizon_s=horizon_s)
 
@@ -184,6 +189,8 @@ class _Digest:
 @dataclass(frozen=True)
 class Pieces:
     """A lazy trace, which is simulated again and yielded piece by piece whenever it is read.
+
+    A trace is *cut* if it ends after a number of gradients. A *digest* is a count and a checksum of events.
 
     Attributes:
         run: The simulation, as a function of the end time in seconds and the events per piece.
@@ -217,7 +224,7 @@ class Pieces:
         earlier_events = 0
         stored_pieces = []
         truncated = self
-        is_complete = False
+        is_complete = False  # whether the position of the cut is final
         for piece in self.pieces(PIECE_EVENTS):
             if is_complete:  # Simulate to the end anyway, because the protocol reports its warnings there.
                 continue

@@ -162,9 +162,9 @@ class Context(ABC):
         self.n_workers = shared.n_workers
         self.is_up = True
         self.is_computing = False
-        self._computes_after_outage = False
-        self._overdue: tuple[Timer, ...] = ()
-        self._links: dict[int, Link] = {}
+        self._computes_after_outage = False  # whether to restart a gradient that a crash interrupted
+        self._overdue: tuple[Timer, ...] = ()  # timers that expired while the worker was down
+        self._links: dict[int, Link] = {}  # the links opened so far, by receiver
 
     # -- for all protocols -------------------------------------------------------------------------------------------
 

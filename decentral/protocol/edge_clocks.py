@@ -44,16 +44,18 @@ class EdgeClocks(ExchangeCoordinator):
         self._first = list(itertools.islice(self._ticks, 1))
 
     def _all_ticks(self) -> Iterator[tuple[int, list[int]]]:
+        """Yield the time and the two workers of every tick of an edge, in order of time."""
         environment = self.ctx.environment
         topology = environment.undirected
         if topology.n == 1:
             return
         clocks = self.protocol.edge_clocks(environment, self.ctx.shared.seed)
-        count = max(_BLOCK_TICKS, topology.n)
+        # Ticks are drawn in blocks. Every block reads every clock, so blocks grow with the graph.
+        ticks_per_block = max(_BLOCK_TICKS, topology.n)
         ticks_per_s = topology.total_rate / environment.time_unit_s
-        span_ns = expected_span_ns(max(count, len(topology.edges) // 4), ticks_per_s)
-        for border_ns in borders_ns(span_ns, LONGEST_NS):
-            ticks_ns, edge = sorted_by_key(*clocks.until(border_ns, count))
+        span_ns = expected_span_ns(max(ticks_per_block, len(topology.edges) // 4), ticks_per_s)
+        for block_end_ns in borders_ns(span_ns, LONGEST_NS):
+            ticks_ns, edge = sorted_by_key(*clocks.until(block_end_ns, ticks_per_block))
             yield from zip(ticks_ns.tolist(), topology.edges[edge].tolist(), strict=True)
 
     def on_start(self) -> None:

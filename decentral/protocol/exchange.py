@@ -3,8 +3,11 @@
 An exchange that has begun is finished even if one of its workers crashes, so that both ends change or neither does. No
 node needs to know the state of another one.
 
-An exchange is identified by its serial ``number``. Its ``semantics`` is ``"paired"``, ``"atomic"`` or ``"stale"``, as
-:class:`~decentral.Rendezvous` defines them.
+An exchange is identified by its serial ``number``. Its ``semantics`` (see :class:`~decentral.Rendezvous`) is one of:
+
+* ``"paired"``: each worker *offers* its message at the start, and applies the difference of the two on arrival;
+* ``"atomic"``: the coordinator updates both workers at once when both messages have arrived;
+* ``"stale"``: each worker combines the message that arrives with its current state.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ class ExchangeWorker(Node):
             # The even slot of an exchange goes to the lower rank, and the odd one to the higher rank.
             inbound = 2 * number + (ctx.rank > partner)
             self._open_slots[number] = inbound
-            outbound = inbound ^ 1
+            outbound = inbound ^ 1  # the other slot of the two
             ctx.offer(link, outbound, inbound)
         if self.takes_turns and ctx.rank < partner:
             self.awaited[number] = partner, False
@@ -74,7 +77,7 @@ class ExchangeWorker(Node):
         """Apply the partner's message, and report it to the coordinator."""
         ctx = self.ctx
         number = message.tag
-        if number > self._last_announced:
+        if number > self._last_announced:  # The message has overtaken the coordinator's announcement.
             self.begin_exchange(message.sender, number, announced=False)
         awaited = self.awaited.pop(number, None)
         if awaited is None:  # The sender's process has died since.

@@ -332,21 +332,23 @@ class Federated(NodeProtocol):
         n = environment.topology.n
         regions = self.regions
         sites = environment.cluster_or_default.links.site_of(np.arange(n))
-        _, site, sizes = np.unique(sites, return_inverse=True, return_counts=True)
-        if regions <= len(sizes):
+        _, site, site_sizes = np.unique(sites, return_inverse=True, return_counts=True)
+        if regions <= len(site_sizes):  # A region consists of whole sites.
             first_server = 1 if regions > 1 else 0
-            return first_server + site * regions // len(sizes)
-        regions_per_site, remainder = divmod(regions, len(sizes))
-        if remainder or regions_per_site > sizes.min():
-            allowed = f"at most {len(sizes)}, or a multiple of {len(sizes)} up to {len(sizes) * sizes.min()}"
+            return first_server + site * regions // len(site_sizes)
+        regions_per_site, remainder = divmod(regions, len(site_sizes))
+        if remainder or regions_per_site > site_sizes.min():
+            allowed = f"at most {len(site_sizes)}, or a multiple of {len(site_sizes)} up to {len(site_sizes) * site_sizes.min()}"
             advice = (
-                f"cluster.links places the workers at {len(sizes)} sites. A region consists of whole sites, or every site "
+                f"cluster.links places the workers at {len(site_sizes)} sites. A region consists of whole sites, or every site "
                 "is divided into the same number of regions. (A site is a location in the network, such as a data center.)"
             )
             raise InvalidInput("protocol.regions", regions, allowed, advice)
-        site_starts = np.cumsum(sizes) - sizes
-        position_in_site = np.argsort(np.argsort(site, kind="stable")) - site_starts[site]
-        return 1 + site * regions_per_site + position_in_site * regions_per_site // sizes[site]
+        site_starts = np.cumsum(site_sizes) - site_sizes
+        by_site = np.argsort(site, kind="stable")
+        sorted_position = np.argsort(by_site)  # the inverse permutation
+        position_in_site = sorted_position - site_starts[site]
+        return 1 + site * regions_per_site + position_in_site * regions_per_site // site_sizes[site]
 
     def server_places(self, environment: Environment) -> Sequence[int]:
         """Return the location of each server, given as the rank of a worker at the same site (such as a data center).

@@ -114,7 +114,7 @@ class FederatedWorker(Client):
     def __init__(self, ctx: Context, server: int, steps: int, instant: bool) -> None:
         super().__init__(ctx, server, steps)
         self._instant = instant and not ctx.is_live
-        self._missed: Message | None = None
+        self._missed_reply: Message | None = None
 
     def on_gradient_done(self) -> None:
         """Count a local step, and then upload or start the next one."""
@@ -137,7 +137,7 @@ class FederatedWorker(Client):
         if message.lost:
             ctx.return_to_sender(message)
         elif ctx.recovery_ns(ctx.rank) > ctx.now_ns:
-            self._missed = message
+            self._missed_reply = message
         else:
             self.take_reply(message, ACCEPT)
             self._advance()
@@ -152,17 +152,18 @@ class FederatedWorker(Client):
         if self.is_budget_spent:
             return
         ctx = self.ctx
-        awaits_reply = self.slot is not None and self._missed is None
+        # A client has a slot from its upload until it accepts the reply.
+        awaits_reply = self.slot is not None and self._missed_reply is None
         if self.protocol.downloads_on_return(ctx.environment) and not ctx.is_live and not awaits_reply:
-            if self._missed is not None:
+            if self._missed_reply is not None:
                 self.record(DISCARD)
             ctx.stay_idle_after_outage()
-            self.done = 0
+            self.done = 0  # The local steps begin anew.
             self.slot = ctx.new_slot("message")  # Replies are numbered like the uploads that they answer.
             ctx.notify(self.server, "send_model", ctx.rank, self.slot)
-        elif self._missed is not None:
-            ctx.return_to_sender(self._missed)
-        self._missed = None
+        elif self._missed_reply is not None:
+            ctx.return_to_sender(self._missed_reply)
+        self._missed_reply = None
 
 
 class FederatedServer(Endpoint):
@@ -235,6 +236,7 @@ class QuorumServer(FederatedServer):
         return not self._present.issuperset(np.flatnonzero(self._expected_ns <= deadline_ns).tolist())
 
     def _respond(self, held: list[tuple[int, Slot | None, int]]) -> None:
+        """End a grace window: reply to its ``held`` uploads, and predict the next upload of each worker."""
         if held is not self._held:  # This grace window was closed early.
             return
         self._held = []
@@ -346,16 +348,16 @@ class SamplingServer(FederatedServer):
             self.send_model(worker, self.ctx.new_slot("reply"))
 
     def _sample(self) -> list[int]:
-        """Draw idle workers that are up, until no place or no candidate is left."""
+        """Draw idle workers that are up, until ``concurrency`` workers are active or no candidate is left."""
         ctx = self.ctx
         idle = self._idle
         selected = []
         down = []
-        free = self.protocol.concurrency - (ctx.n_workers - len(idle))
-        while idle and len(selected) < free:
+        vacancies = self.protocol.concurrency - (ctx.n_workers - len(idle))
+        while idle and len(selected) < vacancies:
             index = int(next(self._uniforms) * len(idle))
             worker = idle[index]
-            idle[index] = idle[-1]
+            idle[index] = idle[-1]  # This removes the worker in constant time.
             idle.pop()
             if ctx.recovery_ns(worker) > ctx.now_ns:
                 down.append(worker)

@@ -81,6 +81,7 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S], hea
     faults = environment.cluster_or_default.faults
     all_down_s = faults.all_down_s(n).tolist()
     # The search doubles the time in which some worker is up, so that a long outage of all workers costs nothing.
+    # The first attempt has a margin of six standard deviations of a Poisson count, and a little more.
     working_s = headroom * 1.1 * (stop.gradients + 6 * math.sqrt(stop.gradients) + 10) / rate
     previous_gradients = -1
     last_progress_s = 0.0
@@ -88,7 +89,7 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S], hea
         horizon_s = _with_downtime(working_s, all_down_s)
         try:
             n_gradients, events = _before_failure(build, horizon_s, stop.gradients)
-        except RoundIncomplete:
+        except RoundIncomplete:  # The communication after the last gradient ends beyond the horizon.
             working_s *= 2
             continue
         if n_gradients >= stop.gradients:

@@ -147,11 +147,13 @@ class Mailbox(NodeProtocol):
         requirements.check_sum(cluster, "mailbox")
         rate = gradient_rate(topology, costs.service, cluster)
         if isinstance(topology, Topology):
-            sends = 1 / np.maximum(topology.degrees, 1)  # A single worker has no neighbors.
+            share_per_neighbor = 1 / np.maximum(topology.degrees, 1)  # A single worker has no neighbors.
             used = topology.edge_rates > 0
-            rates = np.where(used, sends[topology.edges[:, 0]] + sends[topology.edges[:, 1]], 0.0)
-            exchanges = self.messages_per_gradient / 2 * (1 + self.replies(requirements))
-            topology = topology.with_edge_rates(rates).with_total_rate(exchanges * topology.n)
+            rates = np.where(
+                used, share_per_neighbor[topology.edges[:, 0]] + share_per_neighbor[topology.edges[:, 1]], 0.0
+            )
+            exchanges_per_gradient = self.messages_per_gradient / 2 * (1 + self.replies(requirements))
+            topology = topology.with_edge_rates(rates).with_total_rate(exchanges_per_gradient * topology.n)
         elif self.replies(requirements):
             _check_links_back(topology)
         return Environment(topology, rate, 1 / rate, requirements, cluster, costs)

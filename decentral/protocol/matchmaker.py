@@ -1,7 +1,11 @@
 """The node of :class:`~decentral.Rendezvous` that pairs available neighbors.
 
-A worker is *available* if it is up, has requested an exchange and is not in one. It has *neglected* a neighbor if the two
-have not met since the exchange with the serial number ``since``, the oldest of its last ``_LEAD`` exchanges with a candidate.
+A worker is *available* if it is up, has requested an exchange and is not in one.
+
+Exchanges have ascending serial numbers. The *history* of two neighbors holds the numbers of their last ``_LEAD`` exchanges,
+the latest first, padded with negative numbers. When a worker considers a partner, ``since`` is the oldest number in their
+history, and another neighbor is *neglected* if the worker has not met it since then. Under fair pairing, a worker may decline
+the partner, either to *wait* for a neglected neighbor that is busy, or to *reserve* its last request for one.
 """
 
 from __future__ import annotations
@@ -34,21 +38,21 @@ class Matchmaker(ExchangeCoordinator):
         self.pending = [0] * n
         self.is_busy = [False] * n
         self.waiting: dict[int, int] = {}
-        self._queued: set[int] = set()
-        # For each worker and neighbor, the numbers of their last _LEAD exchanges, the latest first.
+        self._queued: set[int] = set()  # workers for which a call of _match is scheduled
+        # The history of each worker with each neighbor.
         self._history: list[dict[int, tuple[int, ...]]] = [{} for _ in range(n)]
         self._neighbors = cache(lambda worker: frozenset(ctx.shared.neighbors_of(worker)))
         self._partitions = ctx.shared.partitions.intervals
         # Edges can only starve if exchanges take time.
-        self._is_fair = protocol.pairing == "fair" and (ctx.is_live or ctx.shared.cluster.links != Links())
+        self._may_wait = protocol.pairing == "fair" and (ctx.is_live or ctx.shared.cluster.links != Links())
         # Blocking gossip cannot hold an exchange back, because the worker would stop computing.
-        self._reserves = (
+        self._may_reserve = (
             protocol.pairing == "fair" and not protocol.wait and (ctx.is_live or ctx.shared.cluster.unequal)
         )
         # For each busy worker, the ordered set of neighbors that wait for it.
-        self._yielding: defaultdict[int, dict[int, None]] = defaultdict(dict)
+        self._waiting_for: defaultdict[int, dict[int, None]] = defaultdict(dict)
         # Each worker's latest exchange as (partner, start_ns), and the duration of the last finished one on each edge.
-        self._latest = [(-1, 0)] * n
+        self._latest_exchange = [(-1, 0)] * n
         self._took_ns: list[dict[int, int]] = [{} for _ in range(n)]
 
     def on_start(self) -> None:
@@ -60,7 +64,7 @@ class Matchmaker(ExchangeCoordinator):
     def request(self, worker: int, exchanges: int) -> None:
         """Add to the exchanges that a worker has requested."""
         self.pending[worker] += exchanges
-        if self._reserves and worker in self.waiting:
+        if self._may_reserve and worker in self.waiting:
             self._enqueue(worker)
         self._make_available(worker)
 
@@ -71,16 +75,16 @@ class Matchmaker(ExchangeCoordinator):
         self._make_available(worker)
 
     def release(self, worker: int) -> None:
-        """Free a worker whose exchange has ended."""
+        """Free a worker whose exchange has ended, and try again to pair the neighbors that waited for it."""
         self.is_busy[worker] = False
         if self.pending[worker]:
             self._make_available(worker)
         elif self.protocol.waits_for_exchanges:
             self.ctx.notify(worker, "resume")
-        if self._is_fair:
-            partner, start_ns = self._latest[worker]
+        if self._may_wait:
+            partner, start_ns = self._latest_exchange[worker]
             self._took_ns[worker][partner] = self.ctx.now_ns - start_ns
-            for other in self._yielding.pop(worker, ()):
+            for other in self._waiting_for.pop(worker, ()):
                 self._enqueue(other)
 
     def on_process_lost(self, worker: int) -> None:
@@ -124,15 +128,21 @@ class Matchmaker(ExchangeCoordinator):
             if other not in waiting or other not in neighbors:
                 continue
             recent = history.get(other, _NEVER)
+            # The longest wait wins, then the neighbor met least recently, then the lowest rank.
             priority = (waiting[other], recent[0], other)
             if best_priority is not None and priority >= best_priority:
                 continue
             if self._partitions and self._are_separated(worker, other):
                 continue
             since = recent[-1]
-            if self._is_fair and (self._yields(worker, other, since) or self._yields(other, worker, since)):
+            if self._may_wait and (
+                self._waits_for_neglected(worker, other, since)
+                or self._waits_for_neglected(other, worker, since)
+            ):
                 continue
-            if self._reserves and (self._saves(worker, since) or self._saves(other, since)):
+            if self._may_reserve and (
+                self._reserves_last_request(worker, since) or self._reserves_last_request(other, since)
+            ):
                 continue
             partner = other
             best_priority = priority
@@ -140,11 +150,12 @@ class Matchmaker(ExchangeCoordinator):
             self._begin_exchange(worker, partner)
 
     def _begin_exchange(self, worker: int, partner: int) -> None:
+        """Add an exchange to the history of two workers, mark them as busy, and start it."""
         earlier = self._history[worker].get(partner, _NEVER)
         self._history[worker][partner] = self._history[partner][worker] = (self.exchanges, *earlier[:-1])
         now_ns = self.ctx.now_ns
-        self._latest[worker] = (partner, now_ns)
-        self._latest[partner] = (worker, now_ns)
+        self._latest_exchange[worker] = (partner, now_ns)
+        self._latest_exchange[partner] = (worker, now_ns)
         del self.waiting[worker], self.waiting[partner]
         self.pending[worker] -= 1
         self.pending[partner] -= 1
@@ -154,7 +165,7 @@ class Matchmaker(ExchangeCoordinator):
         else:
             self.pair(partner, worker)
 
-    def _yields(self, worker: int, partner: int, since: int) -> bool:
+    def _waits_for_neglected(self, worker: int, partner: int, since: int) -> bool:
         """Return whether ``worker`` declines ``partner`` to wait for a busy, neglected neighbor.
 
         Without this rule, two neighbors might never be free at the same time.
@@ -168,14 +179,14 @@ class Matchmaker(ExchangeCoordinator):
             if not is_neglected or (self._partitions and self._are_separated(worker, other)):
                 continue
             # Waiting cannot cause a deadlock, because it lasts only until the busy neighbor's exchange ends.
-            busy_with, _ = self._latest[other]
+            busy_with, _ = self._latest_exchange[other]
             expected_wait_ns = self._took_ns[other].get(busy_with, 0)
             if expected_wait_ns <= 2 * self._took_ns[worker][partner]:
-                self._yielding[other][worker] = None
+                self._waiting_for[other][worker] = None
                 return True
         return False
 
-    def _saves(self, worker: int, since: int) -> bool:
+    def _reserves_last_request(self, worker: int, since: int) -> bool:
         """Return whether ``worker`` reserves its last request for a neglected neighbor.
 
         Without this rule, fast workers would take all exchanges of two slow neighbors.

@@ -1,4 +1,8 @@
-"""The bottleneck of a method that uses optical processing units (OPUs), and its break-even point."""
+"""The bottleneck of a method that uses optical processing units (OPUs), and its break-even point.
+
+A worker that uses an OPU is its *client*, and sends it one *request* per ``service.every`` gradients. The OPU
+projects the request's vectors in a number of camera *frames*.
+"""
 
 from __future__ import annotations
 
@@ -62,22 +66,25 @@ def optical_balance(environment: Environment, gpu_step_s: float) -> OpticalBalan
     n_clients = len(busiest.clients)
     cost = busiest.cost
     link_s = max(cost.request_s, cost.reply_s)
+    # The time for which each resource is busy while every client makes one request.
     busy_s = {
         "GPU": compute_s * service.every,
         "OPU frames": n_clients * cost.serve_s,
         "OPU link": n_clients * link_s,
     }
 
-    # A request may take allowed_s. It takes alone_s without a queue, and its frames may take frames_s with one.
+    # To break even with the GPU, a request may take allowed_s. Without a queue, it now takes alone_s.
+    # If all clients of the OPU queue, the frames of one request may take frame_budget_s.
     if service.stages > 1:  # A pipeline works on other batches while it waits.
         allowed_s = gpu_step_s if compute_s <= gpu_step_s else 0.0
         alone_s = cost.bottleneck_s
-        frames_s = allowed_s / n_clients if n_clients * link_s <= allowed_s else 0.0
+        frame_budget_s = allowed_s / n_clients if n_clients * link_s <= allowed_s else 0.0
     else:
         allowed_s = (gpu_step_s - compute_s) * service.every - 2 * cost.latency_s
         alone_s = cost.request_s + cost.serve_s + cost.reply_s
         left_s = allowed_s - cost.request_s - cost.reply_s
-        frames_s = min(left_s / n_clients, left_s - (n_clients - 1) * link_s)
+        # The last client waits for the others either at the OPU or at its link.
+        frame_budget_s = min(left_s / n_clients, left_s - (n_clients - 1) * link_s)
     vectors_per_unit = math.floor(busiest.task.batch * allowed_s / alone_s)
     return OpticalBalance(
         bottleneck=max(busy_s, key=busy_s.__getitem__),
@@ -86,7 +93,7 @@ def optical_balance(environment: Environment, gpu_step_s: float) -> OpticalBalan
         break_even_units=_units_for(
             environment.topology.n // service.stages, service.task.batch, vectors_per_unit
         ),
-        break_even_frames_per_s=cost.frames / frames_s if frames_s > 0 else None,
+        break_even_frames_per_s=cost.frames / frame_budget_s if frame_budget_s > 0 else None,
     )
 
 

@@ -63,7 +63,7 @@ def _reserve(bounds_ns: list[int], ready_ns: int, duration_ns: int) -> int:
         start_ns = bounds_ns[position]
         position += 1
     end_ns = start_ns + duration_ns
-    if position and bounds_ns[position - 1] == start_ns:
+    if position and bounds_ns[position - 1] == start_ns:  # Extend the preceding period.
         bounds_ns[position - 1] = end_ns
     else:
         bounds_ns[position:position] = [start_ns, end_ns]

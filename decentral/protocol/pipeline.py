@@ -185,6 +185,7 @@ class Pipeline(NodeProtocol):
             check_integer("protocol.gossip_every", self.gossip_every, 1)
 
     def _check_batch_limits(self) -> None:
+        """Check that ``window`` and ``micro_batches`` are valid and suit the schedule."""
         if self.window is not None:
             if self.schedule not in ("petra", "dfa"):
                 raise self._not_applicable("window", "'petra' or 'dfa'")
@@ -205,6 +206,7 @@ class Pipeline(NodeProtocol):
             raise self._not_applicable("micro_batches", "'gpipe', '1f1b' or 'dfa'")
 
     def _check_durations(self) -> None:
+        """Check that the durations of the passes are in range and apply to the schedule."""
         for name in ("forward", "backward", "turn"):
             value = getattr(self, name)
             if name == "forward" or value is not None:
@@ -408,9 +410,11 @@ class Pipeline(NodeProtocol):
         batches_per_s = self.throughput(stages, costs.optimizer_share) * cluster.gradient_rate(n)
         if costs.stage_scales:
             # The slowest stage sets the pace of a full pipeline, whereas a single batch takes the sum of all stages' times.
-            scales = costs.stage_scales
-            batches = self.micro_batches or (1 if self.most_in_flight(stages) == 1 else _NEVER)
-            batches_per_s *= (stages + batches - 1) / (sum(scales) + (batches - 1) * max(scales))
+            relative_times = costs.stage_scales
+            batches_per_flush = self.micro_batches or (1 if self.most_in_flight(stages) == 1 else _NEVER)
+            batches_per_s *= (stages + batches_per_flush - 1) / (
+                sum(relative_times) + (batches_per_flush - 1) * max(relative_times)
+            )
         if self.feedback_s:
             batches_per_s = min(batches_per_s, 1 / self.feedback_s)
         if costs.service is not None:
@@ -482,9 +486,9 @@ class Pipeline(NodeProtocol):
             compute_times=ComputeTimes(environment.cluster_or_default, n, seed),
             costs=self._costs_with_optimizer(environment.costs.optimizer_share),
             two_streams=self._two_streams,
-            flush=self.micro_batches or _NEVER,
-            fills=self.schedule == "gpipe",
-            limits=limits,
+            batches_per_flush=self.micro_batches or _NEVER,
+            forwards_first=self.schedule == "gpipe",
+            most_in_flight=limits,
             feedback_ns=to_ns("protocol.feedback_s", self.feedback_s),
         )
         stage_class = FeedbackStage if self._dfa else BackpropagationStage

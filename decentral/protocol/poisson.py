@@ -117,6 +117,7 @@ class Poisson(NodeProtocol):
         self._check_schedule()
 
     def _check_schedule(self) -> None:
+        """Check the name of the schedule of time-varying graphs, and reject settings that it does not take."""
         if self.schedule is not None and (
             self.schedule not in tuple(SCHEDULES) or self.schedule in ("list", "push_sum")
         ):
@@ -224,6 +225,7 @@ class Poisson(NodeProtocol):
         """Limit the edge rates so that no link or NIC is busier than ``max_utilization``."""
         links = EdgeLinks(cluster.links.for_workers(topology.n), topology, message_bytes, 0)
         requested = topology.edge_rates
+        # This matrix maps edge rates to the load of each link and NIC, where 1 is the most allowed.
         load_per_rate = links.busy_s / (unit_s * self.max_utilization)
         if not (load_per_rate @ requested > 1).any():
             return topology
@@ -350,11 +352,13 @@ class Poisson(NodeProtocol):
         switch_s = self.switch_s
         if switch_s is None:
             assert environment.worst is not None
-            switch_s = environment.time_unit_s / (environment.worst[0] * topology.total_rate)
+            worst_chi_1, _ = environment.worst
+            switch_s = environment.time_unit_s / (worst_chi_1 * topology.total_rate)
         periods = np.arange(math.ceil(horizon_s / switch_s))  # Each period uses one graph.
         starts_s = periods * switch_s
         ends_s = np.minimum(starts_s + switch_s, horizon_s)
         period_rates = rates[periods % schedule.period]
+        # The expected ticks up to the end of each period, shape (periods, edges).
         expected_ticks = np.cumsum((ends_s - starts_s)[:, None] * period_rates, axis=0)
         mean_rates = expected_ticks[-1] / horizon_s
 
@@ -370,7 +374,7 @@ class Poisson(NodeProtocol):
         low, high = topology.edges.T
         ticks_ns, edges = poisson_ticks(seed, Purpose.EXCHANGE_CLOCK, low, high, mean_rates, horizon_s)
         for edge in np.unique(edges):
-            start, stop = np.searchsorted(edges, [edge, edge + 1])
+            start, stop = np.searchsorted(edges, [edge, edge + 1])  # The ticks are sorted by edge.
             ticks_ns[start:stop] = rescaled_ns(edge, ticks_ns[start:stop])
         return ticks_ns, edges
 
@@ -420,6 +424,7 @@ class _IdealTrace:
         return self._time_of_gradient_s(self.stop.gradients)
 
     def _time_of_gradient_s(self, number: int) -> float:
+        """Return the time at which all workers together have computed ``number`` gradients."""
         clocks = self._clocks(math.inf)
         ticks_per_block = min(2.0**20, number)
         ticks_left = number
@@ -456,7 +461,8 @@ class _IdealTrace:
             gradient_ns, worker = gradient_clocks.until(border_ns, span_ns / 1e9 * gradients_per_s)
             if len(gradient_ns) > gradients_left:
                 # Other workers may tick at the instant of the last gradient.
-                kept = np.sort(np.argsort(gradient_ns, kind="stable")[:gradients_left])
+                earliest = np.argsort(gradient_ns, kind="stable")[:gradients_left]
+                kept = np.sort(earliest)  # in their original order
                 gradient_ns = gradient_ns[kept]
                 worker = worker[kept]
             gradients_left -= len(gradient_ns)
@@ -484,10 +490,11 @@ class _TimeVaryingClocks:
     def until(self, border_ns: int, expected: float) -> tuple[np.ndarray, np.ndarray]:
         """Return the times and the edges of the ticks since the previous call."""
         # The blocks have fixed boundaries, so the ticks do not depend on how the caller reads them.
+        # Ticks are known up to _drawn_s, which is negative before the first draw.
         while self._drawn_s < 0 or (self._is_endless and round(self._drawn_s * 1e9) < border_ns):
             ticks_ns, edge = self._draw(self._next_s)
             order = np.argsort(ticks_ns, kind="stable")
-            order = order[ticks_ns[order] > round(self._drawn_s * 1e9)]
+            order = order[ticks_ns[order] > round(self._drawn_s * 1e9)]  # Keep only the new ticks.
             self._ticks_ns = np.append(self._ticks_ns, ticks_ns[order])
             self._edge = np.append(self._edge, edge[order])
             self._drawn_s = self._next_s

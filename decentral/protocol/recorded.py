@@ -84,6 +84,7 @@ class Recorded:
             )
         trace = self.trace
         used_ops = [op for op in trace.ops if trace.counts[op.name]]
+        # Each call of choose below offers nothing that the algorithm supports, and so raises the usual error.
         for op in used_ops:
             if op.pattern and op.pattern not in requirements.patterns:
                 requirements.choose("recorded", (op.pattern,), f"with a file that has {op.name!r} events")

@@ -40,7 +40,7 @@ The wait must also exceed half of the run.
 
 def poisson_counts(mean: float, uniforms: Iterator[float]) -> Iterator[int]:
     """Turn uniform random numbers into Poisson counts by inverse transform sampling."""
-    if mean > _POISSON_PART:
+    if mean > _POISSON_PART:  # exp(-mean) could underflow, so add up counts with smaller means.
         parts = math.ceil(mean / _POISSON_PART)
         terms = poisson_counts(mean / parts, uniforms)
         while True:
@@ -371,7 +371,8 @@ class Rendezvous(NodeProtocol):
         starved = sorted((since_ns, worker) for worker, since_ns in waiting.items() if since_ns < late_ns)
         if not (self.waits_for_exchanges and starved):
             return None
+        _, longest_waiting = starved[0]
         return (
             f"rendezvous: {len(starved)} of {environment.topology.n} workers have waited for an exchange for more than half of "
-            f"the run ({horizon_ns / 1e9:g} s). For example, {matchmaker.describe(starved[0][1])}."
+            f"the run ({horizon_ns / 1e9:g} s). For example, {matchmaker.describe(longest_waiting)}."
         )

@@ -107,23 +107,23 @@ class ParameterServer(Node):
         self.version = 0
         self.held_since_ns = [0] * ctx.n_workers
         self._optimizer_ns = round(ctx.environment.costs.optimizer_s * 1e9)
-        self._is_busy = False
-        self._backlog = deque[Message]()
-        self._batch: list[Message] = []
-        self._batched = [0] * ctx.n_workers
+        self._is_busy = False  # whether an optimizer step is in progress
+        self._backlog = deque[Message]()  # gradients that have arrived during that step
+        self._batch: list[Message] = []  # gradients collected for the next update, with protocol.batch
+        self._n_contributed = [0] * ctx.n_workers  # gradients of each worker in all batches so far
         # A worker has one request at a time, which is replaced if a live run replaces its process.
-        self._requests: dict[int, int] = {}
-        self._slots: dict[int, Slot] = {}
-        self._serial = 0
+        self._requests: dict[int, int] = {}  # the serial number of each worker's request for parameters
+        self._slots: dict[int, Slot] = {}  # the buffer slot of the parameters last sent to each worker
+        self._n_requests = 0
 
     def on_start(self) -> None:
         """Do nothing, because the workers ask for the first parameters."""
 
     def request_parameters(self, worker: int) -> None:
         """Send the parameters once all gradients that arrive at this instant are applied."""
-        self._serial += 1
-        self._requests[worker] = self._serial
-        self.ctx.defer(self._send_parameters, (worker, self._serial))
+        self._n_requests += 1
+        self._requests[worker] = self._n_requests
+        self.ctx.defer(self._send_parameters, (worker, self._n_requests))
 
     def _send_parameters(self, request: tuple[int, int]) -> None:
         ctx = self.ctx
@@ -141,7 +141,7 @@ class ParameterServer(Node):
         if self._requests.get(worker) == serial:
             message.slot = self._slots[worker] = self.ctx.new_slot("gradient")
             # A step's replay numbers each worker's mini-batches by the gradients that were used, not those computed.
-            batch_index = None if self.protocol.batch is None else self._batched[worker]
+            batch_index = None if self.protocol.batch is None else self._n_contributed[worker]
             message.tag = (self.version, batch_index)
             self.ctx.execute(PULL, worker, 0, message.slot)
 
@@ -182,10 +182,11 @@ class ParameterServer(Node):
         return not message.lost and (limit is None or self.version - version < limit)
 
     def _process(self, message: Message) -> None:
+        """Discard a gradient, apply it or add it to the batch, and then send its worker the parameters."""
         ctx = self.ctx
         worker = message.sender
         batch_size = self.protocol.batch
-        if self._slots.get(worker) != message.slot:
+        if self._slots.get(worker) != message.slot:  # The sender's process has died or been replaced.
             return
         _, finished_ns = message.tag
         took_ns = ctx.now_ns - finished_ns
@@ -196,7 +197,7 @@ class ParameterServer(Node):
             self.version += 1
         else:
             self._batch.append(message)
-            self._batched[worker] += 1
+            self._n_contributed[worker] += 1
             if len(self._batch) == batch_size:
                 slots: list[Any] = [gradient.slot for gradient in self._batch]
                 senders = [gradient.sender for gradient in self._batch]

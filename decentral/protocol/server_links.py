@@ -29,28 +29,28 @@ def star_links(
     environment: Environment,
     clients: Sequence[int],
     servers: Sequence[int],
-    places: Sequence[int],
+    host_workers: Sequence[int],
     sizes: tuple[float, float],
     seed: int,
 ) -> LinkTable:
     """Return the uplinks from each client to its entry of ``servers``, followed by the downlinks.
 
-    The servers have the ranks from n on, and are located at the workers ``places``. ``sizes`` holds the bytes
-    of an upload and of a reply.
+    The n workers are followed by the servers, of which the global one has the rank n. Each server has the network location
+    of its entry of ``host_workers``. ``sizes`` holds the bytes of an upload and of a reply.
     """
     n = environment.topology.n
     cluster = environment.cluster_or_default
     source = np.concatenate([clients, servers])
     target = np.concatenate([servers, clients])
-    links = cluster.links
-    node_places = np.concatenate([np.arange(n), places])
-    sites = links.site_of(np.arange(n)).tolist()
+    link_model = cluster.links
+    host_of_node = np.concatenate([np.arange(n), host_workers])
+    sites = link_model.site_of(np.arange(n)).tolist()
     nic_bytes_per_s = cluster.server_nic_bytes_per_s
-    if cluster.server_site not in sites:  # The server takes the place of an additional worker at its site.
+    if cluster.server_site not in sites:  # No worker is there, so an imaginary worker n hosts the server.
         if (
             nic_bytes_per_s is None
-            and isinstance(links, TableLinks)
-            and len(np.unique(links.nic_bytes_per_s)) > 1
+            and isinstance(link_model, TableLinks)
+            and len(np.unique(link_model.nic_bytes_per_s)) > 1
         ):
             raise Conflict(
                 "cluster.server_nic_bytes_per_s",
@@ -58,10 +58,12 @@ def star_links(
                 "cluster.links.nic_bytes_per_s lists only the NICs of workers. Set cluster.server_nic_bytes_per_s, or give "
                 "the capacities by site in cluster.links.site_nic_bytes_per_s.",
             )
-        links = links.placed([*sites, cluster.server_site])
-        node_places[n] = n
-    nics = None if nic_bytes_per_s is None else dict.fromkeys(range(n, len(node_places)), nic_bytes_per_s)
+        link_model = link_model.placed([*sites, cluster.server_site])
+        host_of_node[n] = n
+    server_nics = (
+        None if nic_bytes_per_s is None else dict.fromkeys(range(n, len(host_of_node)), nic_bytes_per_s)
+    )
     sizes_bytes = np.repeat(sizes, len(clients))
     return LinkTable.between(
-        links, source, target, sizes_bytes, seed, places=node_places, dedicated_nics=nics
+        link_model, source, target, sizes_bytes, seed, places=host_of_node, dedicated_nics=server_nics
     )

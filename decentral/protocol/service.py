@@ -93,13 +93,13 @@ def request_cost(task: RandomProjection, unit: OpticalUnitNode) -> RequestCost:
     bytes_per_s = unit.bandwidth_bytes_per_s
     assert bytes_per_s is not None
     return RequestCost(
-        frames,
-        frames * float(needed.frame_s),
-        request_bytes,
-        reply_bytes,
-        request_bytes / bytes_per_s,
-        reply_bytes / bytes_per_s,
-        unit.latency_s,
+        frames=frames,
+        serve_s=frames * float(needed.frame_s),
+        request_bytes=request_bytes,
+        reply_bytes=reply_bytes,
+        request_s=request_bytes / bytes_per_s,
+        reply_s=reply_bytes / bytes_per_s,
+        latency_s=unit.latency_s,
     )
 
 
@@ -115,6 +115,7 @@ def optical_loads(service: Service, cluster: Cluster) -> list[OpticalLoad]:
     """Return the load of each of a cluster's OPUs. A worker divides its batch equally among its OPUs."""
     assert service.task is not None
     stages = service.stages
+    # The client that sends a worker's requests is the last stage of its pipeline, or else the worker itself.
     clients_of_unit = [
         sorted({worker - worker % stages + stages - 1 for worker in unit.serves})
         for unit in cluster.optical_units
@@ -122,7 +123,7 @@ def optical_loads(service: Service, cluster: Cluster) -> list[OpticalLoad]:
     units_of_client = Counter(client for clients in clients_of_unit for client in clients)
     loads = []
     for unit, clients in zip(cluster.optical_units, clients_of_unit, strict=True):
-        parts = min(units_of_client[client] for client in clients)
+        parts = min(units_of_client[client] for client in clients)  # The largest request sets the load.
         task = dataclasses.replace(service.task, batch=math.ceil(service.task.batch / parts))
         loads.append(OpticalLoad(clients, task, request_cost(task, unit)))
     return loads
@@ -151,6 +152,7 @@ def gradient_rate(topology: Topology | DirectedTopology, service: Service | None
         return rate
     rates = [math.inf] * topology.n
     for clients, _, cost in optical_loads(service, cluster):
+        # A gradient takes its share of the usual compute time, and one in service.every also waits for a request.
         unqueued_rate = 1 / (service.share / rate + cost.seconds / service.every)
         for client in clients:
             saturated_rate = service.every / cost.bottleneck_s / len(clients)

@@ -10,6 +10,11 @@ queue only if all earlier ones are empty:
 
 Transmissions that share NICs are not in these queues, because their ends move whenever another one begins or ends. Before
 time advances, their rates are updated, and those that end first are turned into scheduled arrivals.
+
+A scheduled event is a heap entry ``(time_ns, key, function, argument)``, whose key is a priority such as
+``_ARRIVAL`` plus a number that breaks ties. Executed events are packed into the *log*, one *row* each, which is
+emptied into *pieces* of the trace. The *observer*, if there is one, computes these events during the simulation
+for protocols that read the workers' states.
 """
 
 from __future__ import annotations
@@ -75,6 +80,8 @@ _ROW = struct.Struct("<qqh5i")
 _pack = _ROW.pack
 _COLUMNS = np.dtype([("time_ns", "<i8"), ("took_ns", "<i8"), ("op", "<i2"), ("operands", "<i4", 5)])
 _UNRECORDED = -1
+_RATES_OUTDATED = -1
+"""A time before any event, which makes the simulator update the shared transmissions before time advances."""
 _CHUNK = 4096
 """The number of callbacks between two checks of the log's size and of the run's progress."""
 _STEPS_PER_INSTANT = 200_000
@@ -118,35 +125,26 @@ class Simulator(SharedContext):
         self.control: deque[tuple[Callable, tuple]] = deque()
         self.deferred: deque[tuple[Callable, tuple]] = deque()
         self.starting: deque[SimulatedContext] = deque()
-        self.serials = itertools.count()
+        self.serials = itertools.count()  # numbers that break ties in the heap
         self.gradients_started = 0
+        # New buffer slots, by bank.
         self.slots: defaultdict[str, Iterator[int]] = defaultdict(itertools.count)
 
         self._sharing = self.transport.sharing
-        # Time may advance up to here without checking the transmissions. It is -1 while their rates are outdated.
-        self._pause_ns: float = -1
+        # Time may advance up to here without checking the transmissions.
+        self._skip_sharing_until_ns: float = _RATES_OUTDATED
+        # These monitors warn of overloaded links, and of workers whose messages always coincide.
         self.saturation = SaturationMonitor(
-            self.transport, self.n_workers, self.horizon_ns, protocol.pattern == "push"
+            self.transport, self.n_workers, self.horizon_ns, pushes=protocol.pattern == "push"
         )
         self.lockstep = LockstepMonitor(self.transport, self.cluster, self.n_workers)
 
-        self.ops = tuple(protocol.ops(environment))
-        if environment.costs.service:
-            self.ops += (REQUEST, SERVE)
-        restores = RESET in self.ops and not environment.requirements.common_state
-        self.on_return = environment.on_return if restores else "keep"
-        self.downloads = StateDownloads(environment, seed)
-        self.marks_membership = self.cluster.faults.outage and any(op.is_of_workers for op in self.ops)
-        if self.marks_membership:
-            self.ops += (LEAVE, JOIN)
-            if self.on_return == "copy":
-                self.ops += (FETCH,)
-        self.codes = {op.name: _UNRECORDED for op in protocol.unrecorded_ops(environment)}
-        self.codes |= {op.name: code for code, op in enumerate(self.ops)}
+        self._choose_ops(protocol, environment)
+        self.downloads = StateDownloads(environment, seed)  # for workers that return from an outage
 
         self.log = bytearray()
-        self.tables = []
-        self.table_entries = 0
+        self.tables = []  # the participants and weights of each step event in the log
+        self.table_entries = 0  # the total number of these participants
         self._banks = protocol.banks(environment)
         # The observer has yet to execute the rows that have left the log, and those of the log from this offset on.
         self._unobserved = bytearray()
@@ -156,6 +154,22 @@ class Simulator(SharedContext):
         self.compute_times = ComputeTimes(self.cluster, self.n_workers, seed)
         self.optical_queues = optical_queues(environment)
         self._outages = self.cluster.faults.outages(seed, self.n_workers, horizon_s, at_end=True)
+
+    def _choose_ops(self, protocol: ProtocolRules, environment: Environment) -> None:
+        """Decide how outages are recorded, and number the protocol's ops and those that OPUs and outages add."""
+        self.ops = tuple(protocol.ops(environment))
+        if environment.costs.service:
+            self.ops += (REQUEST, SERVE)
+        can_replace_state = RESET in self.ops and not environment.requirements.common_state
+        self.on_return = environment.on_return if can_replace_state else "keep"
+        # Whether the trace records when workers leave and join.
+        self.marks_membership = self.cluster.faults.outage and any(op.is_of_workers for op in self.ops)
+        if self.marks_membership:
+            self.ops += (LEAVE, JOIN)
+            if self.on_return == "copy":
+                self.ops += (FETCH,)
+        self.codes = {op.name: _UNRECORDED for op in protocol.unrecorded_ops(environment)}
+        self.codes |= {op.name: code for code, op in enumerate(self.ops)}
 
     @property
     def has_worker_up(self) -> bool:
@@ -226,9 +240,11 @@ class Simulator(SharedContext):
         return self.environment.observer, events, self.now_ns / 1e9
 
     def _pieces(self, events: int) -> Iterator[Trace]:
+        """Run the simulation in chunks of callbacks, and yield a piece whenever about ``events`` are logged."""
         self._create_nodes()
         chunk = min(events, _CHUNK)
         steps_at_instant = 0
+        # Larger runs may do more at one instant, and have more pending messages, before they count as stuck.
         allowance = 1000 * self.n_workers * self.protocol.events_per_gradient(self.environment)
         allowance += 10 * len(self.transport.table)
         while True:
@@ -239,6 +255,7 @@ class Simulator(SharedContext):
                 yield self._take_piece()
                 return
             if self.now_ns == before_ns:
+                # Callbacks and new messages without any progress in time may indicate an endless loop.
                 steps_at_instant += chunk + max(self._pending - pending_before, 0)
             else:
                 steps_at_instant = 0
@@ -278,7 +295,7 @@ class Simulator(SharedContext):
         starting = self.starting
         now_ns = self.now_ns
         sharing = self._sharing
-        self._pause_ns = -1
+        self._skip_sharing_until_ns = _RATES_OUTDATED
         for _ in range(calls):
             if control:
                 function, arguments = control.popleft()
@@ -293,7 +310,7 @@ class Simulator(SharedContext):
                 if starting:
                     starting.popleft().begin_gradient()
                     continue
-                if next_ns > self._pause_ns:  # A transmission may end first.
+                if next_ns > self._skip_sharing_until_ns:  # A transmission may end first.
                     finish_ns = sharing.next_finish_ns()
                     if finish_ns <= next_ns and finish_ns <= until_ns:
                         self.now_ns = now_ns = finish_ns
@@ -301,7 +318,7 @@ class Simulator(SharedContext):
                         continue
                     if next_ns > until_ns:
                         return True
-                    self._pause_ns = until_ns if finish_ns > until_ns else finish_ns - 1
+                    self._skip_sharing_until_ns = until_ns if finish_ns > until_ns else finish_ns - 1
             now_ns, _, function, argument = heappop(heap)
             self.now_ns = now_ns
             function(argument)
@@ -324,15 +341,17 @@ class Simulator(SharedContext):
         )
 
     def _take_piece(self) -> Trace:
-        """Empty the log into the next piece of the trace."""
+        """Empty the log into the next piece of the trace, and update ``last_activity_ns``."""
         rows = self._rows_of(bytes(self.log))
-        restoring = [self.codes[op.name] for op in (COPY, RESET, LEAVE, JOIN, FETCH) if op.name in self.codes]
-        active_ns = rows["time_ns"][~np.isin(rows["op"], restoring)]
+        outage_codes = [
+            self.codes[op.name] for op in (COPY, RESET, LEAVE, JOIN, FETCH) if op.name in self.codes
+        ]
+        active_ns = rows["time_ns"][~np.isin(rows["op"], outage_codes)]
         self.last_activity_ns = int(active_ns.max(initial=self.last_activity_ns))
         groups = Groups.of(self.tables)
         self.tables = []
         self.table_entries = 0
-        if self.environment.observer is not None:
+        if self.environment.observer is not None:  # Keep the rows that the observer has yet to execute.
             self._unobserved += self.log[self._observed_bytes :]
             self._observed_bytes = 0
         self.log.clear()
@@ -361,12 +380,13 @@ class Simulator(SharedContext):
         """Queue a message on a link of limited bandwidth. ``number`` orders simultaneous arrivals."""
         link.transmissions += 1
         now_ns = self.now_ns
-        if link.can_contend:
-            flight = link, message, number, on_departure
+        if link.can_contend:  # It shares a NIC, so the end of the transmission is not known yet.
+            flight = link, message, number, on_departure  # _finish_transmissions gets this back.
+            # Jitter is modeled as a change of the size.
             size_bytes = link.message_bytes if link.fixed_draw else link.size_bytes(transmission_ns)
             if not self._sharing.send(link.row, size_bytes, flight, now_ns):
                 return  # The message departs when its predecessor on the link has finished.
-            self._pause_ns = -1
+            self._skip_sharing_until_ns = _RATES_OUTDATED
         else:
             begin_ns = link.enqueue(now_ns, transmission_ns)
             arrival_ns = begin_ns + transmission_ns + link.latency_ns
@@ -391,7 +411,7 @@ class Simulator(SharedContext):
             self._deliver_state(download, number, self.now_ns + transmission_ns)
         elif link.can_contend:
             self._sharing.send(link.row, size_bytes, (link, download, number, None), self.now_ns)
-            self._pause_ns = -1
+            self._skip_sharing_until_ns = _RATES_OUTDATED
         else:
             begin_ns = link.enqueue(self.now_ns, transmission_ns)
             self._deliver_state(download, number, begin_ns + transmission_ns)
@@ -402,8 +422,9 @@ class Simulator(SharedContext):
         heappush(self.heap, (sent_ns + download.latency_ns, _ARRIVAL + number, on_arrival, download))
 
     def _finish_transmissions(self) -> None:
+        """Schedule the arrivals of the shared transmissions that end now, and let the next on each link depart."""
         now_ns = self.now_ns
-        self._pause_ns = -1
+        self._skip_sharing_until_ns = _RATES_OUTDATED
         finished = self._sharing.finish(now_ns)
         for (link, message, number, _), successor in finished:
             if type(message) is _Download:
@@ -428,15 +449,16 @@ class SimulatedContext(Context):
         self._simulator = simulator
         self._log = simulator.log
         self._codes = simulator.codes
-        self._key = rank << _MINOR_BITS
-        self._service = simulator.environment.costs.service
-        self._gradient_numbers = itertools.count(1)
+        self._rank_key = rank << _MINOR_BITS  # this node's part of a key in the heap
+        self._service = simulator.environment.costs.service  # how gradients use an OPU, or None
+        self._gradient_numbers = itertools.count(1)  # selects the gradients that use the OPU
+        # The gradient in progress: its number in the run, its start, its buffer slot and its callback.
         self.gradient: int | None = None
         self.started_ns = 0
         self._slot = -1
         self._on_done: Callable[[int], None] | None = None  # None for a gradient at the worker's own model
-        self._up_ns = 0
-        self._download: _Download | None = None
+        self._up_ns = 0  # the end of the latest outage
+        self._download: _Download | None = None  # the state that the worker awaits after an outage
         if 0 <= rank < self.n_workers:
             self._durations_ns = simulator.compute_times.durations_ns(rank)
 
@@ -516,6 +538,7 @@ class SimulatedContext(Context):
         simulator = self._simulator
         now_ns = simulator.now_ns
         number = next(simulator.serials)
+        # A link without jitter and losses has a fixed draw.
         transmission_ns, lost = link.fixed_draw or link.draw()
         message = Message(self.rank, slot, tag, now_ns, lost)
         if empty:
@@ -569,19 +592,20 @@ class SimulatedContext(Context):
         self.gradient = gradient = simulator.gradients_started
         simulator.gradients_started += 1
         self.started_ns = now_ns = simulator.now_ns
-        if self._on_done is None:
+        if self._on_done is None:  # The gradient is at the worker's own model.
             self._slot = next(simulator.slots["gradient"])
             self.execute(GRADIENT_START, self.rank, self._slot)
         duration_ns = next(self._durations_ns)
         if self._service is None:
             self.finish_at(now_ns + duration_ns, gradient)
             return
+        # The worker computes, waits for a projection by an OPU, and computes again.
         before_ns, after_ns = self._service.phases_ns(duration_ns)
         skips_request = next(self._gradient_numbers) % self._service.every != 0
         if skips_request:
             self.finish_at(now_ns + before_ns + after_ns, gradient)
         else:
-            key = _UNIT_REQUEST + self._key + gradient
+            key = _UNIT_REQUEST + self._rank_key + gradient
             heappush(simulator.heap, (now_ns + before_ns, key, self._await_projection, (gradient, after_ns)))
 
     def _await_projection(self, entry: tuple[int, int]) -> None:
@@ -618,16 +642,19 @@ class SimulatedContext(Context):
 
     def finish_at(self, time_ns: int, gradient: int) -> None:
         """Schedule the end of the gradient with the serial number ``gradient``."""
-        heappush(self._simulator.heap, (time_ns, _COMPUTED + self._key + gradient, self._finish, gradient))
+        heappush(
+            self._simulator.heap, (time_ns, _COMPUTED + self._rank_key + gradient, self._finish, gradient)
+        )
 
     def _finish(self, gradient: int) -> None:
+        """Complete the gradient with this number, unless it was canceled or the budget is spent."""
         if gradient != self.gradient or self._simulator.gradients_left == 0:
             return
         self._simulator.gradients_left -= 1
         self.is_computing = False
         self.gradient = None
         took_ns = self._simulator.now_ns - self.started_ns
-        if self._on_done is None:
+        if self._on_done is None:  # The gradient is at the worker's own model.
             self.execute(GRADIENT_COMMIT, self.rank, self._slot, took_ns=took_ns)
             self.node.on_gradient_done()
         else:
@@ -647,16 +674,20 @@ class SimulatedContext(Context):
     def expect_outages(self, outages: Iterator[tuple[int, int]]) -> None:
         """Schedule the next of this worker's outages, given as ``(down_ns, up_ns)``."""
         for down_ns, up_ns in itertools.islice(outages, 1):
-            heappush(self._simulator.heap, (down_ns, _CRASH + self._key, self._go_down, (up_ns, outages)))
+            heappush(
+                self._simulator.heap, (down_ns, _CRASH + self._rank_key, self._go_down, (up_ns, outages))
+            )
 
     def _go_down(self, entry: tuple[int, Iterator[tuple[int, int]]]) -> None:
+        """Crash this worker and schedule its recovery. ``entry`` holds that time and the later outages."""
         self._up_ns, outages = entry
-        heappush(self._simulator.heap, (self._up_ns, _RECOVERY + self._key, self._come_up, outages))
+        heappush(self._simulator.heap, (self._up_ns, _RECOVERY + self._rank_key, self._come_up, outages))
         if self._download is not None:  # It has been down since its previous outage.
             self._download = None
             return
         if self._simulator.marks_membership:
             self.execute(LEAVE, self.rank)
+        # Only a gradient at the worker's own model is abandoned here. One with a callback is left to the node.
         interrupted = self.is_computing and self._on_done is None
         if interrupted and self.stop_gradient() is not None:
             self.execute(ABANDON, self.rank, self._slot)

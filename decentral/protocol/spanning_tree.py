@@ -64,6 +64,10 @@ class Channel:
 class TreeWorker(Node):
     """A worker of :class:`SpanningTree`, which computes at the latest parameters that it has.
 
+    With ``protocol.everyone``, workers keep their gradients and send *reports* until the root *calls* for the sums.
+    Otherwise, sums travel up as soon as possible. A *channel* carries one kind of message to one neighbor, one at a
+    time.
+
     Attributes:
         version: The number of updates that this worker's copy of the parameters includes.
         computed: The number of gradients that this worker has computed at these parameters.
@@ -82,14 +86,15 @@ class TreeWorker(Node):
         self.batch = self.protocol.batch or ctx.n_workers
         self.channels: dict[tuple[Kind, int], Channel] = {}
         for child in children:
-            self._open(Kind.PARAMETERS, child, child)
-            self._open(Kind.CALL, child, child)
+            self._open_channel(Kind.PARAMETERS, to=child, child=child)
+            self._open_channel(Kind.CALL, to=child, child=child)
         if not self.is_root:
-            self._open(Kind.SUM, parent, ctx.rank)
-            self._open(Kind.REPORT, parent, ctx.rank)
-        self._is_queued = self._is_stepping = False
+            self._open_channel(Kind.SUM, to=parent, child=ctx.rank)
+            self._open_channel(Kind.REPORT, to=parent, child=ctx.rank)
+        self._is_queued = False  # whether a call of _send_pending is scheduled
+        self._is_stepping = False  # whether the root's optimizer step is in progress
 
-    def _open(self, kind: Kind, to: int, child: int) -> None:
+    def _open_channel(self, kind: Kind, to: int, child: int) -> None:
         link = self.ctx.shared.transport.open(self.ctx.rank, to, channel=int(kind >= Kind.REPORT))
         assert link is not None
         version = 0 if kind == Kind.PARAMETERS else -1  # Every worker starts with the first parameters.
@@ -102,7 +107,7 @@ class TreeWorker(Node):
         self._restart(0)
 
     def _restart(self, version: int) -> None:
-        self._stop()
+        self._stop_computing()
         self.version = version
         self.computed = 0
         self.is_called = False
@@ -122,14 +127,14 @@ class TreeWorker(Node):
         self.computed += 1
         self._resume()
 
-    def _stop(self) -> None:
+    def _stop_computing(self) -> None:
         took_ns = self.ctx.stop_gradient()
         if took_ns is not None:
             self.ctx.execute(WORK, self.ctx.rank, took_ns=took_ns)
 
     def on_crash(self) -> None:
         """Discard the gradient in progress, because the worker has crashed."""
-        self._stop()
+        self._stop_computing()
         self.wake()
 
     def on_recovery(self) -> None:
@@ -142,9 +147,10 @@ class TreeWorker(Node):
         """Send the pending messages once the other events of this instant are handled."""
         if not self._is_queued:
             self._is_queued = True
-            self.ctx.defer(self._advance)
+            self.ctx.defer(self._send_pending)
 
-    def _advance(self) -> None:
+    def _send_pending(self) -> None:
+        """Send the reports, parameters, calls and sums that are due, and stop computing if called."""
         self._is_queued = False
         if not self.ctx.is_up:
             return
@@ -164,7 +170,7 @@ class TreeWorker(Node):
         if self.held and is_sum_ready:
             self._pass_on_sum()
         if self.is_called:
-            self._stop()
+            self._stop_computing()
 
     def _report(self) -> None:
         """Report the subtree's variance. The root instead calls for the sums if it is small enough."""
@@ -175,6 +181,7 @@ class TreeWorker(Node):
             self._announce(Kind.REPORT, self.parent, variance)
 
     def _pass_on_sum(self) -> None:
+        """Send the held gradients to the parent if the channel is free. The root starts an update instead."""
         ctx = self.ctx
         if not self.is_root:
             channel = self.channels[Kind.SUM, self.parent]
@@ -187,6 +194,7 @@ class TreeWorker(Node):
             self._is_stepping = True
             self.is_called = True
             done_ns = ctx.now_ns + round(ctx.environment.costs.optimizer_s * 1e9)
+            # This order puts the update after all channels that resume at the same instant.
             ctx.call_at(done_ns, self._step, self.held, order=len(Kind) * ctx.n_workers)
             self.held = []
 
@@ -232,7 +240,7 @@ class TreeWorker(Node):
         """Process a message from the parent or a child, and acknowledge it."""
         ctx = self.ctx
         kind, version, value = message.tag
-        if kind <= Kind.SUM:  # Control messages are not recorded.
+        if kind <= Kind.SUM:  # Parameters and sums are recorded, but reports and calls are not.
             ctx.execute(HOP, message.sender, ctx.rank, took_ns=ctx.now_ns - message.sent_ns)
         arrived = ctx.is_up and not message.lost
         ctx.notify(message.sender, "acknowledge", kind, ctx.rank, arrived)

@@ -1,6 +1,9 @@
 """The nodes of :class:`~decentral.Pipeline`, each of which holds one stage of a model.
 
 The data of batch b at worker w (activations, stashed inputs, a gradient or an error) is kept in buffer slot ``b * n + w``.
+
+At a *flush*, a stage finishes all its batches before it begins another. With *two streams*, it can run a
+forward and a backward pass at the same time.
 """
 
 from __future__ import annotations
@@ -26,9 +29,9 @@ class StagePlan:
 
     Attributes:
         costs: The durations of a forward pass, a backward pass and a turn, relative to a batch's compute time.
-        flush: The number of batches between two flushes.
-        fills: Whether all forward passes between two flushes precede the backward passes, as in GPipe.
-        limits: The largest number of batches in flight at each stage.
+        batches_per_flush: The number of batches between two flushes.
+        forwards_first: Whether all forward passes between two flushes precede the backward passes, as in GPipe.
+        most_in_flight: The largest number of batches in flight at each stage.
         feedback_ns: The time for the projection of one batch's error.
         error_readers: For the slot of each error, the number of stages that have read it.
     """
@@ -37,9 +40,9 @@ class StagePlan:
     compute_times: ComputeTimes
     costs: tuple[float, float, float]
     two_streams: bool
-    flush: int
-    fills: bool
-    limits: list[int]
+    batches_per_flush: int
+    forwards_first: bool
+    most_in_flight: list[int]
     feedback_ns: int
     error_readers: Counter[int] = field(default_factory=Counter)
 
@@ -67,21 +70,23 @@ class StageNode(Node):
         self.forward_inputs = math.inf if self.is_first else 0
         self.backward_inputs = 0
         self.forwards = self.done = 0
-        self._in_forward = self._in_backward = self._is_queued = False
+        self._in_forward = self._in_backward = False
+        self._is_queued = False  # whether a call of _begin_passes is scheduled
 
-        scales = ctx.environment.costs.stage_scales
+        scales = ctx.environment.costs.stage_scales  # the stages' relative compute times
         scale = scales[self.index] if scales else 1
-        costs = self.costs()
-        self._has_forward = len(costs) == 2
+        pass_costs = self.costs()
+        self._has_forward = len(pass_costs) == 2  # A last stage may have one fused pass instead.
         # Both passes of a batch scale the same random compute time.
-        draws_of_passes = itertools.tee(plan.compute_times.draws_s(ctx.rank), len(costs))
+        draws_of_passes = itertools.tee(plan.compute_times.draws_s(ctx.rank), len(pass_costs))
         self._durations_ns = [
             plan.compute_times.scaled_ns(ctx.rank, draws, cost * scale)
-            for cost, draws in zip(costs, draws_of_passes, strict=True)
+            for cost, draws in zip(pass_costs, draws_of_passes, strict=True)
         ]
 
+        # A stage gossips in turn with the neighbors that hold the same stage of other pipelines.
         peers = [other for other in ctx.neighbors if other % len(self.kinds) == self.index]
-        self._peers = itertools.cycle(peers) if peers and self.protocol.gossip_every else None
+        self._gossip_partners = itertools.cycle(peers) if peers and self.protocol.gossip_every else None
 
     def _element_of(self, worker: int) -> int:
         kind = self.kinds[self.index]
@@ -110,13 +115,14 @@ class StageNode(Node):
             self.ctx.defer(self._begin_passes)
 
     def _begin_passes(self) -> None:
+        """Begin the next forward pass and the next backward pass, each if its input and the schedule allow."""
         ctx = self.ctx
         plan = self.plan
         self._is_queued = False
 
         is_free = not self._in_forward and (plan.two_streams or not self._in_backward)
-        last_flush = self.forwards // plan.flush * plan.flush
-        is_below_limit = self.forwards - self.done < plan.limits[self.index]
+        last_flush = self.forwards // plan.batches_per_flush * plan.batches_per_flush
+        is_below_limit = self.forwards - self.done < plan.most_in_flight[self.index]
         if self.forwards < self.forward_inputs and is_free and self.done >= last_flush and is_below_limit:
             took_ns = next(self._durations_ns[_FORWARD])
             ctx.call_at(ctx.now_ns + took_ns, self._end_forward, order=2 * ctx.rank)
@@ -125,8 +131,8 @@ class StageNode(Node):
             self.forwards += 1
 
         is_free = not self._in_backward and (plan.two_streams or not self._in_forward)
-        next_flush = (self.done // plan.flush + 1) * plan.flush
-        is_filling = plan.fills and not self.is_last and self.forwards < next_flush
+        next_flush = (self.done // plan.batches_per_flush + 1) * plan.batches_per_flush
+        is_filling = plan.forwards_first and not self.is_last and self.forwards < next_flush
         if self.done < self.backward_inputs and is_free and not is_filling:
             took_ns = next(self._durations_ns[_BACKWARD])
             ctx.call_at(ctx.now_ns + took_ns, self._end_backward, took_ns, order=2 * ctx.rank + 1)
@@ -141,8 +147,8 @@ class StageNode(Node):
         self.finish_backward(self.done * self.ctx.n_workers + self.ctx.rank, took_ns)
         self._in_backward = False
         self.done += 1
-        if self._peers is not None and self.done % self.protocol.gossip_every == 0:
-            self.record("exchange", self._element_of(next(self._peers)))
+        if self._gossip_partners is not None and self.done % self.protocol.gossip_every == 0:
+            self.record("exchange", self._element_of(next(self._gossip_partners)))
         self.wake()
 
     def on_arrival(self, message: Message) -> None:
@@ -194,7 +200,7 @@ class FeedbackStage(StageNode):
     The last stage broadcasts the output error of each batch, and every stage computes its update from that error.
     """
 
-    _unit_free_ns = 0
+    _projected_ns = 0
 
     def record_forward(self, slot: int, took_ns: int) -> None:
         """Record a forward pass in the trace. At the last stage, the pass also computes the batch's output error."""
@@ -209,15 +215,17 @@ class FeedbackStage(StageNode):
         if not self.is_last:
             super().send_forward()
             return
+        # Without an OPU, this stage's own update can begin at once.
         if ctx.environment.costs.service is None:
             self.backward_inputs += 1
             ready_ns = ctx.now_ns
         else:
             assert isinstance(ctx, SimulatedContext)
             ready_ns = ctx.request_projection(self.forwards * ctx.n_workers + ctx.rank)
-        self._unit_free_ns = max(ready_ns, self._unit_free_ns) + self.plan.feedback_ns
-        if self._unit_free_ns > ctx.now_ns:
-            ctx.call_at(self._unit_free_ns, self._broadcast, order=2 * ctx.n_workers + ctx.rank)
+        # Errors are projected one after the other.
+        self._projected_ns = max(ready_ns, self._projected_ns) + self.plan.feedback_ns
+        if self._projected_ns > ctx.now_ns:
+            ctx.call_at(self._projected_ns, self._broadcast, order=2 * ctx.n_workers + ctx.rank)
         else:
             self._broadcast(None)
 

@@ -274,7 +274,12 @@ class AllReduce(ClusterProtocol):
 
 
 class _AllReduceRun(SynchronousRun):
-    """One run of :class:`AllReduce`."""
+    """One run of :class:`AllReduce`.
+
+    Before each all-reduce, worker i computes ``steps[i]`` gradients. The *barrier* is the time at which ``quorum``
+    workers have finished, or all have finished or crashed. Those that *pass* it are the *members* of the
+    all-reduce, and slower ones are *stragglers*.
+    """
 
     def __init__(
         self, protocol: AllReduce, environment: Environment, seed: int, horizon_s: float, events: int
@@ -282,11 +287,14 @@ class _AllReduceRun(SynchronousRun):
         n = environment.topology.n
         self.costs = environment.costs
         self.quorum = protocol.first or n
+        # The fraction of the last gradient during which the all-reduce can already run.
         self.overlap = protocol.overlap_in(environment)
+        # With no_sync, accumulated gradients share one all-reduce, as in PyTorch.
         self.all_reduces_per_step = 1 if protocol.no_sync else protocol.accumulate
         self.step_op = STEP
         if self.all_reduces_per_step > 1:
             self.step_op = dataclasses.replace(STEP, messages=self.all_reduces_per_step)
+        # WORK marks a straggler's wasted computation, and FETCH a download after an outage.
         ops = (WORK, self.step_op) if self.quorum < n else (self.step_op,)
         if environment.cluster_or_default.faults.outage:
             ops = (FETCH, *ops)
@@ -354,6 +362,7 @@ class _AllReduceRun(SynchronousRun):
     def _compute(self, workers: np.ndarray, start_ns: int) -> _Batch:
         """Simulate the gradients before one all-reduce, which omits crashed workers and stragglers."""
         steps = self.steps[workers]
+        # Both have the shape (steps, workers).
         durations_ns, ends_ns = self.compute_times.peek(workers, start_ns, self.most_steps, steps)
         if self.equal_steps and len(workers) <= self.quorum:
             slowest = ends_ns[-1].argmax()
@@ -362,7 +371,11 @@ class _AllReduceRun(SynchronousRun):
                 self.compute_times.consume(workers, self.most_steps)
                 senders = workers.repeat(self.most_steps)
                 return _Batch(
-                    barrier_ns, workers, senders, durations_ns.T.ravel(), int(durations_ns[-1, slowest])
+                    barrier_ns,
+                    members=workers,
+                    senders=senders,
+                    durations_ns=durations_ns.T.ravel(),
+                    overlappable_ns=int(durations_ns[-1, slowest]),
                 )
         return self._compute_unevenly(workers, start_ns, durations_ns, ends_ns)
 
@@ -372,32 +385,38 @@ class _AllReduceRun(SynchronousRun):
         """Handle crashes, stragglers and unequal batches, given times of shape ``(steps, workers)``."""
         steps = self.steps[workers]
         crash_ns = self.outages.crash_ns[workers]
-        last_step = steps - 1, np.arange(len(workers))
+        last_step = steps - 1, np.arange(len(workers))  # indexes each worker's last gradient
         finish_ns = ends_ns[last_step]
-        quorum = None
+        quorum_barrier = None
         if len(workers) > self.quorum:
-            quorum = _wait_for_quorum(finish_ns, crash_ns, self.quorum)
-        if quorum is None:
+            quorum_barrier = _wait_for_quorum(finish_ns, crash_ns, self.quorum)
+        if quorum_barrier is None:
             barrier_ns, passed = barrier(finish_ns, crash_ns)
         else:
-            barrier_ns, passed = quorum
-            stopped = ~passed & (crash_ns >= barrier_ns)
+            barrier_ns, passed = quorum_barrier
+            is_straggler = ~passed & (crash_ns >= barrier_ns)
             worked_ns = barrier_ns - start_ns
             if self.costs.service is not None:  # Waiting for an OPU is not work.
-                worked_ns = np.minimum(worked_ns, durations_ns.sum(axis=0)[stopped])
-            self.log.add_many(WORK, barrier_ns, workers[stopped], duration_ns=worked_ns)
+                worked_ns = np.minimum(worked_ns, durations_ns.sum(axis=0)[is_straggler])
+            self.log.add_many(WORK, barrier_ns, workers[is_straggler], duration_ns=worked_ns)
+        # Every gradient that has started uses up its random compute time, even if it is interrupted.
         started = count_started(ends_ns, np.minimum(crash_ns, barrier_ns))
         self.compute_times.consume(workers, np.minimum(started, steps), barrier_ns)
 
+        # The all-reduce can overlap with the slowest member's last gradient.
         if self.most_steps == 1 and self.costs.service is None:
             overlappable_ns = barrier_ns - start_ns
         else:
             slowest = np.where(passed, finish_ns, -1).argmax()
             overlappable_ns = int(durations_ns[last_step][slowest])
-        counts = steps * passed
-        counted = np.arange(self.most_steps) < counts[:, None]
+        n_contributed = steps * passed
+        is_contributed = np.arange(self.most_steps) < n_contributed[:, None]
         return _Batch(
-            barrier_ns, workers[passed], workers.repeat(counts), durations_ns.T[counted], overlappable_ns
+            barrier_ns,
+            members=workers[passed],
+            senders=workers.repeat(n_contributed),
+            durations_ns=durations_ns.T[is_contributed],
+            overlappable_ns=overlappable_ns,
         )
 
     def _log_step(self, batches: list[_Batch], time_ns: int, duration_ns: int) -> None:
@@ -434,7 +453,7 @@ def _wait_for_quorum(
     Lower ranks win ties. The result is None if crashes prevent a quorum.
     """
     order = finish_ns.argsort(kind="stable")
-    order = order[(finish_ns <= crash_ns)[order]]
+    order = order[(finish_ns <= crash_ns)[order]]  # only those that finish before they crash
     # When a worker finishes, the earlier ones are still waiting unless they have crashed in the meantime.
     n_crashed = np.sort(crash_ns[order]).searchsorted(finish_ns[order])
     n_waiting = np.arange(1, len(order) + 1) - n_crashed

@@ -34,6 +34,9 @@ class OpticalComputeTimes(ComputeTimeBuffer):
 
     The durations count only the worker's computation, whereas the end times include the wait. The requests of
     started gradients are added to the run's log.
+
+    A ``position`` is an index into ``workers``. The phases before and after the request take ``before_ns`` and
+    ``after_ns``.
     """
 
     def __init__(self, run: SynchronousRun, environment: Environment, horizon_s: float) -> None:
@@ -43,7 +46,8 @@ class OpticalComputeTimes(ComputeTimeBuffer):
         self._service = environment.costs.service
         self._queues = optical_queues(environment)
         self._started = np.zeros(run.n, np.int64)
-        self._peeked: list[tuple[int, int, int]] = []  # requests as (time, position of the worker, step)
+        # Each request is (time, position of the worker, step).
+        self._peeked_requests: list[tuple[int, int, int]] = []
 
     def peek(
         self, workers: np.ndarray, start_ns: int | np.ndarray, count: int, limits: np.ndarray | None = None
@@ -54,25 +58,25 @@ class OpticalComputeTimes(ComputeTimeBuffer):
         ends_ns = np.full_like(draws_ns, NEVER)
         copies = {queue: queue.copy() for queue in set().union(*self._queues.values())}
         pending: list[tuple[int, int, int, int]] = []  # a heap of gradients, by the end of their first phase
-        self._peeked = []
+        self._peeked_requests = []  # consume submits these to the real queues.
 
-        def begin(owner: int, step: int, time_ns: int) -> None:
-            n_steps = count if limits is None else limits[owner]
+        def begin(position: int, step: int, time_ns: int) -> None:
+            n_steps = count if limits is None else limits[position]
             if step < n_steps:
-                before_ns, after_ns = self._service.phases_ns(draws_ns.item(step, owner))
-                durations_ns[step, owner] = self._recorded_ns(before_ns, after_ns)
-                heapq.heappush(pending, (time_ns + before_ns, owner, step, after_ns))
+                before_ns, after_ns = self._service.phases_ns(draws_ns.item(step, position))
+                durations_ns[step, position] = self._recorded_ns(before_ns, after_ns)
+                heapq.heappush(pending, (time_ns + before_ns, position, step, after_ns))
 
-        for owner, time_ns in enumerate(np.broadcast_to(start_ns, workers.shape).tolist()):
-            begin(owner, 0, time_ns)
+        for position, time_ns in enumerate(np.broadcast_to(start_ns, workers.shape).tolist()):
+            begin(position, 0, time_ns)
         while pending:
-            time_ns, owner, step, after_ns = heapq.heappop(pending)
-            worker = workers.item(owner)
+            time_ns, position, step, after_ns = heapq.heappop(pending)
+            worker = workers.item(position)
             if self._sends_request(worker, step, time_ns):
-                self._peeked.append((time_ns, owner, step))
+                self._peeked_requests.append((time_ns, position, step))
                 time_ns = max(copies[queue].submit(time_ns).answered_ns for queue in self._queues[worker])
-            ends_ns[step, owner] = min(time_ns + after_ns, NEVER)
-            begin(owner, step + 1, ends_ns.item(step, owner))
+            ends_ns[step, position] = min(time_ns + after_ns, NEVER)
+            begin(position, step + 1, ends_ns.item(step, position))
         return durations_ns, ends_ns
 
     def consume(self, workers: np.ndarray, counts: int | np.ndarray, stop_ns: int = NEVER) -> None:
@@ -80,34 +84,34 @@ class OpticalComputeTimes(ComputeTimeBuffer):
         super().consume(workers, counts)
         self._started[workers] += counts
         counts = np.broadcast_to(counts, workers.shape)
-        for sent_ns, owner, step in self._peeked:
-            if step < counts[owner] and sent_ns <= stop_ns:
-                self._submit(workers.item(owner), sent_ns)
+        for sent_ns, position, step in self._peeked_requests:
+            if step < counts[position] and sent_ns <= stop_ns:
+                self._submit(workers.item(position), sent_ns)
 
     def compute(
         self, workers: np.ndarray, clock_ns: np.ndarray, remaining: np.ndarray, until_ns: np.ndarray
     ) -> StartedGradients:
         """Simulate gradients in the order of their requests, see :meth:`ComputeTimeBuffer.compute`."""
-        pending: list[tuple[int, int, int, int]] = []
+        pending: list[tuple[int, int, int, int]] = []  # a heap of gradients, by the end of their first phase
         rows = []
 
-        def begin(owner: int) -> None:
-            if remaining[owner] > 0 and clock_ns[owner] < until_ns[owner]:
-                remaining[owner] -= 1
-                before_ns, after_ns = self._service.phases_ns(self._draw_ns(workers.item(owner)))
-                heapq.heappush(pending, (clock_ns.item(owner) + before_ns, owner, before_ns, after_ns))
+        def begin(position: int) -> None:
+            if remaining[position] > 0 and clock_ns[position] < until_ns[position]:
+                remaining[position] -= 1
+                before_ns, after_ns = self._service.phases_ns(self._draw_ns(workers.item(position)))
+                heapq.heappush(pending, (clock_ns.item(position) + before_ns, position, before_ns, after_ns))
 
-        for owner in range(len(workers)):
-            begin(owner)
+        for position in range(len(workers)):
+            begin(position)
         while pending:
-            time_ns, owner, before_ns, after_ns = heapq.heappop(pending)
-            worker = workers.item(owner)
-            if self._sends_request(worker, 0, time_ns):
+            time_ns, position, before_ns, after_ns = heapq.heappop(pending)
+            worker = workers.item(position)
+            if self._sends_request(worker, step=0, time_ns=time_ns):
                 time_ns = self._submit(worker, time_ns)
             self._started[worker] += 1
-            clock_ns[owner] = min(time_ns + after_ns, NEVER)
-            rows.append((owner, self._recorded_ns(before_ns, after_ns), clock_ns[owner]))
-            begin(owner)
+            clock_ns[position] = min(time_ns + after_ns, NEVER)
+            rows.append((position, self._recorded_ns(before_ns, after_ns), clock_ns[position]))
+            begin(position)
         return StartedGradients(*np.array(rows, np.int64).reshape(-1, 3).T)
 
     def _draw_ns(self, worker: int) -> int:
@@ -162,13 +166,14 @@ class SynchronousRun:
         self.outages = Outages(self.cluster.faults, self.n, seed, horizon_s)
         self.partitions = Partitions(self.cluster.faults, self.n)
         self.complete_ns = 0  # No event may be logged before this time.
-        if environment.costs.service is None:
+        if environment.costs.service is None:  # Gradients use no OPU.
             self.compute_times = ComputeTimeBuffer(self.cluster, self.n, seed, horizon_s)
         else:
             self.compute_times = OpticalComputeTimes(self, environment, horizon_s)
             ops = (REQUEST, SERVE, *ops)
         self.downloads = StateDownloads(environment, seed)
         self.outdated = np.zeros(self.n, bool)  # workers that have missed an update of the shared state
+        # An observer computes the events as they are logged, if the timing depends on the workers' states.
         self.observer = environment.observer
         if self.observer is None:
             self.log = RoundLog(ops, self.n, events)
@@ -262,6 +267,7 @@ class SynchronousRun:
         """
         if not self.partitions.intervals or len(workers) == 0:
             return time_ns
+        # A partition separates the ranks below its cut from the others, so only the extreme ranks matter.
         low = int(workers[0])
         high = int(workers[-1])
         healed_ns = self.partitions.healed_ns(time_ns, low, high)

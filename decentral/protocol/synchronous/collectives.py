@@ -80,6 +80,7 @@ def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None =
     latency_ns = table.latency_ns[links] if latency_ns is None else latency_ns
     if len(links) == 0 or len(table.capacity_bytes_per_s) == 0:
         return float(latency_ns.max(initial=0))
+    # A resource is a link or a NIC. For each message, these are its resources and how long each is busy in total.
     resources = table.resources[links]
     busy_ns = _busy_ns(table, links)
     # A message gets at least an equal share of each resource, so it is sent by the time its busiest resource needs.
@@ -88,7 +89,8 @@ def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None =
     last = arrival_ns.argmax()
     # The bound is exact if that resource is also the busiest one of all its other messages, because none leaves it a share.
     bottleneck = resources[last, busy_ns[last].argmax()]
-    if bound_ns[last] == 0 or bound_ns[(resources == bottleneck).any(axis=1)].max() == bound_ns[last]:
+    uses_bottleneck = (resources == bottleneck).any(axis=1)
+    if bound_ns[last] == 0 or bound_ns[uses_bottleneck].max() == bound_ns[last]:
         return float(arrival_ns[last])
     return float((finish_times_ns(table, links) + latency_ns).max())
 
@@ -221,11 +223,11 @@ class Collective:
         self._kind = kind
         self._bytes = message_bytes
         self._seed = seed
-        self._replicas = environment.costs.replicas
+        self._replicas = environment.costs.replicas  # the data-parallel devices within one worker
         self._attempts = 1 / (1 - cluster.faults.mean_loss)
         self._fixed_ns = None if collective_s is None else round(collective_s * 1e9)
         self._identical_links = has_identical_links(cluster.links)
-        self._cache: dict[int | bytes, int] = {}
+        self._cache: dict[int | bytes, int] = {}  # durations in nanoseconds, by set of workers
 
     def ns(self, members: np.ndarray) -> int:
         """Return the duration in nanoseconds of an all-reduce among the workers in the boolean mask ``members``."""
@@ -237,6 +239,7 @@ class Collective:
             return 0
         if self._fixed_ns is not None:
             return self._fixed_ns
+        # The number of workers is a sufficient key if it does not matter, or is clear, which ones they are.
         key = len(workers) if self._identical_links or len(workers) == self._n else workers.tobytes()
         if key not in self._cache:
             if len(self._cache) * self._n > _CACHED_RANKS:

@@ -40,6 +40,9 @@ class ComputeTimeBuffer:
     The k-th gradient that a worker starts takes the k-th compute time of its stream, whether or not the gradient is completed.
     The times are drawn in blocks, which has no effect on their values.
 
+    The buffer has one row per worker, whose unused times are at its end. ``peek`` returns the next durations and
+    end times, both of shape ``(gradients, workers)``, and ``consume`` marks them as used.
+
     Attributes:
         block: The number of compute times that are buffered for each worker.
         gradients_per_s: The expected number of gradients per second of all workers together, if they never wait.
@@ -51,8 +54,8 @@ class ComputeTimeBuffer:
         self._horizon_s = horizon_s
         self._speeds = cluster.speed_of(n, seed)
         self.gradients_per_s = float(self._speeds.sum()) / self._model.mean_s
-        expected = horizon_s * float(self._speeds.max()) / self._model.mean_s
-        self.block = int(min(expected + 4, max(BUFFERED_DRAWS // n, 16)))
+        gradients_of_fastest = horizon_s * float(self._speeds.max()) / self._model.mean_s
+        self.block = int(min(gradients_of_fastest + 4, max(BUFFERED_DRAWS // n, 16)))
         self._buffer = np.empty((n, 0), np.int64)
         self._drawn = np.zeros(n, np.int64)  # draws of each worker that have entered the buffer
         self._next = np.zeros(n, np.int64)  # index of each worker's next draw in the flattened buffer
@@ -101,13 +104,14 @@ class ComputeTimeBuffer:
             (busy,) = ((remaining > 0) & (clock_ns < until_ns)).nonzero()
             if busy.size == 0:
                 break
+            # It is not known how many gradients fit, so each pass looks further ahead.
             lookahead = min(4 * lookahead, self.block)
             ranks = workers[busy]
             durations_ns, ends_ns = self.peek(ranks, clock_ns[busy], lookahead)
             counts = np.minimum(count_started(ends_ns, until_ns[busy]), remaining[busy])
             self.consume(ranks, counts)
             remaining[busy] -= counts
-            clock_ns[busy] = ends_ns[counts - 1, np.arange(len(busy))]
+            clock_ns[busy] = ends_ns[counts - 1, np.arange(len(busy))]  # the end of the last one started
             started = np.arange(lookahead) < counts[:, None]
             parts.append(StartedGradients(busy.repeat(counts), durations_ns.T[started], ends_ns.T[started]))
         return StartedGradients.joined(parts)
@@ -115,8 +119,11 @@ class ComputeTimeBuffer:
     def _refill(self, count: int) -> None:
         """Draw compute times so that each worker has at least ``count`` unused ones."""
         n, width = self._buffer.shape
-        unused = (np.arange(n) + 1) * width - self._next
-        check_surprise(self._model, self._speeds, float((self._drawn - unused).sum()), self._horizon_s)
+        row_ends = (np.arange(n) + 1) * width  # in the flattened buffer, like _next
+        unused = row_ends - self._next
+        gradients_started = float((self._drawn - unused).sum())
+        # This stops a run whose heavy-tailed times give far more gradients than expected.
+        check_surprise(self._model, self._speeds, gradients_started, self._horizon_s)
         self.block = max(self.block, count)
         runs_low = unused < max(count, width // 2)
         is_widened = width < self.block

@@ -5,6 +5,10 @@ ends the step when none of its ports is awaited. The first of two neighbors to r
 other, and the second follows that decision. A fault closes ports only between these two times, so both directions of a link
 share their fate, which keeps the mean of the models.
 
+A *cohort* is a set of workers that do a round together. The arrays of the state have one *row* for each round that is not
+logged yet, and row 0 is the oldest. Events are *held* in their round's row until the caller logs them. ``state.status[0]``
+is the record of all scalars. Unused message records form a linked *free list*.
+
 Kernels take the state as a plain tuple, whose type numba recognizes much faster than that of a named tuple.
 """
 
@@ -203,6 +207,8 @@ def advance(
     network = Network(*network_arrays)
     status = state.status[0]
     n = len(state.workers)
+    # Each entry of the queue has an owner: 0 to n - 1 are the workers, n is the next fault, and n + 1 + i is message i.
+    # The earliest entry is queue[1], and its key is its time.
     heaps.put(state.queue, state.positions, n, fault_ns, fault_phase * _PHASE_STRIDE)
     while True:
         owner = state.queue[1].owner
@@ -216,7 +222,7 @@ def advance(
                 return Request.LOG.value, next_ns
             status.now_ns = next_ns
             if transmitted_ns == next_ns:
-                index = max_min.finish(network, next_ns)
+                index = max_min.finish(network, next_ns)  # the head of a linked list
                 while index != NONE:
                     _end_transmission(state, links, messages[index], index)
                     index = network.messages[index].next_finished
@@ -229,6 +235,7 @@ def advance(
             heaps.discard(state.queue, state.positions, owner)
         else:
             worker = state.workers[owner]
+            # next_duration indexes the flattened compute times, whose shape is (n, buffered times).
             column = next_duration[owner] - owner * durations_ns.shape[1]
             request = _request(state, links, worker, durations_ns.shape[1] - column)
             if request != Request.NOTHING:
@@ -259,8 +266,8 @@ def _request(state, links, worker, durations_left):
         n_ports = state.seats[row, worker.steps_done, worker.rank].n_ports
         if state.status[0].n_free < n_ports:
             return Request.ROOM_FOR_MESSAGES
-        for number in range(worker.first_port, worker.first_port + n_ports):
-            port = state.ports[row, worker.steps_done, number]
+        for port_index in range(worker.first_port, worker.first_port + n_ports):
+            port = state.ports[row, worker.steps_done, port_index]
             if port.is_outgoing and links[port.link].n_sent == links[port.link].n_drawn:
                 return Request.LINK_DRAWS
     return Request.NOTHING
@@ -301,7 +308,7 @@ def _begin_round(worker, now_ns):
 def _compute_gradient(state, worker, duration_ns, crash_ns):
     """Plan the next gradient of a round that begins now, and return whether the worker has time to start it."""
     status = state.status[0]
-    if status.overlap:
+    if status.overlap:  # The round's only gradient runs during the mixing step, so the worker sends at once.
         worker.gradient = status.gradients_started
         status.gradients_started += 1
         worker.gradient_ns = duration_ns
@@ -309,6 +316,7 @@ def _compute_gradient(state, worker, duration_ns, crash_ns):
         _hold(state, worker, _GRADIENT_START, status.now_ns, 0)
         worker.action = _SEND
         return True
+    # A round is limited by either round_ns or local_steps. computed_ns is the end of the gradients planned so far.
     deadline_ns = status.now_ns + status.round_ns
     stop_ns = min(crash_ns, deadline_ns, status.horizon_ns)
     if worker.computed_ns >= stop_ns:
@@ -333,8 +341,8 @@ def _send(state, network, links, messages, worker):
     step = worker.steps_done
     seat = state.seats[row, step, worker.rank]
     seat.has_sent = True
-    for number in range(worker.first_port, worker.first_port + seat.n_ports):
-        port = state.ports[row, step, number]
+    for port_index in range(worker.first_port, worker.first_port + seat.n_ports):
+        port = state.ports[row, step, port_index]
         peer_port = state.ports[row, step, port.peer_port]
         peer_seat = state.seats[row, step, port.peer]
         is_closed = peer_seat.has_sent and not peer_port.is_open
@@ -343,10 +351,11 @@ def _send(state, network, links, messages, worker):
         port.is_open = True
         if port.is_outgoing:
             link = links[port.link]
-            draw = link.n_sent % DRAWS_PER_LINK
+            draw = link.n_sent % DRAWS_PER_LINK  # Sizes and losses are drawn ahead into ring buffers.
             link.n_sent += 1
             port.is_lost = link.losses[draw]
-            index = _new_message(status, messages, worker, number, port.link)
+            index = _new_message(status, messages, worker, port_index, port.link)
+            # The sender waits only for a payload on a link of limited bandwidth. A silent seat sends no payload.
             if link.is_limited and not seat.is_silent:
                 port.is_awaited = messages[index].is_transmitting = True
                 max_min.send(network, link.flow, link.sizes_bytes[draw], index, status.now_ns)
@@ -383,6 +392,7 @@ def _release(state, row, step, worker, port):
 
 @subroutine
 def _end_step(state, row, step, worker):
+    """End a worker's mixing step, and go on to its next step or to the end of its round."""
     status = state.status[0]
     seat = state.seats[row, step, worker.rank]
     seat.ended_ns = status.now_ns
@@ -403,12 +413,14 @@ def _end_step(state, row, step, worker):
 
 @subroutine
 def _end_round(state, worker):
+    """End a worker's round, and schedule the start of its next one."""
     status = state.status[0]
     row = worker.round_index - status.first_round
     state.rounds[row].busy -= 1
     status.can_log |= row == 0 and state.rounds[row].busy == 0
     worker.has_begun = False
     worker.round_index = NONE
+    # Look for a later round in which it has a seat already. Without one, it will request a cohort.
     for later in range(row + 1, worker.free_from - status.first_round):
         if state.seats[later, 0, worker.rank].is_member:
             worker.round_index = status.first_round + later
@@ -422,6 +434,7 @@ def _end_round(state, worker):
 
 @subroutine
 def _new_message(status, messages, worker, port_number, link):
+    """Fill a record from the free list with a message that ``worker`` sends now, and return its index."""
     index = status.first_free
     message = messages[index]
     status.first_free = message.next_free
@@ -455,12 +468,13 @@ def _travel(state, message, index, latency_ns):
 
 @subroutine
 def _arrive(state, message, index):
+    """Free the record of a message that arrives now, and let its receiver stop waiting for it."""
     status = state.status[0]
     message.next_free = status.first_free
     status.first_free = index
     status.n_free += 1
     row = message.round_index - status.first_round
-    if row < 0:
+    if row < 0:  # Its round has been logged already.
         return
     step = state.steps[row, message.step]
     step.longest_transit_ns = max(step.longest_transit_ns, status.now_ns - message.sent_ns)
@@ -477,6 +491,7 @@ def move_transmissions(old_arrays, new_arrays, links, messages, now_ns):
     old = Network(*old_arrays)
     new = Network(*new_arrays)
     max_min.next_finish_ns(old)  # This brings the rates up to date.
+    # A flow is a linked list of the messages from one worker to another. Only its first is partly transmitted.
     for flow in old.flows:
         index = flow.message
         while index != NONE:
@@ -501,7 +516,10 @@ def start_worker(arrays, rank):
 
 @kernel
 def enroll(arrays, ranks, row, step, cohort, ports, port_counts, first_link):
-    """Give workers their seats and ports in one mixing step of a cohort."""
+    """Give workers their seats and ports in one mixing step of a cohort.
+
+    ``ports`` holds the initial ports of all workers, whose link indices are relative to ``first_link``.
+    """
     state = State(*arrays)
     round_index = state.status[0].first_round + row
     state.steps[row, step].unfinished += len(ranks)
@@ -509,16 +527,16 @@ def enroll(arrays, ranks, row, step, cohort, ports, port_counts, first_link):
         state.rounds[row].busy += len(ranks)
     for rank in ranks:
         worker = state.workers[rank]
-        worker.free_from = round_index + 1
+        worker.free_from = round_index + 1  # the first round in which it can join another cohort
         if worker.round_index == NONE:
             worker.round_index = round_index
         seat = state.seats[row, step, rank]
         seat.is_member = True
         seat.cohort = cohort
         seat.n_ports = port_counts[rank]
-        for number in range(worker.first_port, worker.first_port + seat.n_ports):
-            state.ports[row, step, number] = ports[number]
-            state.ports[row, step, number].link += first_link
+        for port_index in range(worker.first_port, worker.first_port + seat.n_ports):
+            state.ports[row, step, port_index] = ports[port_index]
+            state.ports[row, step, port_index].link += first_link
 
 
 @kernel
@@ -550,8 +568,8 @@ def disconnect(arrays, ranks, first_row, stop_row):
 def _close_ports(state, row, step, worker):
     """Close the ports between a worker and its unreachable neighbors, where just one of the two has reached the step."""
     seat = state.seats[row, step, worker.rank]
-    for number in range(worker.first_port, worker.first_port + seat.n_ports):
-        port = state.ports[row, step, number]
+    for port_index in range(worker.first_port, worker.first_port + seat.n_ports):
+        port = state.ports[row, step, port_index]
         peer = state.workers[port.peer]
         peer_seat = state.seats[row, step, port.peer]
         is_pending = seat.cohort == peer_seat.cohort and seat.has_sent != peer_seat.has_sent

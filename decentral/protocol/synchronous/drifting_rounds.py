@@ -8,6 +8,12 @@ worker that runs ahead are held back until all earlier rounds are complete.
 
 The compiled loop in ``drifting_events`` moves the workers and messages. This module does what that loop requests: it forms
 cohorts, applies faults, supplies random numbers and memory, and logs finished rounds.
+
+A round is *open* until it is logged completely. Its *row* is its position among the open rounds and in the
+loop's arrays, so row 0 is the oldest, whose index in the trace is ``self.round_index``. A cohort's *number*
+counts only the rounds of its own workers, and selects its mixing steps. In each step, a worker has a record
+called its *seat*, and a *port* for each message that it sends or receives. Seats are indexed by ``[row, step,
+worker]``.
 """
 
 from __future__ import annotations
@@ -18,21 +24,22 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 import numpy as np
 
 from decentral.cluster.limits import LONGEST_NS
 from decentral.compiling import NONE, enlarged
 from decentral.errors import Conflict
+from decentral.protocol.base import Environment
 from decentral.protocol.horizon import RoundIncomplete
 from decentral.protocol.observer import EndOfEvents
 from decentral.protocol.synchronous import drifting_events as events
 from decentral.protocol.synchronous.drifting_events import Request
 from decentral.protocol.synchronous.drifting_traffic import Traffic, Wiring
+from decentral.protocol.synchronous.mixing import MixingSteps
 from decentral.protocol.synchronous.outages import NEVER
 from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY, RoundLog
-from decentral.protocol.synchronous.rounds_run import RoundsRun
+from decentral.protocol.synchronous.rounds_run import RoundOptions, RoundsRun
 from decentral.trace.ops import ABANDON, COPY, GRADIENT, GRADIENT_COMMIT, MIX, Op
 
 
@@ -47,34 +54,46 @@ class _Cohort:
 class DriftingRoundsRun(RoundsRun):
     """A run of ``Rounds`` in which a queue of events tracks every worker and message."""
 
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(
+        self,
+        options: RoundOptions,
+        pattern: str,
+        mixing: MixingSteps | None,
+        environment: Environment,
+        seed: int,
+        horizon_s: float,
+        events_per_piece: int,
+    ) -> None:
+        super().__init__(options, pattern, mixing, environment, seed, horizon_s, events_per_piece)
         assert self.mixing is not None
         self._steps = self.mixing
-        self._mixings = self.requirements.mixings
+        self._mixings_per_round = self.requirements.mixings
         self._traffic = Traffic(self._steps, self.cluster.links, self.n, self.seed)
-        self._state = events.initial_state(self._traffic.port_counts, self._mixings)
+        self._state = events.initial_state(self._traffic.port_counts, self._mixings_per_round)
         self._workers = self._state.workers
-        self._status = self._state.status[0]
+        self._status = self._state.status[0]  # a view of the scalars that the compiled loop uses
         self._status.horizon_ns = self.horizon_ns
         self._status.overlap = self.overlap
         self._status.local_steps = self.local_steps if self.round_ns is None else NEVER
         self._status.round_ns = min(self.round_ns or NEVER, NEVER)
+        # The buffered compute times, and each worker's next index.
         self._durations = self.compute_times.lend()
 
+        # A heap of (time_ns, phase within the instant, serial number, action).
         self._faults: list[tuple[int, int, int, Callable[[], None]]] = []
         self._serial = itertools.count()
-        self._components: np.ndarray | None = None
-        self._next_number = np.zeros(self.n, np.int64)  # of each worker's next new cohort
-        self._free_from = self._workers["free_from"]
+        self._components: np.ndarray | None = None  # each worker's connected component, or None if outdated
+        self._next_cohort_number = np.zeros(self.n, np.int64)  # by worker
+        self._first_free_round = self._workers["free_from"]  # from which a worker can join another cohort
 
         self._open_rounds: deque[list[_Cohort]] = deque()  # The first has the index ``self.round_index``.
         self._logged_ns = 0  # No further event is logged before this time.
-        self._last_round = NEVER
+        self._last_round = NEVER  # the round in which the observer has ended the run
 
-        # The observer needs each round before its times are known, so it gets a log of its own.
+        # The observer computes the events to learn who skips messages. It needs each round before its times are known,
+        # so it gets a log of its own.
         self.log = RoundLog(self.log.ops, self.n, self.log.piece_size)
-        self._preview = RoundLog(self.log.ops, self.n, self.log.piece_size)
+        self._observer_log = RoundLog(self.log.ops, self.n, self.log.piece_size)
         if self._steps.queries_senders and (self.overlap or self.round_ns is not None):
             raise Conflict(
                 "protocol.barrier",
@@ -103,6 +122,7 @@ class DriftingRoundsRun(RoundsRun):
                     return
             yield min(self._logged_ns, self._now_ns)
         self._log_oldest_round()
+        # The last gradient is done, but its communication ends beyond the horizon.
         if self.gradients_left == 0 and next_ns < LONGEST_NS:
             raise RoundIncomplete
 
@@ -153,20 +173,23 @@ class DriftingRoundsRun(RoundsRun):
         if self._components is None:
             self._components = self._find_components()
         members = np.flatnonzero(self._components == self._components[rank])
-        number = int(self._next_number[members].max())
-        steps = [self._traffic.wiring(number * self._mixings + k) for k in range(self._mixings)]
-        row = self._row_from(int(self._free_from[members].max()) - self.round_index)
+        number = int(self._next_cohort_number[members].max())
+        steps = [
+            self._traffic.wiring(number * self._mixings_per_round + k) for k in range(self._mixings_per_round)
+        ]
+        row = self._row_for_cohort(int(self._first_free_round[members].max()) - self.round_index)
         self._open_rounds[row].append(_Cohort(number, steps))
-        if steps[0].plan.links not in self._traffic.first_link:
+        if steps[0].plan.links not in self._traffic.first_link:  # The network does not have these links yet.
             cohorts = itertools.chain.from_iterable(self._open_rounds)
             self._traffic.use_links(
                 [step.plan.links for cohort in cohorts for step in cohort.steps], self._state
             )
-        self._enroll(members, row, len(self._open_rounds[row]) - 1)
+        self._enroll(members, row, position=len(self._open_rounds[row]) - 1)
+        # If the algorithm may skip messages, ask who sends, unless the run has been ended.
         if self._steps.queries_senders and self._last_round == NEVER:
             self._query_senders(members, row, steps)
 
-    def _row_from(self, first_row: int) -> int:
+    def _row_for_cohort(self, first_row: int) -> int:
         """Return the newest round if it can take another cohort, which saves the executor a mixing step, or else a new one."""
         row = len(self._open_rounds) - 1
         if row >= max(first_row, 0) and self._state.rounds["logged_steps"][row] == 0:
@@ -181,7 +204,7 @@ class DriftingRoundsRun(RoundsRun):
     def _enroll(self, ranks: np.ndarray, row: int, position: int) -> None:
         """Add workers to the cohort ``self._open_rounds[row][position]``."""
         cohort = self._open_rounds[row][position]
-        self._next_number[ranks] = cohort.number + 1
+        self._next_cohort_number[ranks] = cohort.number + 1
         for step_index, step in enumerate(cohort.steps):
             first_link = self._traffic.first_link[step.plan.links]
             events.enroll(
@@ -201,16 +224,17 @@ class DriftingRoundsRun(RoundsRun):
         """Execute a round in advance to learn who skips its messages. Such runs have no faults, so its events are certain."""
         assert self.observer is not None
         times_ns = np.full((self.local_steps, self.n), self._now_ns)
-        self._preview.add_many(GRADIENT, times_ns, self.outages.up_workers)
+        self._observer_log.add_many(GRADIENT, times_ns, self.outages.up_workers)
         for step_index, step in enumerate(steps):
             try:
-                senders = self.observer.will_send(self._preview.take_all(), self._now_ns / 1e9)
+                senders = self.observer.will_send(self._observer_log.take_all(), self._now_ns / 1e9)
             except EndOfEvents:
                 self._last_round = self.round_index + row
                 return
             self._state.seats["is_silent"][row, step_index, members] = ~senders[members]
-            weights = step.plan.matrix.table(np.ones(len(step.plan.rows), bool), self.outages.up)
-            self._preview.add(MIX, self._now_ns, 0, self._preview.add_table(*weights))
+            all_arrive = np.ones(len(step.plan.rows), bool)
+            weights = step.plan.matrix.table(all_arrive, self.outages.up)
+            self._observer_log.add(MIX, self._now_ns, 0, self._observer_log.add_table(*weights))
 
     # -- faults -----------------------------------------------------------------------------------------------------------
 
@@ -242,8 +266,9 @@ class DriftingRoundsRun(RoundsRun):
             return
         row = crashed.round_index - self.round_index
         cohort = self._open_rounds[row][self._state.seats["cohort"][row, 0, worker]]
-        self._free_from[worker] = crashed.round_index + crashed.has_begun
-        self._next_number[worker] = cohort.number + crashed.has_begun
+        # After its recovery, it can still do this round, unless it had begun it.
+        self._first_free_round[worker] = crashed.round_index + crashed.has_begun
+        self._next_cohort_number[worker] = cohort.number + crashed.has_begun
         if self.overlap and crashed.has_begun:
             self._hold(row, ABANDON, time_ns, (worker, crashed.gradient))
         crashed.round_index = NONE
@@ -266,7 +291,9 @@ class DriftingRoundsRun(RoundsRun):
         slowest = self._workers[slowest_rank]
         if slowest.round_index == NONE:
             return
-        first_row = max(slowest.round_index + slowest.has_begun, self._free_from[rank]) - self.round_index
+        first_row = (
+            max(slowest.round_index + slowest.has_begun, self._first_free_round[rank]) - self.round_index
+        )
         seats = self._state.seats[first_row:, 0, slowest.rank]
         for offset in np.flatnonzero(seats["is_member"]):
             self._enroll(np.array([rank]), first_row + offset, int(seats["cohort"][offset]))
@@ -286,13 +313,13 @@ class DriftingRoundsRun(RoundsRun):
     def _current_round(self, rank: int) -> int:
         """Return the index of the round to which a worker's present state belongs."""
         index = int(self._workers["round_index"][rank])
-        return max(int(self._free_from[rank]), self.round_index) if index == NONE else index
+        return max(int(self._first_free_round[rank]), self.round_index) if index == NONE else index
 
     def log_membership(self, op: Op, time_ns: int, *workers: int, duration_ns: int = 0) -> None:
         """Hold a departure or a return until the earlier rounds of its workers are logged."""
         index = max(map(self._current_round, workers))
         if op == COPY:
-            self._free_from[workers[0]] = index
+            self._first_free_round[workers[0]] = index
         self._hold(index - self.round_index, op, time_ns, workers, duration_ns)
 
     def _hold(self, row: int, op: Op, time_ns: int, operands: tuple[int, ...], duration_ns: int = 0) -> None:
@@ -312,10 +339,10 @@ class DriftingRoundsRun(RoundsRun):
         """Log what has happened so far in the oldest round, and return whether that round has ended."""
         state = self._state
         oldest = state.rounds[0]
-        commits = self._log_events_before_mixing()
+        commits = self._log_events_before_mixing()  # Overlapped gradients are applied after the mixing.
         if not self._open_rounds:
             return False
-        for step_index in range(oldest["logged_steps"], self._mixings):
+        for step_index in range(oldest["logged_steps"], self._mixings_per_round):
             if state.steps["unfinished"][0, step_index]:
                 return False
             if step_index == 0 and not self.overlap:
@@ -325,11 +352,11 @@ class DriftingRoundsRun(RoundsRun):
             oldest["logged_steps"] += 1
         self._log_events(commits)
         oldest["n_held"] = 0
-        if oldest["busy"]:
+        if oldest["busy"]:  # Some workers have yet to end the round.
             return False
         self._logged_ns = max(self._now_ns, self._logged_ns)
         self._open_rounds.popleft()
-        self._state = events.map_rounds(lambda array: array[1:], state)
+        self._state = events.map_rounds(lambda array: array[1:], state)  # Drop row 0.
         self.round_index += 1
         self._status["first_round"] = self.round_index
         return True
@@ -350,8 +377,10 @@ class DriftingRoundsRun(RoundsRun):
         return commits
 
     def _log_events(self, held: np.ndarray) -> None:
+        """Log held events, and deduct their local steps from the gradient budget."""
         if len(held) == 0:
             return
+        # Consecutive events with the same op are logged together.
         changes = np.flatnonzero(held["op"][1:] != held["op"][:-1]) + 1
         for start, stop in itertools.pairwise([0, *changes.tolist(), len(held)]):
             batch = held[start:stop]
@@ -375,20 +404,22 @@ class DriftingRoundsRun(RoundsRun):
         ports = self._state.ports[0, step_index]
         duration_ns = int(self._state.steps["longest_transit_ns"][0, step_index])
         is_delivered = ports["is_open"] & ports["has_arrived"] & ~ports["is_lost"]
-        steps = [cohort.steps[step_index] for cohort in self._open_rounds[0]]
+        step_of_cohort = [cohort.steps[step_index] for cohort in self._open_rounds[0]]
+        # The cohorts in which some worker has sent. Those that use the same mixing matrix are handled together.
         active_cohorts = np.flatnonzero(np.bincount(seats["cohort"][seats["has_sent"]]))
         outcomes = []
-        distinct_steps = dict.fromkeys(steps[position] for position in active_cohorts)
+        distinct_steps = dict.fromkeys(step_of_cohort[position] for position in active_cohorts)
         for step in distinct_steps:
-            uses_step = np.array([other is step for other in steps])
-            members = seats["has_sent"] & uses_step[seats["cohort"]]
+            cohort_uses_step = np.array([other is step for other in step_of_cohort])
+            members = seats["has_sent"] & cohort_uses_step[seats["cohort"]]
             arrived = is_delivered[step.sending_ports] & members[step.plan.matrix.source]
-            if self._steps.paired:
+            if self._steps.paired:  # Each pair is an event of its own.
                 step.plan.log_exchanges(self.log, arrived, seats["ended_ns"], duration_ns, self._logged_ns)
             else:
                 outcomes.append((step.plan, arrived, members))
         if not outcomes:
             return
+        # One MIX event refers to a table with the weights of all cohorts.
         if len(outcomes) == 1:
             plan, arrived, members = outcomes[0]
             table = plan.add_table(self.log, arrived, members)

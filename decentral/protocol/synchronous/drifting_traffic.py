@@ -1,4 +1,10 @@
-"""The links and messages of synchronous gossip without a barrier, laid out as arrays for the compiled event loop."""
+"""The links and messages of synchronous gossip without a barrier, laid out as arrays for the compiled event loop.
+
+A *mixing step* is one set of messages between neighbors. The steps either repeat the *cycle* of a schedule, or
+pair the workers at random, in which case the cycle is empty. A *port* is one end of a message, and belongs to
+its sender or its receiver. A *link set* holds the links of a whole schedule, or those of one step of random
+pairs.
+"""
 
 from __future__ import annotations
 
@@ -35,69 +41,87 @@ def _port_owners(plan: MixingStep) -> np.ndarray:
     return np.stack([plan.matrix.source, plan.matrix.target], axis=1).ravel()
 
 
+def _most_ports(cycle: list[MixingStep], n: int) -> np.ndarray:
+    """Return the number of ports to reserve for each worker, which suffices for every step."""
+    counts = np.full(n, 2)  # In a random pair, a worker sends one message and receives one.
+    for plan in cycle:
+        counts = np.maximum(counts, np.bincount(_port_owners(plan), minlength=n))
+    return counts
+
+
 class Traffic:
-    """The links that the open rounds use, and the messages that are in flight.
+    """The links that unfinished rounds use, and the messages that are in flight.
 
     Attributes:
         port_counts: The largest number of ports that each worker needs in any step, shape ``(n,)``.
-        links: The records of the links. A schedule has one set of links, and random pairs have one for each step.
-        first_link: The index in ``links`` at which each set begins.
+        links: The records of the links.
+        first_link: The index in ``links`` at which each link set begins.
         messages: The records of the messages, with the same indices as in ``network``.
         network: The state of the transmissions.
     """
 
-    def __init__(self, steps: MixingSteps, model: LinkModel, n: int, seed: int) -> None:
+    def __init__(self, steps: MixingSteps, link_model: LinkModel, n: int, seed: int) -> None:
         self._steps = steps
-        self._model = model
+        self._link_model = link_model
         self._n = n
         self._seed = seed
-        self.port_counts = np.full(n, 2)  # This is what random pairs need.
-        for plan in steps.cycle:
-            self.port_counts = np.maximum(self.port_counts, np.bincount(_port_owners(plan), minlength=n))
-        self._cycle = [self._wire(plan) for plan in steps.cycle]
+        self.port_counts = _most_ports(steps.cycle, n)
+        self._cycle_wirings = [self._wire(plan) for plan in steps.cycle]
+
+        # These start empty. use_links adds links, and make_room adds records for messages.
         self.links = np.zeros(0, events.LINK)
         self.first_link: dict[MixingLinks, int] = {}
         self.messages = np.zeros(0, events.MESSAGE)
-        self.network = network_of(np.empty((0, 3), np.int64), np.empty(0))
+        no_resources = np.empty((0, 3), np.int64)  # A transmission uses its link and two NICs.
+        self.network = network_of(resources=no_resources, capacity_bytes_per_s=np.empty(0))
 
     def wiring(self, number: int) -> Wiring:
         """Return the mixing step with the given index."""
-        return self._cycle[number % len(self._cycle)] if self._cycle else self._wire(self._steps[number])
+        return (
+            self._cycle_wirings[number % len(self._cycle_wirings)]
+            if self._cycle_wirings
+            else self._wire(self._steps[number])
+        )
 
     def _wire(self, plan: MixingStep) -> Wiring:
-        owners = _port_owners(plan)
+        """Create the two ports of each message of a step, and connect them to each other."""
+        owners = _port_owners(plan)  # Entries 2k and 2k + 1 are the sender and the receiver of message k.
         counts = np.bincount(owners, minlength=self._n)
         # The ports are sorted by worker, with a gap for those that a worker does not use in this step.
         unused = self.port_counts - counts
-        indices = (np.cumsum(unused) - unused)[owners]
-        indices[np.argsort(owners, kind="stable")] += np.arange(len(owners))
+        gaps_before_worker = np.cumsum(unused) - unused
+        sorted_position = np.empty(len(owners), np.int64)
+        sorted_position[np.argsort(owners, kind="stable")] = np.arange(len(owners))
+        indices = sorted_position + gaps_before_worker[owners]
+        sending_ports = indices[::2]
         opposite = np.arange(len(owners)) ^ 1  # the other end of the same message
         ports = np.zeros(self.port_counts.sum(), events.PORT)
         ports["peer"][indices] = owners[opposite]
         ports["peer_port"][indices] = indices[opposite]
-        ports["link"][indices] = plan.rows.repeat(2)
-        ports["is_outgoing"][indices[::2]] = True
-        return Wiring(plan, ports, counts, indices[::2])
+        ports["link"][indices] = plan.rows.repeat(2)  # the index of the message's link in its link set
+        ports["is_outgoing"][sending_ports] = True
+        return Wiring(plan, ports, counts, sending_ports)
 
     def draw(self) -> None:
         """Replace the sizes and losses that the links have used up."""
         for link_set in self.first_link:
-            self._draw(link_set, self.links[self._rows_of(link_set)])
+            self._draw(link_set, self.links[self._slice_of(link_set)])
 
     def _draw(self, link_set: MixingLinks, links: np.ndarray) -> None:
+        """Fill the ring buffers in the records ``links`` with the sizes and losses of their next messages."""
         if not link_set.is_random:
             links["sizes_bytes"] = link_set.table.message_bytes[:, None]
-            links["n_drawn"] = np.iinfo(np.int64).max
+            links["n_drawn"] = np.iinfo(np.int64).max  # Constant values never run out.
             return
-        ahead = events.DRAWS_PER_LINK if self._cycle else 1  # The link of a random pair is used once.
+        ahead = events.DRAWS_PER_LINK if self._cycle_wirings else 1  # The link of a random pair is used once.
         while True:
-            rows = np.flatnonzero(links["n_drawn"] < links["n_sent"] + ahead)
-            if len(rows) == 0:
+            unfilled = np.flatnonzero(links["n_drawn"] < links["n_sent"] + ahead)
+            if len(unfilled) == 0:
                 return
-            columns = links["n_drawn"][rows] % events.DRAWS_PER_LINK
-            links["sizes_bytes"][rows, columns] = link_set.sizes_bytes(rows)
-            links["losses"][rows, columns] = ~link_set.draw_deliveries(rows)
-            links["n_drawn"][rows] += 1
+            ring_positions = links["n_drawn"][unfilled] % events.DRAWS_PER_LINK
+            links["sizes_bytes"][unfilled, ring_positions] = link_set.sizes_bytes(unfilled)
+            links["losses"][unfilled, ring_positions] = ~link_set.draw_deliveries(unfilled)
+            links["n_drawn"][unfilled] += 1
 
     def make_room(self, state: events.State) -> events.State:
         """Double the number of messages that can be in flight, and return the state with room for their arrivals."""
@@ -116,24 +140,25 @@ class Traffic:
 
     def use_links(self, link_sets: list[MixingLinks], state: events.State) -> None:
         """Switch to the given sets of links and those that still transmit, and update the links' indices in ``state``."""
-        new_indices = np.zeros(len(self.links), np.int64)
+        new_indices = np.zeros(len(self.links), np.int64)  # maps the old index of a link to its new one
         records: dict[MixingLinks, np.ndarray] = {}
         first_link = {}
-        count = 0
+        n_links = 0
         for link_set in self._sets_in_use(link_sets):
             length = len(link_set.table)
             if link_set in self.first_link:
-                rows = self._rows_of(link_set)
-                new_indices[rows] = count + np.arange(length)
-                records[link_set] = self.links[rows]
+                old_indices = self._slice_of(link_set)
+                new_indices[old_indices] = n_links + np.arange(length)
+                records[link_set] = self.links[old_indices]
             else:
                 records[link_set] = self._new_records(link_set)
-            first_link[link_set] = count
-            count += length
+            first_link[link_set] = n_links
+            n_links += length
         if len(new_indices):
             state.ports["link"] = new_indices[state.ports["link"]]
             self.messages["link"] = new_indices[self.messages["link"]]
         self.first_link = first_link
+        # Joining the records as raw bytes keeps their exact memory layout.
         self.links = np.concatenate([part.view(np.uint8) for part in records.values()]).view(events.LINK)
         self._rebuild_network(state.status[0].now_ns)
 
@@ -145,10 +170,10 @@ class Traffic:
         return [
             link_set
             for link_set in self.first_link | needed
-            if link_set in needed or is_transmitting[self._rows_of(link_set)].any()
+            if link_set in needed or is_transmitting[self._slice_of(link_set)].any()
         ]
 
-    def _rows_of(self, link_set: MixingLinks) -> slice:
+    def _slice_of(self, link_set: MixingLinks) -> slice:
         first = self.first_link[link_set]
         return slice(first, first + len(link_set.table))
 
@@ -165,7 +190,7 @@ class Traffic:
         keys = [link_set.table.source * self._n + link_set.table.target for link_set in self.first_link]
         pairs, self.links["flow"] = np.unique(np.concatenate(keys), return_inverse=True)
         source, target = np.divmod(pairs, self._n)
-        table = LinkTable.between(self._model, source, target, self._steps.message_bytes, self._seed)
+        table = LinkTable.between(self._link_model, source, target, self._steps.message_bytes, self._seed)
         network = network_of(table.resources, table.capacity_bytes_per_s)
         network = network._replace(messages=enlarged(network.messages, len(self.messages)))
         if self.messages["is_transmitting"].any():

@@ -1,4 +1,10 @@
-"""Mixing steps of synchronous rounds: which messages are sent, how long they take and which of them arrive."""
+"""Mixing steps of synchronous rounds: which messages are sent, how long they take and which of them arrive.
+
+Links are given by their indices in a link table, and ``step.rows`` holds the link of each message of a step. A
+*cut* k is a network partition between the ranks below k and the others. If an algorithm may skip messages, the
+mask ``senders`` marks the workers that send a payload, and the others send empty messages. Otherwise it is
+None.
+"""
 
 from __future__ import annotations
 
@@ -116,8 +122,9 @@ class MixingLinks:
         self._lossy = cluster.faults.mean_loss > 0
         self._jittery = cluster.links.jitter != "none"
         self.is_random = self._lossy or self._jittery
-        self._messages = np.full(len(table), first_message)
-        self._in_burst = np.zeros(len(table), bool)
+        self._messages = np.full(len(table), first_message)  # the number of each link's next message
+        self._in_burst = np.zeros(len(table), bool)  # whether each link is in a burst of losses
+        # A cache of the latest step: the links that it used, and its duration.
         self._last_links = np.empty(0, np.int64)
         self._last_ns = 0
 
@@ -282,6 +289,7 @@ class MixingSteps:
 
         matrices = [Mixing.of(schedule, k, paired=paired) for k in range(len(schedule.rounds))]
         # A link that occurs in several matrices has one random stream and one loss state.
+        # Its key encodes (source, target) as one integer.
         keys = [matrix.source * n + matrix.target for matrix in matrices]
         link_keys = np.unique(np.concatenate(keys))
         table = LinkTable.between(cluster.links, link_keys // n, link_keys % n, self.message_bytes, seed)
@@ -290,15 +298,16 @@ class MixingSteps:
             self.cycle.append(MixingStep(matrix, self.links, np.searchsorted(link_keys, matrix_keys)))
         self.queries_senders = environment.requirements.may_stay_silent and self.links.size_matters
         if self.queries_senders and environment.observer is None:
-            raise ObserverRequired("Rounds")
+            raise ObserverRequired("Rounds")  # The caller starts again, with access to the states.
 
     def __getitem__(self, number: int) -> MixingStep:
+        """Return the step with this number: one of the cycle, or new random pairs that average their values."""
         if self.cycle:
             return self.cycle[number % len(self.cycle)]
         pairs = random_pairs(self._seed, self._n, number)
         source = pairs.ravel()
         target = pairs[:, ::-1].ravel()
-        diagonal = np.where(mask_of(source, self._n), 0.5, 1.0)
+        diagonal = np.where(mask_of(source, self._n), 0.5, 1.0)  # A worker without a partner keeps its value.
         matrix = Mixing(target, source, np.full(len(source), 0.5), diagonal, push_sum=False)
         table = LinkTable.between(self._cluster.links, source, target, self.message_bytes, self._seed)
         links = MixingLinks(table, self._cluster, self._seed, first_message=number)
@@ -331,6 +340,7 @@ class MixingSteps:
         senders = self._senders(run, start_ns)
         all_send = len(members) == run.n and (senders is None or senders.all())
         if all_send and not cuts and not step.links.is_random:
+            # The outcome is the same every time, so it is cached.
             step.fault_free = step.fault_free or step.links.send(step.rows, is_member, cuts)
             duration_ns, arrived = step.fault_free
         else:

@@ -41,6 +41,7 @@ class Outages:
         """Apply the changes up to and including ``time_ns``, calling back with the worker and time."""
         if time_ns < self.next_change_ns:
             return
+        # The heap holds each worker's next crash or recovery, and its entries begin with the time.
         while self._changes and self._changes[0][0] <= time_ns:
             change_ns, phase, worker, outage = heapq.heappop(self._changes)
             self.up[worker] = phase == RECOVERY

@@ -154,7 +154,11 @@ class Overlapped(ClusterProtocol):
 
 
 class _OverlappedRun(SynchronousRun):
-    """One run of :class:`Overlapped`."""
+    """One run of :class:`Overlapped`.
+
+    Workers compute *groups* of gradients until the previous collective has ended, and then *post* them to the next
+    one, which starts when all have posted or crashed. During the warm-up, workers wait for each collective instead.
+    """
 
     def __init__(
         self, protocol: Overlapped, environment: Environment, seed: int, horizon_s: float, events: int
@@ -178,7 +182,7 @@ class _OverlappedRun(SynchronousRun):
         now_ns = 0
         reduced_ns = 0  # the end of the latest collective
         posted_ns = np.full(self.n, NEVER)  # the last post of each worker that has kept computing since
-        self.log.add(LOAD, 0, 0, 0, 0)
+        self._log_load(now_ns, number)
         while True:
             yield now_ns
             workers, clock_ns = self._ready_workers(now_ns, posted_ns)
@@ -190,28 +194,33 @@ class _OverlappedRun(SynchronousRun):
             group = 1 if number == 0 and self.warm_up == 0 else self.group
             gradients, post_ns = self._accumulate(workers, clock_ns, crash_ns, group, reduced_ns)
             now_ns, passed = barrier(post_ns, crash_ns)
-            if now_ns > self.horizon_ns:
+            if now_ns > self.horizon_ns:  # The caller ends the run at the next yield.
                 continue
             members = workers[passed]
             is_warm_up = number < self.warm_up
             if len(members) < len(workers) and not is_warm_up:
                 # Workers that posted and then crashed had kept computing until the crash, which consumed draws.
-                self.compute_times.compute(workers, clock_ns, np.where(passed, 0, NEVER), crash_ns)
+                remaining = np.where(passed, 0, NEVER)  # no limit for the crashed workers
+                self.compute_times.compute(workers, clock_ns, remaining, until_ns=crash_ns)
             if len(members) == 0:
                 now_ns = max(now_ns, reduced_ns)
                 continue
 
-            self.outdated.fill(True)
+            self.outdated.fill(True)  # All but the members miss this update.
             self.outdated[members] = False
             if not is_warm_up:
-                self.log.add(LOAD, now_ns, 0, 0, number + 1)
+                self._log_load(now_ns, number + 1)
                 posted_ns[members] = post_ns[passed]
             table = self._add_table(gradients, workers, passed)
             reduced_ns = self._all_reduce(number, members, table, now_ns)
             if is_warm_up:
                 now_ns = reduced_ns
-                self.log.add(LOAD, now_ns, 0, 0, number + 1)
+                self._log_load(now_ns, number + 1)
             number += 1
+
+    def _log_load(self, time_ns: int, number: int) -> None:
+        """Log the copying of the parameters at which the gradients of collective ``number`` are computed."""
+        self.log.add(LOAD, time_ns, 0, 0, number)
 
     def _ready_workers(self, now_ns: int, posted_ns: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the workers that compute for the next collective, and when each begins."""
@@ -296,6 +305,7 @@ def rounds_of_counts(counts: ArrayLike, *, seed: int | None = None) -> Trace:
     rounds, n = counts.shape
     number = np.arange(2 * rounds + 1)  # load 0, load 1, reduce 0, load 2, reduce 1, ...
     reduces = (number > 0) & (number % 2 == 0)
+    # The operands are (worker, server, slot, group). Collective r uses slot r and group r, and a load has no group.
     operands = np.zeros((len(number), 4), np.int32)
     operands[:, 2] = np.where(reduces, number // 2 - 1, (number + 1) // 2)
     operands[:, 3] = np.where(reduces, operands[:, 2], -1)
@@ -303,5 +313,12 @@ def rounds_of_counts(counts: ArrayLike, *, seed: int | None = None) -> Trace:
     groups = Groups.means(counts.sum(1), sender, np.zeros(len(sender)))
     replica = Replica(seed, float(rounds))
     return Trace(
-        number / 2, reduces.astype(np.uint8), operands, (LOAD, REDUCE), n, (replica,), groups, reduces / 2
+        time_s=number / 2,
+        op=reduces.astype(np.uint8),
+        operands=operands,
+        ops=(LOAD, REDUCE),
+        n_workers=n,
+        replicas=(replica,),
+        groups=groups,
+        duration_s=reduces / 2,
     )

@@ -1,6 +1,10 @@
 """The event log of synchronous protocols, which sorts events by time and cuts them into pieces of a trace.
 
 A *group event*, such as an all-reduce, lists its participants in a *table*, whose index is the event's last operand.
+
+Each event is one *row* of integers. Simultaneous events are sorted by their *phase* (compute, crash, recovery,
+sync), and except in the last phase then by worker. An event that is recorded later than it happened has the
+difference as its *lag*.
 """
 
 from __future__ import annotations
@@ -34,11 +38,12 @@ class RoundLog:
         self._n = n
         self.piece_size = piece_size
         self._codes = {op.name: code for code, op in enumerate(ops)}
-        self._unused = (-1,) * max(len(op.operands) for op in ops)
-        self._chunks: list = [np.empty((0, _OPERANDS + len(self._unused)), np.int64)]
-        self._size = 0
-        self._tables: dict[int, tuple[np.ndarray, ...]] = {}
-        self._single_use_sizes: dict[int, int] = {}
+        self._operand_padding = (-1,) * max(len(op.operands) for op in ops)
+        # The rows so far, in arrays (from add_many) and lists (from add).
+        self._chunks: list = [np.empty((0, _OPERANDS + len(self._operand_padding)), np.int64)]
+        self._size = 0  # in the unit of piece_size
+        self._tables: dict[int, tuple[np.ndarray, ...]] = {}  # the columns of each table, by its index
+        self._single_use_sizes: dict[int, int] = {}  # the lengths of the tables that only one event uses
         self._next_table = 0
 
     @property
@@ -65,7 +70,7 @@ class RoundLog:
             lag_ns,
             self._codes[op.name],
             *operands,
-            *self._unused[len(operands) :],
+            *self._operand_padding[len(operands) :],
         )
         if isinstance(self._chunks[-1], list):
             self._chunks[-1].append(row)
@@ -89,7 +94,7 @@ class RoundLog:
         Times of shape ``(steps, workers)`` add several events per worker.
         """
         shape = time_ns.shape if isinstance(time_ns, np.ndarray) else workers.shape
-        rows = np.empty((*shape, _OPERANDS + len(self._unused)), np.int64)
+        rows = np.empty((*shape, _OPERANDS + len(self._operand_padding)), np.int64)
         recorded_ns = np.maximum(time_ns, earliest_ns)
         rows[..., _TIME] = recorded_ns
         rows[..., _LAG] = recorded_ns - time_ns
@@ -162,9 +167,11 @@ class RoundLog:
     def _trace(self, rows: np.ndarray) -> Trace:
         """Build a trace from sorted rows, and drop their single-use tables."""
         operands = rows[:, _OPERANDS:].astype(np.int32)
-        indices, numbers = self._group_events(rows)
-        renumbered = {number: position for position, number in enumerate(dict.fromkeys(numbers))}
-        operands[indices, len(self.ops[-1].operands) - 1] = [renumbered[number] for number in numbers]
+        group_events, table_numbers = self._group_events(rows)
+        # A piece numbers its tables from 0, in order of first use.
+        renumbered = {number: position for position, number in enumerate(dict.fromkeys(table_numbers))}
+        table_operand = len(self.ops[-1].operands) - 1
+        operands[group_events, table_operand] = [renumbered[number] for number in table_numbers]
         groups = self._groups([self._tables[number] for number in renumbered])
         for number in renumbered.keys() & self._single_use_sizes.keys():
             del self._tables[number], self._single_use_sizes[number]

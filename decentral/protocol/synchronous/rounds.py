@@ -337,6 +337,7 @@ class Rounds(ClusterProtocol):
         return pattern
 
     def _check_exact_rounds(self, requirements: Requirements) -> None:
+        """Reject the settings that change the local steps of a round, for an algorithm that prescribes them."""
         if self.overlap:
             name = "overlap"
         elif self.round_s is not None:
@@ -451,7 +452,7 @@ class Rounds(ClusterProtocol):
             pairs_per_cycle = sum(len(schedule.pairs(step)) for step in range(schedule.period))
             pairs_per_step = pairs_per_cycle / schedule.period
             on_graph = self.mixing is None or (isinstance(self.mixing, str) and self.mixing in ON_GRAPH)
-            if not on_graph:
+            if not on_graph:  # The schedule has its own edges, which replace those of the topology.
                 graph = schedule.union()
         else:
             return environment

@@ -68,8 +68,11 @@ def _ops(options: RoundOptions, environment: Environment, pattern: str) -> tuple
 class RoundsRun(SynchronousRun):
     """One run of ``Rounds``, vectorized over the workers. ``mixing`` is None for averages.
 
-    Without a barrier, this is valid only if there are no crashes or partitions and messages cannot compete. A round
-    then has a common ``start_ns``, when the previous one has ended, and an earlier ``began_ns`` for each worker.
+    The *members* of a round are the workers that finish its local steps without a crash, and ``barrier_ns`` is when the
+    last worker has finished or crashed. A round has a common ``start_ns``, when the previous one has ended. Without a barrier
+    or with delayed averages, workers *run ahead*: each has its own, earlier ``began_ns``.
+
+    Mixing without a barrier is valid here only if there are no crashes or partitions and messages cannot compete.
     """
 
     def __init__(
@@ -89,11 +92,12 @@ class RoundsRun(SynchronousRun):
         self.requirements = requirements
         self.overlap = options.overlap
         self.pattern = pattern
-        self.sync_op = ops[-1]
+        self.sync_op = ops[-1]  # the op of a round's communication
         self.mixing = mixing
         self.has_barrier = options.barrier
         self.runs_ahead = requirements.delay_steps > 0 or not options.barrier
         self.local_steps = int(options.local_steps or requirements.local_steps)
+        # All-reduces not yet applied.
         self.queue = CollectiveQueue(requirements.delay_steps, self.local_steps)
         self.round_ns = None if options.round_s is None else max(round(options.round_s * 1e9), 1)
         self.participants = options.participants or n
@@ -108,7 +112,8 @@ class RoundsRun(SynchronousRun):
         self.head_start_ns = np.zeros(n, np.int64)  # how long before the next round each worker has begun it
         self.gradients_left = environment.gradient_budget
         self.gradients_started = 0  # numbers the gradients of overlapped rounds
-        self.on_return = environment.on_return
+        self.on_return = environment.on_return  # the state after an outage: "keep", "copy" or "reset"
+        # Whether a worker that misses an average must download it.
         self.shares_state = environment.shares_state
         self.joined_ns = np.zeros(n, np.int64)  # when each worker joins after its latest crash, or NEVER
 
@@ -116,9 +121,9 @@ class RoundsRun(SynchronousRun):
             kind = "gather" if requirements.gathered else options.collective
             self.collective = Collective(environment, kind, environment.costs.message_bytes, seed)
             self.optimizer_ns = round(environment.costs.optimizer_s * 1e9)
-            self.mean_of_all = self.log.add_table(
-                np.arange(n), np.arange(n), np.full(n, 1 / n), reusable=True
-            )
+            everyone = np.arange(n)
+            # The weights of an average of all workers are stored once for all rounds.
+            self.mean_of_all = self.log.add_table(everyone, everyone, np.full(n, 1 / n), reusable=True)
 
     def rounds(self) -> Iterator[int]:
         """Simulate the rounds of local steps and synchronization, see :meth:`SynchronousRun.rounds`."""
@@ -132,7 +137,7 @@ class RoundsRun(SynchronousRun):
             if self.runs_ahead:
                 began_ns = now_ns - self.head_start_ns[workers]
                 self.head_start_ns[:] = 0
-            if len(workers) == 0:
+            if len(workers) == 0:  # Wait until a worker joins, crashes or recovers.
                 now_ns = int(self.joined_ns.min(initial=self.outages.next_change_ns))
                 continue
             if self.overlap:
@@ -150,7 +155,7 @@ class RoundsRun(SynchronousRun):
                     now_ns = self._end_mixing_round(self._mix(members, barrier_ns, finish_ns))
             self.round_index += 1
             if self.gradients_left == 0 and self.horizon_ns < now_ns < LONGEST_NS:
-                raise RoundIncomplete
+                raise RoundIncomplete  # The last communication ends beyond the horizon.
             if self.gradients_left <= 0:
                 yield now_ns
                 return
@@ -182,8 +187,9 @@ class RoundsRun(SynchronousRun):
         The result is the time of the barrier, the workers that have not crashed, and when each of them finished.
         """
         # Gradients that began early are still logged after start_ns, so that they follow the previous round's communication.
-        earliest_ns = start_ns + self.runs_ahead
+        earliest_ns = start_ns + 1 if self.runs_ahead else start_ns
         if self.round_ns is None and self.local_steps <= self.compute_times.block:
+            # All steps fit into the buffer of compute times. Both arrays have the shape (steps, workers).
             durations_ns, ends_ns = self.compute_times.peek(workers, began_ns, self.local_steps)
             barrier_ns = max(int(ends_ns[-1].max()), earliest_ns)
             if barrier_ns < self.outages.next_change_ns:  # the common case: no worker is interrupted
@@ -208,27 +214,31 @@ class RoundsRun(SynchronousRun):
         deadline_ns = NEVER if self.round_ns is None else began_ns + self.round_ns
         stop_ns = np.minimum(crash_ns, deadline_ns)
         clock_ns = np.full(len(workers), began_ns)
-        remaining = np.full(len(workers), self.local_steps if self.round_ns is None else NEVER)
+        steps_left = np.full(len(workers), self.local_steps if self.round_ns is None else NEVER)
         now_ns = start_ns
         while True:
             until_ns = np.minimum(stop_ns, now_ns + self.slice_ns)
-            owner, durations_ns, ends_ns = self.compute_times.compute(workers, clock_ns, remaining, until_ns)
-            done = ends_ns <= stop_ns[owner]
+            # This updates clock_ns and steps_left in place. For each started gradient, position is an index into
+            # workers.
+            position, durations_ns, ends_ns = self.compute_times.compute(
+                workers, clock_ns, steps_left, until_ns
+            )
+            is_completed = ends_ns <= stop_ns[position]
             self.log.add_many(
                 GRADIENT,
-                ends_ns[done],
-                workers[owner[done]],
-                duration_ns=durations_ns[done],
+                ends_ns[is_completed],
+                workers[position[is_completed]],
+                duration_ns=durations_ns[is_completed],
                 phase=COMPUTE,
                 earliest_ns=earliest_ns,
             )
-            self.gradients_left -= int(done.sum())
-            busy = (remaining > 0) & (clock_ns < stop_ns)
+            self.gradients_left -= int(is_completed.sum())
+            busy = (steps_left > 0) & (clock_ns < stop_ns)
             if not busy.any():
                 break
             now_ns = max(int(clock_ns[busy].min()), start_ns)
             yield now_ns
-        finish_ns = np.where(remaining == 0, clock_ns, deadline_ns)
+        finish_ns = np.where(steps_left == 0, clock_ns, deadline_ns)
         barrier_ns, passed = barrier(np.maximum(finish_ns, earliest_ns), crash_ns)
         return barrier_ns, workers[passed], finish_ns[passed]
 
@@ -293,6 +303,7 @@ class RoundsRun(SynchronousRun):
 
         With delayed averages, ``sent_ns`` can precede ``barrier_ns``, and the result can be that of an earlier round.
         """
+        # If only a sample of the workers computes, all workers still receive its average.
         receivers = members if self.participants == self.n else self.outages.up_workers
         if len(members) == self.n:
             table = self.mean_of_all
@@ -303,7 +314,7 @@ class RoundsRun(SynchronousRun):
                 self.outdated = ~mask_of(receivers, self.n)
         collective_ns = 0
         start_ns = self.queue.advance(sent_ns)
-        if start_ns is not None:
+        if start_ns is not None:  # With a long delay, no all-reduce is due in the first rounds.
             collective_ns = self.collective.ns_among(members)
             start_ns = self.connected_ns(receivers, start_ns, waiting_from_ns=barrier_ns)
             self.queue.idle_from_ns = start_ns + collective_ns
