@@ -81,14 +81,17 @@ class Transfers:
         messages = np.stack([sent_ns, rows, numbers])
         ends: list[int] = []
         first = 0
+        # Pause whenever the monitor has to sample the queues.
         while self.saturation.next_sample_ns <= border_ns:
             sample_ns = self.saturation.next_sample_ns
             last = np.searchsorted(sent_ns, sample_ns, side="right")
             ends += self._advance(messages[:, first:last], sample_ns)
             first = last
-            if self.saturation.sample():
+            is_run_over = self.saturation.sample()
+            if is_run_over:
                 break
         ends += self._advance(messages[:, first:], border_ns)
+        # The flat list holds the fields of one transfer after another.
         return TransferEnds(*np.array(ends, np.int64).reshape(-1, len(TransferEnds._fields)).T)
 
     def _advance(self, messages: np.ndarray, until_ns: int) -> list[int]:

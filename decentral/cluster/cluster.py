@@ -118,11 +118,13 @@ class Cluster:
 
     def _convert_parts(self) -> None:
         """Check the types of the arguments, and convert numbers, dicts and lists to frozen objects."""
-        for name, kind in (("hardware", Hardware), ("optical_units", OpticalUnitNode)):
+        for name, part_class in (("hardware", Hardware), ("optical_units", OpticalUnitNode)):
             parts = getattr(self, name)
-            if not isinstance(parts, tuple) or not all(isinstance(part, kind) for part in parts):
+            if not isinstance(parts, tuple) or not all(isinstance(part, part_class) for part in parts):
                 advice = f"To give a table, pass the whole cluster as a dict: cluster={{'{name}': ...}}."
-                raise InvalidInput(f"cluster.{name}", parts, f"a tuple of {kind.__name__} objects", advice)
+                raise InvalidInput(
+                    f"cluster.{name}", parts, f"a tuple of {part_class.__name__} objects", advice
+                )
         if isinstance(self.compute, list | tuple | np.ndarray):
             advice = "For a time per worker, such as 1 s and 4 s, write compute=1.0 and speeds=(1.0, 0.25)."
             raise InvalidInput(
@@ -131,8 +133,13 @@ class Cluster:
         if isinstance(self.compute, Real):
             mean_s = check_number("cluster.compute", self.compute, above=True)
             object.__setattr__(self, "compute", Constant(mean_s))
-        for name, (kinds, base, default) in _PARTS.items():
-            object.__setattr__(self, name, made(f"cluster.{name}", getattr(self, name), kinds, base, default))
+        # Build the compute model, the links and the faults if they are given as dicts.
+        for name, (classes_by_kind, base_class, default_kind) in _PARTS.items():
+            object.__setattr__(
+                self,
+                name,
+                made(f"cluster.{name}", getattr(self, name), classes_by_kind, base_class, default_kind),
+            )
         if not isinstance(self.speeds, tuple | list | np.ndarray) or not len(self.speeds):
             advice = (
                 "To convert a dict of speeds by node label to such a list, use topology.in_order(speeds)."
@@ -141,6 +148,7 @@ class Cluster:
         object.__setattr__(self, "speeds", tuple(self.speeds))
 
     def _check_ranges(self) -> None:
+        """Reject a mean compute time, speeds or server settings that are out of range."""
         for speed in self.speeds:
             check_number("cluster.speeds", speed, 0, math.inf, above=True)
         if not self.compute.needs_problem and not NANOSECOND_S <= self.compute.mean_s <= LONGEST_NS / 1e9:

@@ -393,7 +393,7 @@ class Markov(ComputeModel):
         uniforms = iter(uniform_runs(seed, _COMPUTE, workers, workers, begin, end - begin).tolist())
         steps_taken[workers] = end
 
-        states = []
+        is_slow_by_gradient = []
         for worker, first_step, first_wanted, end_step in np.stack([workers, begin, first, end], 1).tolist():
             is_slow = bool(is_slow_now[worker])
             for step, uniform in zip(range(first_step, end_step), uniforms, strict=False):
@@ -404,9 +404,9 @@ class Markov(ComputeModel):
                 else:
                     is_slow = uniform < self.to_slow
                 if step >= first_wanted:
-                    states.append(is_slow)
+                    is_slow_by_gradient.append(is_slow)
             is_slow_now[worker] = is_slow
-        return np.where(np.array(states, bool), float(self.slow_s), float(self.fast_s))
+        return np.where(np.array(is_slow_by_gradient, bool), float(self.slow_s), float(self.fast_s))
 
 
 @dataclass(frozen=True)

@@ -25,19 +25,22 @@ def _crashes(seed: int, worker: int, up_s: float, down_s: float, horizon_ns: int
 
     ``up_s`` and ``down_s`` are the mean lengths of its periods up and down.
     """
-    pairs = int(1.2 * horizon_ns / 1e9 / (up_s + down_s)) + 8
+    # Draw a few more than expected, and start again with twice as many if they do not reach the horizon.
+    n_outages = int(1.2 * horizon_ns / 1e9 / (up_s + down_s)) + 8
     while True:
         # Draws 2 k and 2 k + 1 give the time up and the time down of outage k.
-        draws = uniforms(seed, Purpose.OUTAGE, (worker, worker), 0, 2 * pairs)
-        waits_s = -np.log1p(-draws).reshape(-1, 2) * (up_s, down_s)
+        draws = uniforms(seed, Purpose.OUTAGE, (worker, worker), 0, 2 * n_outages)
+        exponentials = -np.log1p(-draws)
+        waits_s = exponentials.reshape(-1, 2) * (up_s, down_s)
         waits_ns = np.clip(np.rint(waits_s * 1e9), 1, LONGEST_NS).astype(np.int64).ravel()
         # The sum is exact until it first reaches the limit, and may overflow later.
         times_ns = np.cumsum(waits_ns)
         times_ns[np.maximum.accumulate(times_ns >= LONGEST_NS)] = LONGEST_NS
         outages = times_ns.reshape(-1, 2)
-        if outages[-1, 0] >= min(horizon_ns, LONGEST_NS):
-            return outages[outages[:, 0] < min(horizon_ns, LONGEST_NS)]
-        pairs *= 2
+        starts_ns = outages[:, 0]
+        if starts_ns[-1] >= min(horizon_ns, LONGEST_NS):
+            return outages[starts_ns < min(horizon_ns, LONGEST_NS)]
+        n_outages *= 2
 
 
 def _ns(seconds: float) -> int:

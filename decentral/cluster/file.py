@@ -1,6 +1,9 @@
 """Read and validate cluster files. docs/clusters.md describes the format.
 
 The helpers append errors to a list ``problems`` and go on, so that one message reports them all.
+
+``attempt`` does this for a function that raises, and then returns None. A *site* is a named location of
+workers. ``user_keys`` are the dotted keys that the user wrote, as opposed to those of a built-in cluster.
 """
 
 from __future__ import annotations
@@ -169,10 +172,12 @@ def _spec(
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         resolved = attempt(lambda: sites_and_links(tables, user_keys), problems, in_cluster)
+    # After an error, placeholder links let the remaining checks run.
     site_names, link_table = resolved or (tuple(tables["sites"]), {"kind": "uniform"})
     default_site = _site("", tables, problems)
     sites = tuple(_site(name, tables, problems) for name in site_names)
     has_hardware = any(site.hardware for site in (default_site, *sites))
+    # Whether the time of a gradient follows from the hardware and a model, instead of being stated.
     derives_times = has_hardware and ("model" in tables or not _gives_mean_time(tables))
 
     links = attempt(lambda: _links(link_table, default_site, sites, problems), problems)
@@ -275,6 +280,7 @@ def _known_keys(name: str, table: Table, build: Callable, problems: list[str], *
 def _links(
     table: Table | LinkModel, default_site: Site, sites: Sequence[Site], problems: list[str]
 ) -> LinkModel:
+    """Build the link model, completed by the sites' workers or by the devices' bandwidth within a node."""
     if isinstance(table, LinkModel):
         return table
     if table["kind"] == "nodes" and "latency_s" in table:
@@ -288,14 +294,15 @@ def _links(
     if any(site.workers for site in sites):
         counts = [site.workers or 1 for site in sites]
         check_integer("cluster.workers", sum(counts), 1, MOST_WORKERS)
-        return links.placed(np.repeat(np.arange(len(sites)), counts).tolist())
+        site_of_worker = np.repeat(np.arange(len(sites)), counts)
+        return links.placed(site_of_worker.tolist())
     hardware = default_site.hardware
     if (
         hardware
         and isinstance(links, NodeLinks)
         and min(links.port_bytes_per_s, links.intra_bytes_per_s) == math.inf
     ):
-        # The devices bring their own interconnect.
+        # No bandwidth within a node is given, so each worker gets that of its devices' interconnect ports.
         port_bytes_per_s = hardware.port_bytes_per_s * (default_site.devices_per_worker or 1)
         return dataclasses.replace(links, port_bytes_per_s=port_bytes_per_s)
     return links
@@ -383,30 +390,30 @@ def in_cluster(key: str) -> str:
 # -- keys and types ------------------------------------------------------------------------------------------------------
 
 
-def _check(key: str, table: object, name: str, problems: list[str]) -> Table:
-    """Return the valid entries of the table ``key``, whose type is called ``name``."""
+def _check(key: str, table: object, problems: list[str], *, schema: str) -> Table:
+    """Return the valid entries of the table ``key``, whose type is called ``schema``."""
     if table == {}:
         return {}
     from decentral.cluster.keys import valid_entries  # A plain run does not wait for pydantic's import.
 
-    return valid_entries(key, table, name, problems)
+    return valid_entries(key, table, schema, problems)
 
 
 def _check_tables(merged: Table, problems: list[str]) -> Table:
     """Return the entries whose keys and types are valid, with empty tables for missing ones."""
-    # The parts may be objects, or hold infinite values, and are checked by their own classes.
-    keys = ("compute", "links", "faults", "optical_units", "model", *_SPEEDS, *_SERVER)
-    parts = {key: merged.pop(key) for key in keys if key in merged}
-    tables = _check("cluster", merged, "cluster", problems) | parts
+    # These entries may be objects, or hold infinite values, and are checked later by their own classes.
+    unchecked_keys = ("compute", "links", "faults", "optical_units", "model", *_SPEEDS, *_SERVER)
+    unchecked = {key: merged.pop(key) for key in unchecked_keys if key in merged}
+    tables = _check("cluster", merged, problems, schema="cluster") | unchecked
     for key in ("hardware", "prices", "parallelism", "failures", "data"):
-        tables[key] = _check(f"cluster.{key}", tables.get(key, {}), key, problems)
+        tables[key] = _check(f"cluster.{key}", tables.get(key, {}), problems, schema=key)
     tables["sites"] = {
-        name: _check(f"cluster.sites.{name}", site, "site", problems)
+        name: _check(f"cluster.sites.{name}", site, problems, schema="site")
         for name, site in tables.get("sites", {}).items()
     }
     for name, site in tables["sites"].items():
         site["prices"] = _check(
-            f"cluster.sites.{name}.prices", site.get("prices", {}), "site prices", problems
+            f"cluster.sites.{name}.prices", site.get("prices", {}), problems, schema="site prices"
         )
     tables["graph"] = _check_graph(tables.get("graph", {}), problems)
     tables["sources"] = dict(_sources(tables.get("sources", {}), "", problems))
@@ -422,11 +429,12 @@ def _check_file_tables(tables: Table, problems: list[str]) -> None:
             continue
         name = f"cluster.{parent}.{key}"
         earlier_problems = len(problems)
+        # If the user wrote only a path, the units have defaults. A table must state them.
         if section[key].pop("is_bare_path", False):
             section[key] = _UNITS_OF_BARE_PATH[key] | section[key]
         required = ("file", *_UNITS_OF_BARE_PATH[key])
         problems += [f"{name}.{setting}: missing." for setting in required if setting not in section[key]]
-        section[key] = _check(name, section[key], key, problems)
+        section[key] = _check(name, section[key], problems, schema=key)
         if len(problems) > earlier_problems:
             tables[parent] = {}
             if parent == "links":
@@ -444,7 +452,7 @@ def _check_graph(graph: Table, problems: list[str]) -> Table:
         key: value for key, value in graph.items() if key == "kind" or (is_family and key not in _GRAPH)
     }
     common = {key: value for key, value in graph.items() if key not in family_settings}
-    return _check("cluster.graph", common, "graph", problems) | family_settings
+    return _check("cluster.graph", common, problems, schema="graph") | family_settings
 
 
 def _sources(table: Mapping[str, Any], prefix: str, problems: list[str]) -> Iterator[tuple[str, str]]:

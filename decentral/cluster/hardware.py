@@ -137,7 +137,8 @@ def _base_device(key: str, name: str, peak: float | None) -> Device:
             raise InvalidInput(f"{key}.device", name, error.allowed, advice) from None
         return _generic_device(name, peak)
     # With its own peak, "L4" is another device than the "L40S" whose name starts like it.
-    if peak is not None and base.name[len(name) : len(name) + 1].isalnum():
+    next_character = base.name[len(name) : len(name) + 1]
+    if peak is not None and next_character.isalnum():
         return _generic_device(name, peak)
     return base
 
@@ -158,14 +159,19 @@ def _generic_device(name: str, peak: float) -> Device:
 
 
 def _with_overrides(key: str, base: Device, table: Mapping[str, Any], peaks: dict[str, float]) -> Device:
-    """Replace the specifications of a device by those of a hardware table."""
-    numbers = ("memory_bytes", "memory_bytes_per_s", "scaleup_bytes_per_s", "power_w", "compute_units")
-    changes = {number: table[number] for number in numbers if number in table}
+    """Replace the specifications of a device by those of a hardware table.
+
+    ``peaks`` holds the table's theoretical FLOP/s by dtype. A *ceiling* is the FLOP/s that the fastest matrix
+    product reaches. ``key`` names the table in errors.
+    """
+    scalar_keys = ("memory_bytes", "memory_bytes_per_s", "scaleup_bytes_per_s", "power_w", "compute_units")
+    changes = {name: table[name] for name in scalar_keys if name in table}
     if not (changes or peaks or "ceilings" in table):
         return base
-    listed_peak = _peak_16_bit(base.peaks)
-    if "peak_flops_per_s" in table and listed_peak:
-        scaled = {dtype: rate * table["peak_flops_per_s"] / listed_peak for dtype, rate in base.peaks.items()}
+    base_peak = _peak_16_bit(base.peaks)
+    if "peak_flops_per_s" in table and base_peak:
+        # A new 16-bit peak scales the peaks of the other dtypes in proportion.
+        scaled = {dtype: rate * table["peak_flops_per_s"] / base_peak for dtype, rate in base.peaks.items()}
         peaks = scaled | peaks
     peaks = base.peaks | peaks
     # The largest matrix product reaches the same share of a changed peak.
@@ -177,7 +183,7 @@ def _with_overrides(key: str, base: Device, table: Mapping[str, Any], peaks: dic
                 rate,
                 f"a rate of at most the device's peak, which is {peaks[dtype]:.4g} FLOP/s",
             )
-    if "scaleup_bytes_per_s" in changes:  # The measured rate belongs to the listed links.
+    if "scaleup_bytes_per_s" in changes:  # The catalog's measured rate holds only for its own interconnect.
         changes["ring_bytes_per_s"] = None
     suffix = CHANGED
     if "memory_bytes" in changes:  # The cost model then takes the capacity literally.

@@ -26,17 +26,20 @@ def length(heap):
 def put(heap, positions, owner, key, order):
     """Add an owner's entry, or replace the one that it has."""
     if positions[owner] == 0:
-        heap[0].owner += 1
+        heap[0].owner += 1  # This field holds the length.
         positions[owner] = length(heap)
     position = np.uint64(positions[owner])
     last = np.uint64(length(heap))
+    # Sift up: move larger parents down. The parent of position p is p >> 1.
     while position > _ONE and not _precedes(heap[position >> _ONE], key, order):
         heap[position] = heap[position >> _ONE]
         positions[np.uint64(heap[position].owner)] = position
         position >>= _ONE
+    # Sift down: move smaller children up. The children of p are p << 1 and the next position.
     while position << _ONE <= last:
         child = position << _ONE
         if child < last:
+            # Choose the right child if it is the smaller one.
             child += np.uint64(_precedes(heap[child + _ONE], heap[child].key, heap[child].order))
         if not _precedes(heap[child], key, order):
             break

@@ -38,6 +38,7 @@ def with_bases(tables: Table, loading: Sequence[str] = ()) -> MergedSettings:
     name = tables.pop("file", None)
     for section, key in _sections(tables, PATH_KEYS):
         if isinstance(section.get(key), str | os.PathLike):
+            # Give the path of a data file the form of a table. The flag lets its units take their defaults.
             section[key] = {"file": os.fspath(section[key]), "is_bare_path": True}
     user_keys = list(_dotted_keys(tables))
     if name is None:
@@ -66,6 +67,7 @@ def _read_base(name: str, loading: Sequence[str]) -> MergedSettings:
 
 
 def _read_user_file(path: str, loading: Sequence[str]) -> MergedSettings:
+    """Read a cluster file with all that it inherits. ``loading`` lists the files that inherit from it."""
     if os.path.realpath(path) in loading:
         message = f"{path} includes itself through the key 'file', directly or through other files. Remove this cycle."
         raise Conflict("cluster.file", message, path)
@@ -97,6 +99,7 @@ def _move_paths(tables: Table, folder: str) -> None:
         if isinstance(path, str) and path.endswith(suffixes):
             table[key] = os.path.join(folder, path)
 
+    # A data file is given as a table with the key "file", or as a plain path.
     for section, key in _sections(tables, (*PATH_KEYS, ("compute", "path"))):
         if isinstance(section.get(key), dict):
             move(section[key], "file")
@@ -128,14 +131,24 @@ def merge_tables(base: Table, changes: Table) -> Table:
     """Merge nested tables key by key, so that ``changes`` overrides ``base``.
 
     Another ``kind`` discards the old table, another ``device`` discards the old specifications, and a key such
-    as ``global_batch`` replaces its alternatives.
+    as ``global_batch`` replaces its alternatives. The table ``model`` is replaced as a whole.
     """
-    has_other_kind = base.get("kind", changes.get("kind")) != changes.get("kind", base.get("kind"))
+    has_other_kind = "kind" in base and "kind" in changes and base["kind"] != changes["kind"]
+    # A data file that is given as a plain path does not inherit the units of the old file.
     if has_other_kind or "is_bare_path" in changes:
         return changes
-    if changes.get("device", base.get("device")) != base.get("device"):
-        kept = ("devices_per_worker", "node_size", "node_bytes_per_s", "efficiency", "workers", "prices")
-        base = subtable(base, *kept, "count", "devices_per_unit", "serves", "latency_s")
+    if "device" in changes and changes["device"] != base.get("device"):
+        # Keep only the settings that do not describe the device itself.
+        worker_keys = (
+            "devices_per_worker",
+            "node_size",
+            "node_bytes_per_s",
+            "efficiency",
+            "workers",
+            "prices",
+        )
+        optical_unit_keys = ("count", "devices_per_unit", "serves", "latency_s")
+        base = subtable(base, *worker_keys, *optical_unit_keys)
     merged = dict(base)
     for alternatives in ({"batch", "global_batch"}, {"count", "devices_per_unit", "serves"}):
         if changes.keys() & alternatives:

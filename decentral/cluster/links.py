@@ -131,14 +131,16 @@ class LinkModel:
         check_flag("cluster.links.handshake", self.handshake)
         for name in ("host_s_per_message", "host_s_per_byte"):
             check_number(f"cluster.links.{name}", getattr(self, name), 0)
+        # Check all latencies and bandwidths, including those that a subclass adds.
         for setting in fields(self):
             if setting.name.endswith(("latency_s", "bytes_per_s")):
                 value = getattr(self, setting.name)
                 name = f"cluster.links.{setting.name}"
-                if isinstance(value, tuple) and "tuple" in str(setting.type):
+                allows_tuple = "tuple" in str(setting.type)
+                if isinstance(value, tuple) and allows_tuple:
                     link_numbers(name, value)
                 else:
-                    link_numbers(name, value, ())
+                    link_numbers(name, value, ())  # The shape () requires a single number.
 
     def jitter_factor(self, uniforms):
         """Return the random factor (jitter), of mean 1, by which the transmission time of a message is multiplied.

@@ -24,6 +24,9 @@ class LockstepMonitor:
 
     A little noise ends the exact ties long before it spreads the clients out. Such a run is compared with a queueing
     model of clients that have drifted apart.
+
+    A message is *tied* if it ends at the same instant as another. Its *delay* is the time that it takes beyond
+    its transmission time on an idle network.
     """
 
     def __init__(self, transport: Transport, cluster: Cluster, n_workers: int) -> None:
@@ -46,26 +49,28 @@ class LockstepMonitor:
 
     def warning(self, end_ns: int) -> str | None:
         """Return a warning if lockstep has slowed the finished run, or None."""
+        # A cycle of a client has two messages, a download and an upload.
         fewest_messages = 2 * _LOCKSTEP_CYCLES * self._n_workers
         if self._messages < fewest_messages or end_ns == 0:
             return None
         table = self._transport.table
         sent, queued = self._transport.message_counts(end_ns)
+        # These arrays have one entry per link or NIC.
         busy_s = table.sum_by_resource((sent - queued) * table.message_bytes) / table.capacity_bytes_per_s
-        loads = busy_s / (end_ns / 1e9)
-        if self._is_slower_than_spread_clients(loads, end_ns) and self._has_little_noise():
+        utilizations = busy_s / (end_ns / 1e9)
+        if self._is_slower_than_spread_clients(utilizations, end_ns) and self._has_little_noise():
             delay_ns = self._delay_ns
         elif self._tied_messages >= fewest_messages:
             delay_ns = self._tied_delay_ns
         else:
             return None
         # Clients that drift apart can gain neither more than they lose now, nor more than the bottleneck has left.
-        gain = min(1 - loads.max(), delay_ns / (self._n_workers * end_ns))
-        if gain <= _LOCKSTEP_TOLERANCE:
+        avoidable_share = min(1 - utilizations.max(), delay_ns / (self._n_workers * end_ns))
+        if avoidable_share <= _LOCKSTEP_TOLERANCE:
             return None
         return (
             "Identical clients stay in lockstep: they all download at once and all upload at once, and the server's NIC is idle "
-            f"in between. Real clients drift apart, and may need up to {gain:.0%} less time. "
+            f"in between. Real clients drift apart, and may need up to {avoidable_share:.0%} less time. "
             "Set cluster.links.jitter = 'log_normal', or use compute times that vary widely (cluster.compute)."
         )
 

@@ -13,6 +13,14 @@ smallest of its link's capacity and the levels of its NICs. This module maintain
   changes. This takes finitely many steps (Charny et al.; not checked against the paper), each linear in the number of coupled
   flows at one NIC.
 
+A flow's *limit* is its rate on an idle network. A member is *limited* if it runs at its limit, and a *follower*
+if it runs at the level. A NIC's members are sorted by limit, so the limited ones come first. The counter of
+virtual time is ``nic.served``. The lists and heaps of all NICs share flat arrays, from ``nic.start`` on.
+
+The heap ``network.ends`` holds the end times of the flows, except that each NIC has one entry for its earliest
+follower. The *owner* of an entry is a flow's link, or the number of flows plus a NIC's number. The smallest
+entry of a heap has the index 1.
+
 References:
     Bertsekas, Gallager: Data Networks (1992), section 6.5. Charny, Clark, Jain: Congestion control with explicit rate
     indication (ICC 1995). Velho et al.: On the validity of flow-level TCP network models for grid and cloud simulations
@@ -46,7 +54,7 @@ _STATUS = record_type(
 _FLOW = record_type(
     link=int,
     limit=float,  # the rate when no other link is in use
-    rank=int,  # the position among all links, sorted by limit
+    rank_by_limit=int,  # the position among all links, sorted by limit
     nics=(int, 2),  # where it can compete, or NONE
     message=int,  # the head of the link's queue, or NONE
     last_message=int,
@@ -63,7 +71,7 @@ _NIC = record_type(
     capacity=float,
     level=float,
     n_flows=int,
-    lone=int,  # the flow that has had the NIC to itself since it started, or NONE
+    lone_flow=int,  # the flow that has had the NIC to itself since it started, or NONE
     n_coupled=int,
     n_limited=int,  # the first members, which run at their limits
     n_followers=int,  # the other members, which run at the level
@@ -115,20 +123,23 @@ def idle_network(limits: np.ndarray, nics_of_links: np.ndarray, capacities: np.n
     flows = np.zeros(len(limits), _FLOW)
     flows["link"] = np.arange(len(flows))
     flows["limit"] = limits
-    flows["rank"][np.argsort(limits)] = np.arange(len(flows))
+    flows["rank_by_limit"][np.argsort(limits)] = np.arange(len(flows))
     flows["message"] = flows["member_of"] = NONE
     has_nic = nics_of_links >= 0
-    degrees = np.bincount(nics_of_links[has_nic], minlength=len(capacities))
-    is_nic = degrees > 0
-    flows["nics"] = np.append(np.cumsum(is_nic) - 1, NONE)[nics_of_links]
+    links_per_nic = np.bincount(nics_of_links[has_nic], minlength=len(capacities))
+    is_used = links_per_nic > 0
+    # Number the NICs in use consecutively. The index -1 of a missing NIC selects the appended NONE.
+    nic_numbers = np.append(np.cumsum(is_used) - 1, NONE)
+    flows["nics"] = nic_numbers[nics_of_links]
 
-    lengths = degrees[is_nic] + 1
-    nics = np.zeros(len(lengths), _NIC)
+    # In the flat arrays, a NIC needs one element per link, and one for the length of its heap.
+    segment_lengths = links_per_nic[is_used] + 1
+    nics = np.zeros(len(segment_lengths), _NIC)
     nics["number"] = np.arange(len(nics))
-    nics["start"] = np.cumsum(lengths) - lengths
-    nics["capacity"] = capacities[is_nic]
+    nics["start"] = np.cumsum(segment_lengths) - segment_lengths
+    nics["capacity"] = capacities[is_used]
     nics["level"] = inf
-    nics["lone"] = NONE
+    nics["lone_flow"] = NONE
 
     status = np.zeros(1, _STATUS)
     status["first_outdated"] = NONE
@@ -137,12 +148,12 @@ def idle_network(limits: np.ndarray, nics_of_links: np.ndarray, capacities: np.n
         flows,
         nics,
         messages=np.zeros(0, _MESSAGE),
-        members=np.zeros(lengths.sum(), np.int64),
-        coupled=np.zeros(lengths.sum(), np.int64),
-        follower_ends=np.zeros(lengths.sum(), heaps.FLOAT_ENTRY),
+        members=np.zeros(segment_lengths.sum(), np.int64),
+        coupled=np.zeros(segment_lengths.sum(), np.int64),
+        follower_ends=np.zeros(segment_lengths.sum(), heaps.FLOAT_ENTRY),
         ends=np.zeros(len(flows) + len(nics) + 1, heaps.INT_ENTRY),
         positions=np.zeros(len(flows) + len(nics), np.int64),
-        limits=np.zeros(lengths.max(initial=0)),
+        limits=np.zeros(segment_lengths.max(initial=0)),
     )
 
 
@@ -163,9 +174,10 @@ def send(network, link, size_bytes, message, now_ns):
             continue
         nic = network.nics[number]
         nic.n_flows += 1
-        if nic.lone != NONE:
-            other = network.flows[nic.lone]
-            nic.lone = NONE
+        if nic.lone_flow != NONE:
+            # The flow that had this NIC to itself now has a competitor, so it is registered anew.
+            other = network.flows[nic.lone_flow]
+            nic.lone_flow = NONE
             remaining = remaining_bytes(network.nics, other, now_ns)
             _detach(network, other)
             _attach(network, other, remaining)
@@ -183,7 +195,10 @@ def next_finish_ns(network):
 
 @subroutine
 def finish(network, now_ns):
-    """End the due transmissions, and return the first message of the chain ``next_finished``."""
+    """End the due transmissions, and return the first finished message, or ``NONE``.
+
+    The others follow it in a linked list, through their field ``next_finished``.
+    """
     network.status[0].now_ns = now_ns
     first = last = NONE
     while heaps.length(network.ends) and network.ends[1].key <= now_ns:
@@ -192,10 +207,12 @@ def finish(network, now_ns):
             message = _complete(network, network.flows[owner])
         else:
             nic = network.nics[owner - len(network.flows)]
-            _touch(network.status[0], network.nics, nic)
+            _mark_outdated(network.status[0], network.nics, nic)
             followers = network.follower_ends[nic.start :]
             # The first follower is due by construction. Taking it unconditionally guards against rounding errors.
             message = _complete(network, network.flows[followers[1].owner])
+            # Keep the NIC's entry only if its next follower ends within half a nanosecond, which rounds to
+            # now.
             if nic.n_followers == 0 or followers[1].key > nic.served + nic.level * 0.5:
                 heaps.discard(network.ends, network.positions, owner)
         network.messages[message].next_finished = NONE
@@ -229,7 +246,7 @@ def _complete(network, flow):
         for number in flow.nics:
             if number != NONE:
                 network.nics[number].n_flows -= 1
-                network.nics[number].lone = NONE
+                network.nics[number].lone_flow = NONE
     elif flow.follows_level:
         _follow_level(network, flow, network.messages[flow.message].size_bytes)
     else:
@@ -273,9 +290,10 @@ def _attach(network, flow, remaining):
             continue
         nic = network.nics[number]
         if nic.n_flows == 1:
-            nic.lone = flow.link
+            nic.lone_flow = flow.link
         else:
-            _touch(network.status[0], network.nics, nic)
+            _mark_outdated(network.status[0], network.nics, nic)
+            # The first NIC with competitors makes the flow a member, and a second one makes it coupled.
             flow.is_coupled = flow.member_of != NONE
             flow.member_of = NONE if flow.is_coupled else number
     if flow.is_coupled:
@@ -283,15 +301,17 @@ def _attach(network, flow, remaining):
             nic = network.nics[number]
             network.coupled[nic.start + nic.n_coupled] = flow.link
             nic.n_coupled += 1
+        # _update_rates sets the rate once both levels are known.
         flow.rate = 0.0
         flow.remaining = remaining
         return
     if flow.member_of != NONE:
         nic = network.nics[flow.member_of]
         members = network.members[nic.start :]
-        place = _place_among_members(network.flows, members, nic, flow)
-        _insert(members[place:], nic.n_limited + nic.n_followers - place, flow.link)
-        if place > nic.n_limited or (place == nic.n_limited and flow.limit >= nic.level):
+        index = _index_among_members(network.flows, members, nic, flow)
+        _insert_first(members[index:], nic.n_limited + nic.n_followers - index, flow.link)
+        # The flow joins the group into which it was sorted. Between the two groups, the level decides.
+        if index > nic.n_limited or (index == nic.n_limited and flow.limit >= nic.level):
             nic.n_followers += 1
             _follow_level(network, flow, remaining)
             return
@@ -308,18 +328,18 @@ def _detach(network, flow):
     if flow.is_coupled:
         for number in flow.nics:
             nic = network.nics[number]
-            _touch(network.status[0], network.nics, nic)
-            place = 0
-            while network.coupled[nic.start + place] != flow.link:
-                place += 1
-            _remove_first(network.coupled[nic.start + place :], nic.n_coupled - place)
+            _mark_outdated(network.status[0], network.nics, nic)
+            index = 0
+            while network.coupled[nic.start + index] != flow.link:
+                index += 1
+            _remove_first(network.coupled[nic.start + index :], nic.n_coupled - index)
             nic.n_coupled -= 1
     elif flow.member_of != NONE:
         nic = network.nics[flow.member_of]
-        _touch(network.status[0], network.nics, nic)
+        _mark_outdated(network.status[0], network.nics, nic)
         members = network.members[nic.start :]
-        place = _place_among_members(network.flows, members, nic, flow)
-        _remove_first(members[place:], nic.n_limited + nic.n_followers - place)
+        index = _index_among_members(network.flows, members, nic, flow)
+        _remove_first(members[index:], nic.n_limited + nic.n_followers - index)
         if flow.follows_level:
             heaps.discard(network.follower_ends[nic.start :], network.positions, flow.link)
             nic.n_followers -= 1
@@ -334,7 +354,7 @@ def _detach(network, flow):
 
 
 @subroutine
-def _touch(status, nics, nic):
+def _mark_outdated(status, nics, nic):
     """Account for the bytes served at a NIC's old level, and queue it for a new level."""
     if nic.is_outdated:
         return
@@ -355,6 +375,7 @@ def _update_rates(network):
     """Balance NICs until no level changes, and then give their coupled flows the new rates."""
     status = network.status[0]
     nics = network.nics
+    # Empty the queue of outdated NICs, and collect each of them once in the linked list next_balanced.
     first_balanced = last_balanced = status.first_outdated
     while status.first_outdated != NONE:
         nic = nics[status.first_outdated]
@@ -366,6 +387,7 @@ def _update_rates(network):
             nics[last_balanced].next_balanced = nic.number
             nic.next_balanced = NONE
             last_balanced = nic.number
+    # The levels are now final.
     while first_balanced != NONE:
         nic = nics[first_balanced]
         first_balanced = nic.next_balanced
@@ -381,25 +403,29 @@ def _update_rates(network):
 def _balance(network, nic):
     """Recompute a NIC's level, queue the NICs that this affects, and schedule its next end."""
     status = network.status[0]
+    # _divide_members needs the sorted rates that the coupled flows could reach without this NIC.
     for k in range(nic.n_coupled):
         flow = network.flows[network.coupled[nic.start + k]]
         network.limits[k] = min(flow.limit, network.nics[_other_nic(flow, nic)].level)
     _sort(network.limits, nic.n_coupled)
     level = _divide_members(network, nic)
 
+    # Coupled NICs ignore tiny changes, which they could otherwise pass back and forth endlessly.
     if nic.n_coupled == 0 or not nic.level * (1 - TOLERANCE) <= level <= nic.level * (1 + TOLERANCE):
-        lower = min(level, nic.level)
+        lower_level = min(level, nic.level)
         nic.level = level
         for k in range(nic.n_coupled):
             flow = network.flows[network.coupled[nic.start + k]]
             other = network.nics[_other_nic(flow, nic)]
-            if lower < other.level and lower < flow.limit:
-                _touch(status, network.nics, other)
+            # The other NIC is affected only if this one was or becomes the bottleneck of the flow.
+            if lower_level < other.level and lower_level < flow.limit:
+                _mark_outdated(status, network.nics, other)
 
     owner = len(network.flows) + nic.number
     if nic.n_followers:
         status.serial += 1
-        end_ns = _end_ns(status.now_ns, network.follower_ends[nic.start + 1].key - nic.served, nic.level)
+        earliest_follower = network.follower_ends[nic.start + 1]
+        end_ns = _end_ns(status.now_ns, earliest_follower.key - nic.served, nic.level)
         heaps.put(network.ends, network.positions, owner, end_ns, _AFTER_FLOWS + status.serial)
     else:
         heaps.discard(network.ends, network.positions, owner)
@@ -407,8 +433,12 @@ def _balance(network, nic):
 
 @subroutine
 def _divide_members(network, nic):
-    """Divide a NIC's members into limited ones and followers, and return the fair level."""
+    """Divide a NIC's members into limited ones and followers, and return the fair level.
+
+    ``network.limits`` must hold the sorted rates that its coupled flows could reach without this NIC.
+    """
     level = _fair_level(nic, network.limits)
+    # Limited members whose limit exceeds the level become followers, the fastest first.
     while nic.n_limited:
         flow = network.flows[network.members[nic.start + nic.n_limited - 1]]
         if flow.limit <= level:
@@ -419,6 +449,7 @@ def _divide_members(network, nic):
         heaps.discard(network.ends, network.positions, flow.link)
         _follow_level(network, flow, remaining_bytes(network.nics, flow, network.status[0].now_ns))
         level = _fair_level(nic, network.limits)
+    # Followers whose limit is below the level become limited, the slowest first.
     while nic.n_followers:
         flow = network.flows[network.members[nic.start + nic.n_limited]]
         if flow.limit >= level:
@@ -428,6 +459,7 @@ def _divide_members(network, nic):
         nic.limited_rate += flow.limit
         heaps.discard(network.follower_ends[nic.start :], network.positions, flow.link)
         flow.follows_level = False
+        # A follower's `remaining` is the value of nic.served at which it ends.
         _run_at(network, flow, flow.limit, flow.remaining - nic.served)
         # If the NIC is exactly full, rounding errors can give a level below the rate that was just granted.
         level = max(_fair_level(nic, network.limits), flow.limit)
@@ -458,12 +490,12 @@ def _other_nic(flow, nic):
 
 
 @subroutine
-def _place_among_members(flows, members, nic, flow):
+def _index_among_members(flows, members, nic, flow):
     low = 0
     high = nic.n_limited + nic.n_followers
     while low < high:
         middle = (low + high) // 2
-        if flows[members[middle]].rank < flow.rank:
+        if flows[members[middle]].rank_by_limit < flow.rank_by_limit:
             low = middle + 1
         else:
             high = middle
@@ -471,7 +503,7 @@ def _place_among_members(flows, members, nic, flow):
 
 
 @subroutine
-def _insert(values, length, first):
+def _insert_first(values, length, first):
     # Unsigned indices need no check for wraparound, so the loop becomes one block move.
     for k in range(length):
         values[np.uint64(length - k)] = values[np.uint64(length - k - 1)]
@@ -492,8 +524,8 @@ def _sort(values, length):
         gap = gap // 4 | 1
         for k in range(gap, length):
             value = values[k]
-            place = k
-            while place >= gap and values[place - gap] > value:
-                values[place] = values[place - gap]
-                place -= gap
-            values[place] = value
+            index = k
+            while index >= gap and values[index - gap] > value:
+                values[index] = values[index - gap]
+                index -= gap
+            values[index] = value

@@ -1,4 +1,9 @@
-"""Read measured latencies and bandwidths between sites from CSV files."""
+"""Read measured latencies and bandwidths between sites from CSV files.
+
+A file is a matrix, or a list with one row per pair of sites. Both are read as *entries* (sender, receiver,
+cell). In a list, ``source``, ``target`` and ``column`` name the columns of senders, receivers and values, and
+``keywords`` are words that suggest the column of values. ``key`` names the setting in messages.
+"""
 
 from __future__ import annotations
 
@@ -243,7 +248,8 @@ def _read_matrix(
 ) -> tuple[tuple[str, ...], np.ndarray, str]:
     """Return a file's sites, its matrix of values, and the header of the values if there is one.
 
-    The values keep the file's unit, and are NaN for pairs that were measured in neither direction.
+    The values keep the file's unit, and are NaN for pairs that were measured in neither direction. With
+    ``zero_is_missing``, sites that have only zeros are dropped with a warning, unless ``sites`` is given.
     """
     rows = read_rows(file, key)
     uneven = [row for row in rows[1:] if len(row) != len(rows[-1])]
@@ -359,9 +365,12 @@ def _has_both_labels(rows: list[list[str]], row_labels: list[str], column_labels
     """Return whether the first column and the first row of a file hold the names of sites."""
     if not row_labels or len(set(row_labels)) < len(row_labels):
         return False
-    if _is_numeric(rows[0]):  # Without its diagonal, a symmetric matrix looks like one labeled by numbers.
-        numbers = [str(number) for number in range(len(row_labels) + 1)]
-        if rows[0][0] or row_labels not in (numbers[:-1], numbers[1:]):
+    if _is_numeric(rows[0]):
+        # Numbers could also be measurements. They are labels only if they count up below an empty corner cell.
+        corner = rows[0][0]
+        from_zero = [str(index) for index in range(len(row_labels))]
+        from_one = [str(index + 1) for index in range(len(row_labels))]
+        if corner or row_labels not in (from_zero, from_one):
             return False
     if set(column_labels) <= set(row_labels) or set(row_labels) <= set(column_labels):
         return True
@@ -424,26 +433,31 @@ def _pair_columns(
     header, *body = rows
 
     def having(words: set[str], among: Sequence[int]) -> list[int]:
+        """Return the columns whose header contains one of the words."""
         return [k for k in among if header_words(header[k]) & words]
 
     def choose(setting: str, name: str | None, guesses: list[int]) -> int:
+        """Return the column that the user named, or else the first guess."""
         if name is None:
             return guesses[0]
         return header.index(check_choice(f"{key}.{setting}", name, header))
 
     columns = range(len(header))
-    numeric = [k for k in columns if any(row[k] for row in body) and number_in(body[0][k]) is not None]
-    texts = [k for k in columns if k not in numeric]
-    fallback = texts if len(texts) >= 2 else [0, 1]
-    sender = choose("source", source, having(_SOURCES, columns) or fallback)
-    receiver = choose("target", target, having(_TARGETS, columns) or fallback[1:])
-    candidates = [k for k in numeric if k not in (sender, receiver)]
+    numeric_columns = [
+        k for k in columns if any(row[k] for row in body) and number_in(body[0][k]) is not None
+    ]
+    text_columns = [k for k in columns if k not in numeric_columns]
+    site_columns = text_columns if len(text_columns) >= 2 else [0, 1]
+    sender = choose("source", source, having(_SOURCES, columns) or site_columns)
+    receiver = choose("target", target, having(_TARGETS, columns) or site_columns[1:])
+    value_columns = [k for k in numeric_columns if k not in (sender, receiver)]
+    # Narrow the choice by each set of words that matches any header.
     for wanted in (keywords, {"avg", "average", "mean", "median", "p50"}):
-        candidates = having(wanted, candidates) or candidates
-    if column is None and len(candidates) != 1:
+        value_columns = having(wanted, value_columns) or value_columns
+    if column is None and len(value_columns) != 1:
         message = (
             "It is not clear which column of the CSV file holds the measurements. Set column to one of: "
             f"{', '.join(sorted(header))}."
         )
         raise Conflict(f"{key}.column", message)
-    return sender, receiver, choose("column", column, candidates)
+    return sender, receiver, choose("column", column, value_columns)

@@ -103,7 +103,9 @@ def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[Optica
         if isinstance(entry, OpticalUnitNode):
             units.append(entry)
         elif isinstance(entry, Mapping):
-            build = function_of("cluster.optical_units", {"optical_units": _several}, "optical_units", entry)
+            build = function_of(
+                "cluster.optical_units", {"optical_units": _units_of_table}, "optical_units", entry
+            )
             units += build(np.cumsum(devices), len(units), **entry)
         else:
             allowed = "an OpticalUnitNode, or a table with the key device and optional keys such as count"
@@ -124,7 +126,7 @@ def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[Optica
     return tuple(units)
 
 
-def _several(
+def _units_of_table(
     device_ends: np.ndarray,
     first_number: int,
     /,
@@ -136,7 +138,10 @@ def _several(
     latency_s: float = 0.0,
     bandwidth_bytes_per_s: float | None = None,
 ) -> list[OpticalUnitNode]:
-    """Create the OPUs of one table, given the workers' cumulative numbers of devices."""
+    """Create the OPUs of one table, given the workers' cumulative numbers of devices.
+
+    :func:`optical_units_from` describes the keys. Unnamed OPUs are numbered from ``first_number`` on.
+    """
     if [serves, count, devices_per_unit].count(None) < 2:
         message = (
             "An entry sets more than one of the keys serves, count and devices_per_unit, which are alternative ways to assign "
@@ -146,36 +151,43 @@ def _several(
     if serves is not None:
         if isinstance(serves, str) or not isinstance(serves, Sequence):
             raise InvalidInput("cluster.optical_units.serves", serves, "a list of worker indices")
-        blocks = [serves]
+        workers_by_unit = [serves]
     else:
-        blocks = _served_workers(device_ends, count, devices_per_unit)
+        workers_by_unit = _served_workers(device_ends, count, devices_per_unit)
     if name is None:
-        names = [f"unit {first_number + k}" for k in range(len(blocks))]
-    elif len(blocks) > 1:
-        names = [f"{name} {k}" for k in range(len(blocks))]
+        names = [f"unit {first_number + k}" for k in range(len(workers_by_unit))]
+    elif len(workers_by_unit) > 1:
+        names = [f"{name} {k}" for k in range(len(workers_by_unit))]
     else:
         names = [name]
     return [
-        OpticalUnitNode(name, device, tuple(block), latency_s, bandwidth_bytes_per_s)
-        for name, block in zip(names, blocks, strict=True)
+        OpticalUnitNode(name, device, tuple(workers), latency_s, bandwidth_bytes_per_s)
+        for name, workers in zip(names, workers_by_unit, strict=True)
     ]
 
 
 def _served_workers(device_ends: np.ndarray, count: int | None, devices_per_unit: int | None) -> list[range]:
-    """Divide the devices among the OPUs, and return the workers that own each OPU's devices."""
+    """Divide the devices among the OPUs, and return the workers that own each OPU's devices.
+
+    ``device_ends`` holds the workers' cumulative numbers of devices, and ``count`` is the number of OPUs.
+    """
     n_devices = int(device_ends[-1])
     if devices_per_unit is not None:
         devices_per_unit = check_integer("cluster.optical_units.devices_per_unit", devices_per_unit, 1)
         count = math.ceil(n_devices / devices_per_unit)
     count = check_integer("cluster.optical_units.count", 1 if count is None else count, 1, MOST_UNITS)
+    # OPU k gets the devices from borders[k] up to borders[k + 1], and at least one.
     units = np.arange(count + 1)
     if devices_per_unit:
-        starts = units * devices_per_unit
+        borders = units * devices_per_unit
     elif count <= n_devices:
         size, remainder = divmod(n_devices, count)
-        starts = units * size + np.minimum(units, remainder)
+        borders = units * size + np.minimum(units, remainder)
     else:  # Consecutive OPUs start at the same device.
-        starts = units * n_devices // count
-    first_workers = np.searchsorted(device_ends, starts[:-1], side="right")
-    last_workers = np.searchsorted(device_ends, np.clip(starts[1:], starts[:-1] + 1, n_devices))
+        borders = units * n_devices // count
+    starts = borders[:-1]
+    stops = np.clip(borders[1:], starts + 1, n_devices)
+    # Find the owners of the devices `starts` and `stops - 1`.
+    first_workers = np.searchsorted(device_ends, starts, side="right")
+    last_workers = np.searchsorted(device_ends, stops)
     return [range(first, last + 1) for first, last in zip(first_workers, last_workers, strict=True)]

@@ -219,17 +219,18 @@ def _listed_outages(header: list[str], rows: list[list[str]]) -> dict[str, Inter
 def _fault_intervals(events: Iterable[Event]) -> dict[str, Intervals]:
     """Return each machine's outages. It is down while at least one of its faults lasts."""
     outages: dict[str, Intervals] = {}
-    active: Counter[str] = Counter()
+    open_faults: Counter[str] = Counter()
     for time, kind, name in events:
         intervals = outages.setdefault(name, [])
         if kind == "fault_start":
-            if not active[name]:
+            if not open_faults[name]:
                 intervals.append((time, math.inf))
-            active[name] += 1
-        elif active[name]:
-            active[name] -= 1
-            if not active[name]:
-                intervals[-1] = (intervals[-1][0], time)
+            open_faults[name] += 1
+        elif open_faults[name]:
+            open_faults[name] -= 1
+            if not open_faults[name]:
+                down_since, _ = intervals[-1]
+                intervals[-1] = (down_since, time)
         elif not intervals:  # This fault began before the recording did.
             intervals.append((0.0, time))
     return outages
@@ -241,7 +242,8 @@ def _spot_outages(events: Iterable[Event]) -> list[Intervals]:
     vacant: deque[int] = deque()
     machine_of: dict[str, int] = {}
     for time, kind, name in events:
-        if (kind == "add") == (name in machine_of):
+        is_running = name in machine_of
+        if (kind == "add") == is_running:
             raise InvalidInput(
                 _KEY,
                 f"{time:g},{kind},{name}",
@@ -252,11 +254,12 @@ def _spot_outages(events: Iterable[Event]) -> list[Intervals]:
             vacant.append(machine_of.pop(name))
             outages[vacant[-1]].append((time, math.inf))
             continue
-        if not vacant:
+        if not vacant:  # Add a machine, which has been vacant since the start.
             vacant.append(len(outages))
             outages.append([(0.0, math.inf)])
         machine = machine_of[name] = vacant.popleft()
-        outages[machine][-1] = (outages[machine][-1][0], time)
+        vacant_since, _ = outages[machine][-1]
+        outages[machine][-1] = (vacant_since, time)
     return outages
 
 
@@ -267,7 +270,11 @@ def _assign(
     sites: Sequence[str],
     file: str | os.PathLike,
 ) -> list[Intervals]:
-    """Return each worker's outages, matching machines by index, by site, or else evenly by name."""
+    """Return each worker's outages, matching machines by index, by site, or else evenly by name.
+
+    ``outages`` is keyed by the machine's name, and ``sites`` holds each worker's site. ``machines`` is the
+    number of observed machines, including those that never failed, if the user gave it.
+    """
     if machines is None and all(name.isdecimal() for name in outages):
         numbered = {name.lstrip("0") or "0": intervals for name, intervals in outages.items()}
         by_worker = [numbered.pop(str(worker), []) for worker in range(workers)]
@@ -285,15 +292,20 @@ def _assign(
         return [outages.get(site, []) for site in sites]
     # The order of the file would favor the machines that fail first.
     names = sorted(outages)
-    total = len(names)
+    n_machines = len(names)
     if machines is not None:
-        total = check_integer(f"{_KEY}.machines", machines, max(len(names), 1))
-    if total < workers:
-        _warn(f"{file} has {total} machines, so {workers - total} of the {workers} workers never fail.")
-        total = workers
+        n_machines = check_integer(f"{_KEY}.machines", machines, max(len(names), 1))
+    if n_machines < workers:
+        _warn(
+            f"{file} has {n_machines} machines, so {workers - n_machines} of the {workers} workers never fail."
+        )
+        n_machines = workers
     # The workers get the same share of machines that never failed as the whole trace has.
-    failing = round(workers * len(names) / total)
+    n_failing_workers = round(workers * len(names) / n_machines)
     by_worker = [[] for _ in range(workers)]
-    for k in range(failing):
-        by_worker[k * workers // failing] = outages[names[k * len(names) // failing]]
+    for k in range(n_failing_workers):
+        # Evenly spaced workers replay evenly spaced machines.
+        worker = k * workers // n_failing_workers
+        machine = names[k * len(names) // n_failing_workers]
+        by_worker[worker] = outages[machine]
     return by_worker

@@ -59,6 +59,7 @@ class Prices:
         if routes is None:
             order = np.argsort(self.sites, kind="stable")
             routes = order, np.roll(order, -1), np.ones(n)
+        # All servers share the index n.
         source = np.minimum(routes[0], n)
         target = np.minimum(routes[1], n)
         at_server = max(self.traffic_gb)

@@ -203,37 +203,40 @@ class _Clocks(NamedTuple):
 
 
 @njit
-def _ticks(clocks, border_ns, ticks_ns, indices):
+def _ticks(clocks, border_ns, ticks_ns, clock_of_tick):
     """Write the times and the clocks of the ticks up to ``border_ns``, and return their number.
 
-    If the arrays fill up, the next call continues where this one stopped.
+    If the arrays fill up, the next call continues where this one stopped. For each Poisson clock,
+    ``clocks.drawn`` counts the waiting times drawn so far, and ``clocks.pending_s`` is their sum, the time of
+    its next tick. ``clocks.first`` and ``clocks.second`` identify its entity.
     """
     written = 0
     for clock in range(clocks.drawn.size):
         rate = clocks.rates_per_s[clock]
         if rate <= 0.0:
             continue
-        now_s = clocks.pending_s[clock]
+        next_tick_s = clocks.pending_s[clock]
         drawn = clocks.drawn[clock]
         block = (0.0, 0.0, 0.0, 0.0)
         has_block = False
-        while drawn == 0 or (now_s <= clocks.horizon_s and np.rint(now_s * 1e9) <= border_ns):
-            if drawn:
+        while drawn == 0 or (next_tick_s <= clocks.horizon_s and np.rint(next_tick_s * 1e9) <= border_ns):
+            if drawn:  # Before the first draw, no tick is pending.
                 if written == ticks_ns.size:
-                    clocks.pending_s[clock] = now_s
+                    clocks.pending_s[clock] = next_tick_s
                     clocks.drawn[clock] = drawn
                     return written
-                ticks_ns[written] = np.int64(np.rint(now_s * 1e9))
-                indices[written] = clock
+                ticks_ns[written] = np.int64(np.rint(next_tick_s * 1e9))
+                clock_of_tick[written] = clock
                 written += 1
             if drawn % 4 == 0 or not has_block:
                 block = four_uniforms(
                     clocks.seed, clocks.purpose, clocks.first[clock], clocks.second[clock], drawn // 4
                 )
                 has_block = True
-            now_s += -np.log1p(-block[drawn % 4]) / rate
+            # Add an exponential waiting time.
+            next_tick_s += -np.log1p(-block[drawn % 4]) / rate
             drawn += 1
-        clocks.pending_s[clock] = now_s
+        clocks.pending_s[clock] = next_tick_s
         clocks.drawn[clock] = drawn
     return written
 

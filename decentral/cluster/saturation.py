@@ -46,26 +46,29 @@ class SaturationMonitor:
         self._transport = transport
         self._n_workers = n_workers
         self._pushes = pushes
-        resources = len(transport.table.capacity_bytes_per_s)
+        n_resources = len(transport.table.capacity_bytes_per_s)
         # Uneven intervals keep a periodic backlog from looking like a trend.
-        fractions = [(k - k * _GOLDEN_RATIO % 1 / 2) / _SAMPLES for k in range(1, _SAMPLES) if resources]
-        self._times_ns = [*(int(horizon_ns * fraction) for fraction in fractions), horizon_ns]
+        # Sample k is thus early by up to half an interval. Without resources, only the last one is taken.
+        early_samples = range(1, _SAMPLES) if n_resources else ()
+        fractions = [(k - (k * _GOLDEN_RATIO % 1) / 2) / _SAMPLES for k in early_samples]
+        self._sample_times_ns = [*(int(horizon_ns * fraction) for fraction in fractions), horizon_ns]
         self._n_samples = 0
-        self.next_sample_ns = self._times_ns[0]
-        self._backlog = np.zeros(resources)
+        self.next_sample_ns = self._sample_times_ns[0]
+        self._backlog = np.zeros(n_resources)
 
         # The state of the first test.
-        self._early_maximum = np.zeros(resources)
-        self._late_minimum = np.full(resources, np.inf)
-        self._always_grew = np.ones(resources, bool)
+        self._first_half_max_backlog = np.zeros(n_resources)
+        self._last_quarter_min_backlog = np.full(n_resources, np.inf)
+        self._always_grew = np.ones(n_resources, bool)
+        # The messages of each link: sent by half time, sent so far, and unfinished.
         self._sent_at_half = self._sent = self._queued = np.zeros(0)
 
         # The state of the second test.
-        self._maximum = np.zeros(resources)
-        self._new_highs = np.zeros(resources, int)
-        # The offered bytes per second and the backlog at the last sample at which the rule for pushed messages held.
-        self._peak_offered = np.zeros(resources)
-        self._peak_backlog = np.zeros(resources)
+        self._max_backlog = np.zeros(n_resources)
+        self._new_highs = np.zeros(n_resources, int)
+        # The offered bytes per second and the backlog at the last sample at which this test held.
+        self._peak_offered = np.zeros(n_resources)
+        self._peak_backlog = np.zeros(n_resources)
 
     def sample(self) -> bool:
         """Record the backlogs at ``next_sample_ns``, advance it, and return whether the run is over."""
@@ -78,32 +81,33 @@ class SaturationMonitor:
             if self._pushes:
                 self._note_peaks()
             if self._n_samples <= _SAMPLES // 2:
-                self._early_maximum = np.maximum(self._early_maximum, backlog)
+                self._first_half_max_backlog = np.maximum(self._first_half_max_backlog, backlog)
                 self._sent_at_half = self._sent
             elif self._n_samples > 3 * _SAMPLES // 4:
-                self._late_minimum = np.minimum(self._late_minimum, backlog)
-        if self._n_samples == len(self._times_ns):
+                self._last_quarter_min_backlog = np.minimum(self._last_quarter_min_backlog, backlog)
+        if self._n_samples == len(self._sample_times_ns):
             return True
-        self.next_sample_ns = self._times_ns[self._n_samples]
+        self.next_sample_ns = self._sample_times_ns[self._n_samples]
         return False
 
     def _note_peaks(self) -> None:
         """Apply the second test, and remember the load and backlog of the resources that it marks."""
         table = self._transport.table
-        is_new_high = self._backlog > self._maximum
-        self._maximum = np.maximum(self._maximum, self._backlog)
+        is_new_high = self._backlog > self._max_backlog
+        self._max_backlog = np.maximum(self._max_backlog, self._backlog)
         self._new_highs = self._new_highs + is_new_high
         grows = is_new_high & (self._new_highs >= _NEW_HIGHS)
         if not grows.any():
             return
         elapsed_s = max(self.next_sample_ns, 1) / 1e9
         offered = table.sum_by_resource(self._sent * table.message_bytes) / elapsed_s
-        sends_ahead = np.bincount(table.source, self._queued)[table.source] > 1
+        queued_by_sender = np.bincount(table.source, weights=self._queued)
+        sender_has_several = queued_by_sender[table.source] > 1
         saturated = (
             grows
             & (offered > table.capacity_bytes_per_s)
             & self._exceeds_threshold()
-            & (table.sum_by_resource(self._queued * sends_ahead) > 0)
+            & (table.sum_by_resource(self._queued * sender_has_several) > 0)
         )
         self._peak_offered[saturated] = offered[saturated]
         self._peak_backlog[saturated] = self._backlog[saturated]
@@ -113,19 +117,20 @@ class SaturationMonitor:
         if not (self._backlog.any() or self._peak_backlog.any()):
             return None
         table = self._transport.table
-        second_half_s = max(self._times_ns[-1] - self._times_ns[_SAMPLES // 2 - 1], 1) / 1e9
+        second_half_s = max(self._sample_times_ns[-1] - self._sample_times_ns[_SAMPLES // 2 - 1], 1) / 1e9
         offered = (
             table.sum_by_resource((self._sent - self._sent_at_half) * table.message_bytes) / second_half_s
         )
         load = offered / table.capacity_bytes_per_s
         saturated = (
             (load > 1)
-            & (self._late_minimum > self._early_maximum)
+            & (self._last_quarter_min_backlog > self._first_half_max_backlog)
             & (self._always_grew | self._exceeds_threshold())
             & (table.sum_by_resource(self._queued > 1) > 0)
         )
         if saturated.any():
             return self._warning_text(saturated, offered, self._backlog)
+        # The first test found nothing, so report what the second one has marked.
         if self._peak_backlog.any():
             return self._warning_text(self._peak_backlog > 0, self._peak_offered, self._peak_backlog)
         return None
@@ -151,6 +156,8 @@ class SaturationMonitor:
     def _describe(self, resource: int) -> tuple[str, str]:
         """Return the name of a resource, and the setting that raises its capacity."""
         table = self._transport.table
+        # Masks of the links for which the resource is the link itself, the sender's NIC or the receiver's
+        # NIC.
         as_link, outgoing, incoming = (table.resources == resource).T
         if as_link.any():
             source, target = (self._name(int(ends[as_link][0])) for ends in (table.source, table.target))

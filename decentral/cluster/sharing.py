@@ -33,24 +33,29 @@ def _contended_nics(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> 
     """
     nics = resources[:, 1:]
     n_resources = len(capacity_bytes_per_s)
-    rows, columns = np.nonzero(nics != NO_RESOURCE)
-    nic = nics[rows, columns]
-    far_nic = nics[rows, 1 - columns]
-    peak_demand = np.bincount(
-        nic, uncontended_bytes_per_s(resources, capacity_bytes_per_s)[rows], n_resources
-    )
+
+    # These arrays have one entry for each end of a link that has a NIC. Side 0 sends, and side 1 receives.
+    link, side = np.nonzero(nics != NO_RESOURCE)
+    nic = nics[link, side]
+    far_nic = nics[link, 1 - side]
+    demand = uncontended_bytes_per_s(resources, capacity_bytes_per_s)[link]
+
+    # These have one entry per resource. A NIC's partner is the far NIC of any one of its links.
+    peak_demand = np.bincount(nic, weights=demand, minlength=n_resources)
     n_links = np.bincount(nic, minlength=n_resources)
     partner = np.full(n_resources, NO_RESOURCE)
     partner[nic] = far_nic
-    is_dominated = (
+    n_links_elsewhere = np.bincount(nic, weights=far_nic != partner[nic], minlength=n_resources)
+    is_limited_by_partner = (
         (partner != NO_RESOURCE)
-        & (np.bincount(nic, far_nic != partner[nic], n_resources) == 0)
+        & (n_links_elsewhere == 0)
         & (capacity_bytes_per_s[partner] <= capacity_bytes_per_s)
         # Two NICs with the same links must not both be dropped in favor of each other.
         & (n_links[partner] > n_links)
     )
-    matters = (peak_demand > capacity_bytes_per_s * (1 + TOLERANCE)) & ~is_dominated
-    return np.where(np.append(matters, False)[nics], nics, NO_RESOURCE)
+    is_contended = (peak_demand > capacity_bytes_per_s * (1 + TOLERANCE)) & ~is_limited_by_partner
+    # NO_RESOURCE is -1, so it selects the appended False.
+    return np.where(np.append(is_contended, False)[nics], nics, NO_RESOURCE)
 
 
 def network_of(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> Network:
@@ -80,7 +85,11 @@ def _finish(arrays, now_ns):
 
 @kernel
 def _advance(arrays, links, sizes_bytes, messages, sent_ns, until_ns, ends):
-    """Fill ``ends`` as :meth:`FairSharing.advance` does, with message indices as items, and return its used length."""
+    """Send messages at the times ``sent_ns``, advance to ``until_ns``, and return how many have ended.
+
+    ``arrays`` holds the fields of a ``Network``. Each ended message fills a row (message, time, substep) of
+    ``ends``, where the substep counts the earlier passes of the loop at the same instant.
+    """
     n_sent = n_ended = substep = 0
     previous_ns = -1
     while True:
@@ -90,6 +99,7 @@ def _advance(arrays, links, sizes_bytes, messages, sent_ns, until_ns, ends):
             return n_ended
         substep = substep + 1 if now_ns == previous_ns else 0
         previous_ns = now_ns
+        # The messages that end now form a linked list.
         message = _finish(arrays, now_ns) if finish_ns == now_ns else NONE
         while message != NONE:
             ends[n_ended, 0] = message

@@ -37,7 +37,12 @@ def _kind_of(links: Table) -> Literal["nodes", "sites", "uniform"]:
 
 
 def sites_and_links(tables: Table, user_keys: Sequence[str]) -> tuple[tuple[str, ...], Table | LinkModel]:
-    """Return the names of the sites, and the table ``[links]`` with its files and distances resolved."""
+    """Return the names of the sites, and the table ``[links]`` with its files and distances resolved.
+
+    Links of the kind "sites" may name files of measurements or give distances, and those of the kind "table"
+    give a latency matrix. Implausible values of the former cause a warning if they are among ``user_keys``,
+    the dotted keys that the user wrote.
+    """
     links = tables.get("links", {})
     graph = tables["graph"]
     if isinstance(links, LinkModel):
@@ -60,6 +65,7 @@ def sites_and_links(tables: Table, user_keys: Sequence[str]) -> tuple[tuple[str,
     elif links["kind"] == "table":
         count = len(np.atleast_1d(link_numbers("links.latency_s", links.get("latency_s"))))
         sites = sites or [str(k) for k in range(count)]
+        # Check that the matrix has one row and one column per site.
         link_numbers("links.latency_s", links["latency_s"], (len(sites), len(sites)))
     sites = tuple(tables["sites"] if sites is None else sites)
     _check_sites(tables, links, sites)
@@ -107,6 +113,7 @@ def _between_sites(
         )
         raise Conflict("links", message, sorted(links))
     if sites is None:
+        # A matrix gives the number of sites. They are numbered unless all of them are described.
         matrices = [links[key] for key in _READERS if isinstance(links.get(key), list)]
         count = len(matrices[0]) if matrices else len(described)
         sites = described if count == len(described) else [str(k) for k in range(count)]
@@ -116,6 +123,7 @@ def _between_sites(
     if "km" in links:
         latency = _fiber_latencies_s(links.pop("km"), graph, sites)
     else:
+        # The allowed shapes are a single number for all pairs, or a matrix.
         latency = link_numbers("links.latency_s", links["latency_s"], (), (n, n))
         if latency.ndim == 0:
             latency = latency * (1 - np.eye(n))

@@ -246,13 +246,15 @@ class ClusterSpec:
         """Return the size of a worker, which is 1 unless the workers divide a cluster of nodes."""
         if not (self.has_nodes and (self.devices or self.graph_spec.n)):
             return 1
-        counts = self.worker_counts()
-        must_divide = self.devices or self.job.model
-        if must_divide and workers not in counts:
-            listed = ", ".join(map(str, sorted(counts)))
+        even_counts = self.worker_counts()
+        # With a number of devices or a model, the workers must divide all ranks among them. Otherwise, they
+        # do so only if the description itself asks for this number of workers.
+        has_fixed_size = self.devices or self.job.model
+        if has_fixed_size and workers not in even_counts:
+            listed = ", ".join(map(str, sorted(even_counts)))
             allowed = f"a number of workers among which the devices divide evenly: {listed}"
             raise InvalidInput("cluster.workers", workers, allowed, "Change it, or set cluster.devices.")
-        if must_divide or (workers == self.workers and workers in counts):
+        if has_fixed_size or (workers == self.workers and workers in even_counts):
             return self._ranks() // workers
         return 1
 
@@ -314,7 +316,9 @@ class ClusterSpec:
                 key, "No device is given. Set this key to the name of a device in the hardware catalog."
             )
         links = self.base.links
-        port_rate = hardware.port_bytes_per_s
+        # The bandwidth of one device to the others in its node. The links' value, which is per rank, replaces
+        # it unless the user has set the device's own (scaleup_bytes_per_s).
+        intra_node_rate = hardware.port_bytes_per_s
         if self.has_nodes and isinstance(links, NodeLinks):
             hardware = dataclasses.replace(
                 hardware,
@@ -324,11 +328,12 @@ class ClusterSpec:
                 bus_bytes_per_s=links.bus_bytes_per_s,
             )
             if "hardware.scaleup_bytes_per_s" not in self.given:
-                port_rate = min(links.port_bytes_per_s, links.intra_bytes_per_s) / self._rank_devices
-        ring_rate = port_rate * self.bandwidth_factor if port_rate < math.inf else None
+                intra_node_rate = min(links.port_bytes_per_s, links.intra_bytes_per_s) / self._rank_devices
+        # The cost model reads the bandwidth within a node from the device, as ring_bytes_per_s.
+        scaled_rate = intra_node_rate * self.bandwidth_factor if intra_node_rate < math.inf else None
         return dataclasses.replace(
             hardware,
-            device=dataclasses.replace(hardware.device, ring_bytes_per_s=ring_rate),
+            device=dataclasses.replace(hardware.device, ring_bytes_per_s=scaled_rate),
             devices=devices,
             node_bytes_per_s=hardware.node_bytes_per_s * self.bandwidth_factor,
             latency_s=hardware.latency_s * self.latency_factor,
@@ -388,18 +393,32 @@ class ClusterSpec:
         ]
 
     def _unused_rules(self, workers: int, graph_used: bool) -> list[_UnusedKeys]:
-        """List the reasons why keys may have no effect. The first one that applies is reported."""
+        """List the reasons why keys may have no effect. The first one that applies is reported.
+
+        Each rule has a condition, the glob patterns of the keys that are then unused, and the reason.
+        """
         hardware = set(self.hardware_of(workers)) if self.has_hardware else set()
-        occupied = set(self._sites_of(workers))
+        occupied_sites = set(self._sites_of(workers))
         shares_nodes = self._ranks_per_worker(workers) < self._node_size
-        gives_speeds = self.flops_per_gradient or len({worker.flops_per_s for worker in hardware}) > 1
-        details = _hardware_keys("memory_*", "node_*", "scaleup_*", "power_w", "ceilings*", "compute_units")
+        uses_device_speeds = self.flops_per_gradient or len({worker.flops_per_s for worker in hardware}) > 1
+        device_detail_keys = _hardware_keys(
+            "memory_*", "node_*", "scaleup_*", "power_w", "ceilings*", "compute_units"
+        )
         graph_keys = [f"graph.{key}" for key in ("kind", "coordinates", *self.graph_spec.arguments)]
         if "links.km" not in self.given:
             graph_keys.append("graph.edges")
-        cost_keys = ["*batch", "parallelism.*", "optimizer_bytes", "data.*", "failures.*", "tokens", *details]
+        # These keys matter only if the time of a gradient is derived from a model and the hardware.
+        cost_keys = [
+            "*batch",
+            "parallelism.*",
+            "optimizer_bytes",
+            "data.*",
+            "failures.*",
+            "tokens",
+            *device_detail_keys,
+        ]
         cost_keys += ["prices.pue", "prices.kg_co2_per_kwh", "prices.load_power_w", "prices.opu_hour"]
-        if not gives_speeds:
+        if not uses_device_speeds:
             cost_keys += _hardware_keys("device", "peak*", "efficiency")
         return [
             _UnusedKeys(self.workers != workers, ["workers"], f"the topology has {workers} workers"),
@@ -410,7 +429,7 @@ class ClusterSpec:
             ),
             _UnusedKeys(
                 True,
-                [f"sites.{site.name}.*" for site in self.sites if site not in occupied],
+                [f"sites.{site.name}.*" for site in self.sites if site not in occupied_sites],
                 f"none of the {workers} workers is at this site",
             ),
             _UnusedKeys(

@@ -108,6 +108,7 @@ class LinkTable:
 
         sender_nic = links.nic_of(source, origin)
         receiver_nic = links.nic_of(target, destination)
+        # The columns are those of `resources`: the link, the sender's NIC and the receiver's NIC.
         rates = np.stack([link_rates, links.nic_rates(origin)[0], links.nic_rates(destination)[1]], axis=1)
         # Messages between the users of one NIC pass through their ports instead.
         is_local = sender_nic == receiver_nic
@@ -115,11 +116,11 @@ class LinkTable:
         rates[source == target, 1:] = np.inf
         sender_nic = np.where(is_local, _FIRST_PORT + source, sender_nic)
         receiver_nic = np.where(is_local, _FIRST_PORT + target, receiver_nic)
-        for rank, bytes_per_s in (dedicated_nics or {}).items():
+        for owner, bytes_per_s in (dedicated_nics or {}).items():
             # Negative numbers cannot collide with the NICs of the link model.
-            sender_nic = np.where(source == rank, ~rank, sender_nic)
-            receiver_nic = np.where(target == rank, ~rank, receiver_nic)
-            rates[source == rank, 1] = rates[target == rank, 2] = bytes_per_s
+            sender_nic = np.where(source == owner, ~owner, sender_nic)
+            receiver_nic = np.where(target == owner, ~owner, receiver_nic)
+            rates[source == owner, 1] = rates[target == owner, 2] = bytes_per_s
 
         is_limited = np.isfinite(rates) & (sizes > 0)[:, None]
         resources, capacities = _number_resources(sender_nic, receiver_nic, rates, is_limited, links.duplex)
@@ -187,7 +188,7 @@ class Link:
         "_cluster",
         "_free_ns",
         "_in_burst",
-        "_messages",
+        "_n_draws",
         "_seed",
         "can_contend",
         "empty_latency_ns",
@@ -215,13 +216,15 @@ class Link:
         self.transmission_ns = float(table.transmission_ns[row])
         self.is_limited = self.transmission_ns > 0
         self.can_contend = can_contend
-        self.transmissions = self._free_ns = 0
+        self.transmissions = 0
+        self._free_ns = 0  # The time at which the last queued transmission ends.
         self._cluster = cluster
         self._seed = int(seed)
-        self._messages = 0
-        self._in_burst = False
+        self._n_draws = 0  # The position in the random streams of losses and jitter.
+        self._in_burst = False  # Whether the link is in a burst of losses.
         is_random = cluster.faults.mean_loss > 0 or cluster.links.jitter != "none"
         self.steady_transmission_ns = round(min(self.transmission_ns, LONGEST_NS))
+        # A draw is a pair (transmission time, is lost).
         self.fixed_draw = None if is_random else (self.steady_transmission_ns, False)
 
     def draw(self) -> tuple[int, bool]:
@@ -229,11 +232,13 @@ class Link:
         if self.fixed_draw is not None:
             return self.fixed_draw
         links = self._cluster.links
-        index = self._messages
+        index = self._n_draws
         transmission_ns = self.transmission_ns
-        self._messages += 1
+        self._n_draws += 1
         uniforms = four_uniforms(self._seed, _LOSS, self.source, self.target, index)
-        lost, self._in_burst = self._cluster.faults.step_losses(uniforms, index == 0, self._in_burst)
+        lost, self._in_burst = self._cluster.faults.step_losses(
+            uniforms, is_first=index == 0, in_burst=self._in_burst
+        )
         if links.jitter != "none":
             uniforms = four_uniforms(self._seed, _JITTER, self.source, self.target, index)
             transmission_ns *= float(links.jitter_factor(uniforms))
@@ -320,15 +325,16 @@ def finish_times_ns(
     links = np.asarray(links, np.int64)
     start_ns = np.broadcast_to(np.asarray(start_ns, np.int64), links.shape)
     sizes = np.broadcast_to(table.message_bytes[links] if size_bytes is None else size_bytes, links.shape)
-    rows, flows, repeats = np.unique(links, return_inverse=True, return_counts=True)
-    resources = table.resources[rows]
+    used_links, link_of_message, messages_per_link = np.unique(links, return_inverse=True, return_counts=True)
+    resources = table.resources[used_links]
     capacities = table.capacity_bytes_per_s
-    alone_ns = 1e9 / uncontended_bytes_per_s(resources, capacities)[flows] * sizes
+    alone_ns = 1e9 / uncontended_bytes_per_s(resources, capacities)[link_of_message] * sizes
     finish_ns = start_ns + np.rint(np.minimum(alone_ns, LONGEST_NS - start_ns)).astype(np.int64)
 
+    # Only messages that compete for a NIC or share a link need a simulation, in the order of their starts.
     sharing = FairSharing(resources, capacities)
-    interacting = np.flatnonzero((sharing.can_contend | (repeats > 1))[flows])
+    interacting = np.flatnonzero((sharing.can_contend | (messages_per_link > 1))[link_of_message])
     order = interacting[np.argsort(start_ns[interacting], kind="stable")]
-    finished, ends_ns, _ = sharing.advance(flows[order], sizes[order], order, start_ns[order]).T
+    finished, ends_ns, _ = sharing.advance(link_of_message[order], sizes[order], order, start_ns[order]).T
     finish_ns[finished] = ends_ns
     return np.minimum(finish_ns, LONGEST_NS)

@@ -1,4 +1,8 @@
-"""The methods of a spec on its cluster, each with a number of workers for which it fits into memory."""
+"""The methods of a spec on its cluster, each with a number of workers for which it fits into memory.
+
+To *price* a method is to estimate its step time and traffic. The devices are fixed, so fewer workers are
+larger workers, with more memory each.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,7 @@ def spec_tables(source: Source, algorithms: Sequence[str] = ()) -> dict[str, Any
         path = (packaged("experiments") | packaged("cost_specs")).get(source, source)
         tables = read_tables(path) if os.path.isfile(path) else {}
         if not tables.keys() & {"cluster", "algorithm", "problem"}:
+            # The source is not a spec, so it names a cluster.
             tables = {"name": "cluster", "cluster": {"file": source}}
         tables.setdefault("name", Path(source).stem)
     if algorithms:
@@ -78,6 +83,7 @@ class Methods:
                 "Tokens/s and MFU need real devices instead of a compute time. Name a cluster of 'decentral list "
                 "networks', or set cluster.hardware.device and cluster.model.",
             )
+        # The cluster sets a batch but no model, so the model is taken from the spec's problem.
         if job.model is None and (job.batch or job.global_batch):
             with precision(spec.dtype == "float64"):
                 model = workload_of(spec.problem_of(spec.seed, 1 if spec.topology is None else None))
@@ -136,16 +142,19 @@ class Methods:
         preferred = min(counts[0], MOST_WORKERS)
         fewer = sorted((count for count in counts if 1 < count <= preferred), reverse=True)
         more = sorted(count for count in counts if count > preferred)
-        # With one worker, any other method would not communicate, and faults and speeds would not count.
+        allows_one_worker = self._is_same_with_one_worker(name, preferred)
+        single = [1] if 1 in counts and allows_one_worker else []
+        return [*fewer, *single, *more] or counts
+
+    def _is_same_with_one_worker(self, name: str, workers: int) -> bool:
+        """Return whether one worker with all devices can stand in for ``workers`` workers of an algorithm.
+
+        A worker's devices run a plain all-reduce, without faults, unequal speeds or special message settings.
+        """
         base = self.cluster.base
         is_uniform = base.faults == Faults() and self.cluster.outage_trace is None and not base.unequal
-        is_plain_all_reduce = self.spec.protocol_of(name, preferred, None) == AllReduce()
-        alone = (
-            [1]
-            if 1 in counts and is_uniform and is_plain_all_reduce and not self.keys_between_workers
-            else []
-        )
-        return [*fewer, *alone, *more] or counts
+        is_plain_all_reduce = self.spec.protocol_of(name, workers, None) == AllReduce()
+        return is_uniform and is_plain_all_reduce and not self.keys_between_workers
 
     def best_price(self, name: str) -> Price | TooLarge:
         """Price an algorithm with as many workers as is efficient, or return why it does not fit into memory.
@@ -161,6 +170,7 @@ class Methods:
             if too_large and workers > min(too_large):
                 break  # Even smaller workers cannot fit either.
             if best is not None:
+                # Once merging has stopped paying off, only a single worker is still worth trying.
                 most_workers = best.workers if keeps_merging else 1
                 if workers > most_workers:
                     continue

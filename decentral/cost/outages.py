@@ -50,29 +50,35 @@ def rescale_faults(
     """Make outages shorter and more frequent, so that ``horizon_s`` contains enough of them.
 
     The share of downtime stays the same, and so does the throughput as long as an outage lasts many rounds.
+    ``round_s`` is the time between two messages of one of the ``n`` workers, and ``has_barriers`` says whether
+    they wait for each other.
     """
-    span_s = _span_s(faults)
+    scheduled_span_s = _span_s(faults)
     notes = []
-    if span_s:
-        factor = span_s / horizon_s
-        notes.append(f"The step time is the mean over the {span_s:.6g} s that the scheduled faults cover.")
+    if scheduled_span_s:
+        speedup = scheduled_span_s / horizon_s
+        notes.append(
+            f"The step time is the mean over the {scheduled_span_s:.6g} s that the scheduled faults cover."
+        )
     else:
-        factor = 20 * faults.down_s / horizon_s
+        # The horizon should be 20 times as long as an outage and, with barriers, contain OUTAGES of them.
+        speedup = 20 * faults.down_s / horizon_s
         # Without barriers, the workers' phases remember an outage, so more outages would change the result.
         if has_barriers and faults.down_s:
-            factor = max(OUTAGES * (faults.crash_every_s + faults.down_s) / (n * horizon_s), factor)
-        factor = min(factor, faults.down_s / (ROUNDS_DOWN * round_s))
-    factor = min(factor, mean_uptime_s(faults, n) / (ROUNDS_UP * round_s))
-    if factor <= 1:
-        return RescaledFaults(faults, 1.0, span_s, notes)
+            speedup = max(OUTAGES * (faults.crash_every_s + faults.down_s) / (n * horizon_s), speedup)
+        # An outage must still last ROUNDS_DOWN rounds, and the time between two of them ROUNDS_UP rounds.
+        speedup = min(speedup, faults.down_s / (ROUNDS_DOWN * round_s))
+    speedup = min(speedup, mean_uptime_s(faults, n) / (ROUNDS_UP * round_s))
+    if speedup <= 1:
+        return RescaledFaults(faults, 1.0, scheduled_span_s, notes)
     faster = dataclasses.replace(
         faults,
-        crash_every_s=faults.crash_every_s / factor,
-        down_s=faults.down_s / factor,
-        down=tuple((worker, start / factor, end / factor) for worker, start, end in faults.down),
-        partitions=tuple((start / factor, end / factor, k) for start, end, k in faults.partitions),
+        crash_every_s=faults.crash_every_s / speedup,
+        down_s=faults.down_s / speedup,
+        down=tuple((worker, start / speedup, end / speedup) for worker, start, end in faults.down),
+        partitions=tuple((start / speedup, end / speedup, k) for start, end, k in faults.partitions),
     )
     notes.append(
-        f"Outages were simulated {factor:.3g} times as short and as frequent, which adds at most about 1%."
+        f"Outages were simulated {speedup:.3g} times as short and as frequent, which adds at most about 1%."
     )
-    return RescaledFaults(faster, factor, span_s / factor, notes)
+    return RescaledFaults(faster, speedup, scheduled_span_s / speedup, notes)

@@ -183,7 +183,11 @@ def _default_graph(protocol: Protocol, workers: int) -> Topology:
 
 
 def _measured_price(protocol: Protocol, environment: Environment, events_per_update: int) -> Price:
-    """Simulate the events without and with faults, and convert their rates to means per step."""
+    """Simulate the events without and with faults, and convert their rates to means per step.
+
+    A step is one gradient of one worker, and the rates are per worker and second. ``events_per_update`` is
+    the number of reductions that make up one update of the global model.
+    """
     cluster = environment.cluster_or_default
     workers = environment.topology.n
     requirements = environment.requirements
@@ -205,10 +209,11 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
     compute_s = _compute_s(environment)
     step_s = max(1 / rates.gradients, compute_s) / _share_without_failures(environment)
     sent_bytes = rates.sent_bytes / rates.gradients
-    step = environment.worker_step
+    worker_step = environment.worker_step
     # A lone worker of a synchronous method still all-reduces among its own devices.
     reduces_within = rates.updates and any(worker.devices > 1 for worker in cluster.hardware)
-    is_one_copy = workers in (1, len(environment.costs.stages)) and not reduces_within
+    is_one_worker_or_pipeline = workers in (1, len(environment.costs.stages))
+    has_no_peers = is_one_worker_or_pipeline and not reduces_within
     requested_exchanges = 0.0
     if isinstance(protocol, ClusterProtocol):
         requested_exchanges = protocol.exchange_rate(requirements)
@@ -216,11 +221,11 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
         step_s=step_s,
         fault_free_step_s=max(1 / fault_free.gradients, compute_s),
         compute_s=compute_s,
-        performance=None if step is None else performance(step, cluster, workers / step_s),
+        performance=None if worker_step is None else performance(worker_step, cluster, workers / step_s),
         sent_bytes=sent_bytes,
         between_sites_bytes=sent_bytes * rates.between_sites,
         traffic_money=cluster.prices.of_traffic(workers * sent_bytes, rates.routes, cluster.server_site),
-        exchanges=None if is_one_copy else rates.exchanges / rates.gradients,
+        exchanges=None if has_no_peers else rates.exchanges / rates.gradients,
         requested_exchanges=requested_exchanges,
         gradients_per_update=rates.gradients * events_per_update / rates.updates if rates.updates else 1.0,
         protocol=protocol,
@@ -248,12 +253,15 @@ def _share_without_failures(environment: Environment) -> float:
     if failures is None or environment.worker_step is None:
         return 1.0
     requirements = environment.requirements
+    # These communication patterns are all-reduces of gradients and pipelines. Like methods that prescribe
+    # their mixing weights or rounds, they cannot go on without a worker.
     is_one_job = {"gradient", "batches", "stages", "feedback"} & set(requirements.patterns)
     needs_all_workers = is_one_job or requirements.fixed_weights or requirements.exact_rounds
     if environment.has_server or not needs_all_workers:
         # A failure stops only the worker that it hits.
         uptime_s = failures.device_mtbf_s / max(worker.devices for worker in cluster.hardware)
         return uptime_s / (uptime_s + failures.restart_s)
+    # Every failure restarts the whole job from its last checkpoint.
     share = restart_goodput(cluster, float(environment.worker_step.estimate.model.trainable_parameters))
     if share < 1e-9:
         message = "Devices fail faster than the job can restart and save a checkpoint. Increase this key."

@@ -171,6 +171,7 @@ class CostReport:
                 yield f"{', '.join(names)}: {note}"
 
     def _title(self) -> str:
+        """Describe the model and the devices, or only name the cluster if no method fits into memory."""
         title = self.methods.cluster.name
         if not self.prices:
             return title
@@ -211,7 +212,8 @@ class CostReport:
             return
         step, _ = on_devices(result)
         yield from (*step.warnings, *result.notes)
-        if step.memory.total_bytes > MARGINAL[0] * step.memory.available_bytes:
+        safe_memory_share = MARGINAL[0]
+        if step.memory.total_bytes > safe_memory_share * step.memory.available_bytes:
             yield "The spare memory is smaller than the error of the estimate, so a real job may run out of memory."
         spans_nodes = result.environment.cluster_or_default.nodes > result.workers
         ignored_keys = self.methods.keys_between_workers
@@ -236,8 +238,13 @@ class CostReport:
 
     def _accuracy_notes(self, name: str, result: Price) -> Iterator[str]:
         """Yield how well published measurements support the estimate of one method."""
-        patterns = result.environment.requirements.patterns
-        if patterns and patterns[0] in ("gradient", "batches", "average"):
+        communication_patterns = result.environment.requirements.patterns
+        prefers_all_reduce = communication_patterns and communication_patterns[0] in (
+            "gradient",
+            "batches",
+            "average",
+        )
+        if prefers_all_reduce:
             cluster = self.methods.cluster.cluster(self.methods.workers)
             caveat = all_reduce_caveat(cluster.links, len(cluster.hardware))
             if caveat:
@@ -248,11 +255,12 @@ class CostReport:
             spec = self.methods.spec
             kind = spec.algorithm[spec.algorithm_names().index(name)].kind
         step, _ = on_devices(result)
-        exposed_share = _parts_s(result)["between workers"] / result.step_s
-        for trust in trust_of(kind, step.estimate, exposed_share):
+        communication_share = _parts_s(result)["between workers"] / result.step_s
+        for trust in trust_of(kind, step.estimate, communication_share):
             yield str(trust)
 
     def _general_notes(self) -> Iterator[str]:
+        """Yield the notes that concern all methods: sources, assumptions and the predicted loss."""
         cluster = self.methods.cluster
         job = cluster.job
         yield from job.notes

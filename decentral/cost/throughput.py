@@ -3,6 +3,9 @@
 Three techniques make a short trace sufficient. Events are counted under a Hann window, so that neither the start of the run nor
 an unfinished last round biases the rates. The known availability of the workers serves as a control variate for random crashes.
 Consecutive local steps are merged into one event, so that long rounds cost no more than short ones.
+
+A *round* is the time between two messages of a worker, and the *horizon* is the simulated duration.
+*Scheduled* faults have fixed times, unlike random crashes.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from decentral.cluster import Faults
 from decentral.cluster.compute import ComputeModel
 from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.sharing import NO_RESOURCE
+from decentral.cluster.transport import LinkTable
 from decentral.cost.outages import RescaledFaults, mean_uptime_s, rescale_faults
 from decentral.errors import Conflict
 from decentral.protocol import Environment, Federated, NodeProtocol, Protocol, Rounds, StepCosts, StopAtTime
@@ -137,6 +141,7 @@ def measure(
     simulation = _simulate_enough(protocol, environment, seed, horizon_s, rounds, has_scheduled_faults)
     _check_progress(simulation)
     notes += _notes_on(simulation, has_scheduled_faults)
+    # The weighted sum of a quantity over the events is its rate per worker and second.
     weights = _event_weights(simulation, environment, seed, windowed=not has_scheduled_faults)
     overload = _overload(protocol, environment, seed, simulation.horizon_s)
     if overload > 1:
@@ -198,11 +203,13 @@ def _with_rescaled_faults(
     round_s = fault_free.round_s
     # On the same horizon both runs draw the same compute times, so their ratio is precise even with few faults.
     horizon_s = fault_free.horizon_s
+    # That horizon is therefore kept unless it falls well short of the wanted number of rounds.
     if horizon_s < 0.7 * rounds * round_s:
         horizon_s = rounds * round_s
     faults = environment.cluster_or_default.faults
     has_barriers = getattr(protocol, "waits", False)
     rescaled = rescale_faults(faults, environment.topology.n, horizon_s, round_s, has_barriers)
+    # Scheduled faults determine the horizon by the time that they span.
     if rescaled.span_s:
         horizon_s = max(rescaled.span_s, FEWEST_ROUNDS * round_s)
     # Downloads shrink with the outages, so that they take the same share of the time and of the traffic.
@@ -224,7 +231,7 @@ def _simulate_enough(
 
     Scheduled faults fix the horizon, and the variation that they cause is not an error.
     """
-    is_extended = False
+    was_extended_for_precision = False
     while True:
         horizon_s = min(horizon_s, LONGEST_HORIZON_S)
         with warnings.catch_warnings(record=True, action="always") as caught:
@@ -234,14 +241,16 @@ def _simulate_enough(
         error = 0.0 if has_scheduled_faults else _standard_error(trace, rounds)
         simulation = _Simulation(trace, horizon_s, rounds, error, messages)
         allowed_growth = _allowed_growth(simulation, environment.cluster_or_default.faults)
+        # The size of a trace is capped. The margins 1.5, 0.7 and 1.3 avoid simulating again for a small gain.
         if has_scheduled_faults or allowed_growth < 1.5 or horizon_s >= LONGEST_HORIZON_S:
             return simulation
         if rounds < 0.7 * target_rounds:
             # A first round may be much longer than the trace so far, so growth is cautious until there are two.
             growth = target_rounds / rounds if rounds >= 2 else 4
-        elif error > 1.3 * STANDARD_ERROR and not is_extended:
+        elif error > 1.3 * STANDARD_ERROR and not was_extended_for_precision:
+            # The error falls with the square root of the horizon.
             growth = min((error / STANDARD_ERROR) ** 2, MOST_EXTENSION)
-            is_extended = True
+            was_extended_for_precision = True
         else:
             return simulation
         horizon_s *= min(growth, allowed_growth)
@@ -349,22 +358,33 @@ def _with_merged_steps(protocol: Protocol, environment: Environment) -> tuple[Pr
     if not has_equal_steps or protocol.overlap:
         return protocol, environment, 1
     cluster = environment.cluster_or_default
-    steps = _local_steps(protocol, environment)
+    steps_per_round = _local_steps(protocol, environment)
     # A crash loses a whole merged step. To limit this error, a merged step lasts at most 1% of the mean time between faults.
     most_steps = 0.01 * mean_uptime_s(cluster.faults, environment.topology.n) / environment.time_unit_s
-    delay = environment.requirements.delay_steps
-    most_steps = int(min(steps, max(most_steps, 1)))
-    merged = max(count for count in range(1, most_steps + 1) if steps % count == 0 and delay % count == 0)
-    if merged == 1 or environment.requirements.exact_rounds:
+    delay_steps = environment.requirements.delay_steps
+    most_steps = int(min(steps_per_round, max(most_steps, 1)))
+    # Both a round and the delay of its result must remain whole numbers of events.
+    steps_per_event = max(
+        count
+        for count in range(1, most_steps + 1)
+        if steps_per_round % count == 0 and delay_steps % count == 0
+    )
+    if steps_per_event == 1 or environment.requirements.exact_rounds:
         return protocol, environment, 1
     environment = dataclasses.replace(
         environment,
-        cluster=dataclasses.replace(cluster, compute=_MergedSteps(cluster.compute, merged)),
-        requirements=dataclasses.replace(environment.requirements, delay_steps=delay // merged),
-        gradients_per_s=environment.gradients_per_s / merged,
-        time_unit_s=environment.time_unit_s * merged,
+        cluster=dataclasses.replace(cluster, compute=_MergedSteps(cluster.compute, steps_per_event)),
+        requirements=dataclasses.replace(
+            environment.requirements, delay_steps=delay_steps // steps_per_event
+        ),
+        gradients_per_s=environment.gradients_per_s / steps_per_event,
+        time_unit_s=environment.time_unit_s * steps_per_event,
     )
-    return dataclasses.replace(protocol, local_steps=steps // merged), environment, merged
+    return (
+        dataclasses.replace(protocol, local_steps=steps_per_round // steps_per_event),
+        environment,
+        steps_per_event,
+    )
 
 
 def _availability_correction(
@@ -376,10 +396,12 @@ def _availability_correction(
     _, starts_ns, ends_ns = dataclasses.replace(faults, down=()).outages(
         seed, trace.n_workers, trace.horizon_s
     )
+    # The starts and ends as fractions of the horizon, and then as fractions of the weight of the window.
     outages = np.minimum(np.array([starts_ns, ends_ns]) / 1e9 / trace.horizon_s, 1.0)
     starts, ends = _hann_integral(outages) if windowed else outages
     observed_uptime = max(1 - float((ends - starts).sum()) / trace.n_workers, 1e-9)
     expected_uptime = faults.crash_every_s / (faults.crash_every_s + faults.down_s)
+    # The throughput is proportional to uptime ** elasticity. Only a long trace can estimate this exponent.
     elasticity = 1.0
     if windowed and rounds >= 20 * BATCHES:
         elasticity = _uptime_elasticity(trace, *outages)
@@ -455,14 +477,24 @@ def _overload(protocol: Protocol, environment: Environment, seed: int, horizon_s
         pass
     links = simulator.transport.table
     sent, _ = simulator.transport.message_counts(simulator.horizon_ns)
-    # With random receivers, the largest count overestimates the load, so differences within the noise are removed.
-    is_limited = (links.resources != NO_RESOURCE).any(axis=1)
-    links_of_sender = np.maximum(np.bincount(links.source, is_limited), 1)
-    mean = (np.bincount(links.source, sent) / links_of_sender)[links.source]
-    is_outlier = is_limited & (np.abs(sent - mean) > 4 * np.sqrt(mean))
-    sent = np.where(np.isin(links.source, links.source[is_outlier]), sent, mean)
+    sent = _without_sampling_noise(sent, links)
     offered_bytes_per_s = links.sum_by_resource(sent * links.message_bytes) / horizon_s
     return float((offered_bytes_per_s / links.capacity_bytes_per_s).max(initial=0))
+
+
+def _without_sampling_noise(sent: np.ndarray, links: LinkTable) -> np.ndarray:
+    """Replace the message counts of a sender's links by their mean, if they differ only by chance.
+
+    With random receivers, the largest count would otherwise overestimate the load.
+    """
+    has_finite_bandwidth = (links.resources != NO_RESOURCE).any(axis=1)
+    links_of_sender = np.maximum(np.bincount(links.source, weights=has_finite_bandwidth), 1)
+    mean_of_sender = np.bincount(links.source, weights=sent) / links_of_sender
+    mean = mean_of_sender[links.source]
+    # The standard deviation of a Poisson count is the square root of its mean.
+    is_outlier = has_finite_bandwidth & (np.abs(sent - mean) > 4 * np.sqrt(mean))
+    uneven_senders = links.source[is_outlier]
+    return np.where(np.isin(links.source, uneven_senders), sent, mean)
 
 
 def _share_between_sites(routes: tuple[np.ndarray, ...] | None, environment: Environment) -> float:

@@ -98,22 +98,28 @@ def known_errors() -> dict[str, dict[str, list[float]]]:
 
 @cache
 def trust(regime: str) -> Trust:
-    """Return the accuracy of the cost model in one regime."""
+    """Return the accuracy of the cost model in one regime.
+
+    It is an interval that holds the share ``SHARE`` of the ratios of measurement to prediction. Fewer than
+    three sources (publications) give no interval.
+    """
     errors_by_source = known_errors().get(regime, {})
-    sources = len(errors_by_source)
-    rows = sum(map(len, errors_by_source.values()))
-    if sources < 3:
-        source = next(iter(errors_by_source)) if sources == 1 else ""
-        return Trust(regime, sources, rows, None, None, source)
+    n_sources = len(errors_by_source)
+    n_measurements = sum(map(len, errors_by_source.values()))
+    if n_sources < 3:
+        source = next(iter(errors_by_source)) if n_sources == 1 else ""
+        return Trust(regime, n_sources, n_measurements, low=None, high=None, source=source)
+    # The stored errors are log(predicted / measured).
     log_ratios = np.concatenate([-np.array(errors) for errors in errors_by_source.values()])
     # Every publication has the same total weight.
     weights = np.concatenate([np.full(len(errors), 1 / len(errors)) for errors in errors_by_source.values()])
+    # Weighted quantiles: each sorted ratio lies at the middle of its own weight.
     order = np.argsort(log_ratios)
-    cumulative_weights = (np.cumsum(weights[order]) - weights[order] / 2) / sources
+    cumulative_weights = (np.cumsum(weights[order]) - weights[order] / 2) / n_sources
     # The interval is widened, because a new publication may have a larger error than the known ones.
-    tail = (1 - SHARE) / 2 * sources / (sources + 1)
+    tail = (1 - SHARE) / 2 * n_sources / (n_sources + 1)
     low, high = np.interp([tail, 1 - tail], cumulative_weights, log_ratios[order])
-    return Trust(regime, sources, rows, float(np.exp(low)), float(np.exp(high)))
+    return Trust(regime, n_sources, n_measurements, float(np.exp(low)), float(np.exp(high)))
 
 
 def trust_of(kind: str, estimate: Estimate, exposed: float) -> list[Trust]:
@@ -132,10 +138,13 @@ def trust_of(kind: str, estimate: Estimate, exposed: float) -> list[Trust]:
     else:
         within = trust("not a transformer")
     within = within._replace(regime=f"A worker's own step ({within.regime})")
+    # The family of measurements that covers this kind of algorithm. "dense" stands for all-reduce SGD, whose
+    # communication is covered by the measurements of whole steps as long as its share is small.
     family = MEASURED_BY.get(kind, "")
     if family == "dense" and exposed <= EXPOSED:
         return [within]
     if family == "dense":
+        # The measurements of gossip include all-reduce (DDP) as their baseline.
         between = trust(gossip("ddp"))
     elif family == "gossip":
         between = trust(gossip(kind))

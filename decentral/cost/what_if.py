@@ -77,23 +77,32 @@ def search(report: CostReport) -> Analysis:
     """List the best layout of every method for each number of workers, ignoring the spec's own choices."""
     methods = report.methods
     job = methods.cluster.job
-    kept = tuple((key, value) for key, value in job.parallelism if key in ("precision", "dispatcher"))
-    cluster = dataclasses.replace(methods.cluster, job=dataclasses.replace(job, parallelism=kept))
+    unsearched_settings = tuple(
+        (key, value) for key, value in job.parallelism if key in ("precision", "dispatcher")
+    )
+    cluster = dataclasses.replace(
+        methods.cluster, job=dataclasses.replace(job, parallelism=unsearched_settings)
+    )
     if cluster.has_nodes and job.model is not None:
+        # Keep the devices, and let the number of workers vary.
         cluster = dataclasses.replace(cluster, devices=cluster.total_devices, workers=None)
     methods = dataclasses.replace(methods, cluster=cluster)
-    rows = {}
-    values: dict[str, list[dict[str, Any]]] = {name: [] for name in report.results}
+    table_rows = {}
+    json_values: dict[str, list[dict[str, Any]]] = {name: [] for name in report.results}
     for name in report.results:
         counts = sorted(methods.worker_counts(name))
-        affordable = [count for count in counts if count <= MOST_SEARCHED]
-        for workers in affordable or counts[:1]:
+        quick_counts = [count for count in counts if count <= MOST_SEARCHED]
+        for workers in quick_counts or counts[:1]:
             with contextlib.suppress(InvalidInput):
                 result = methods.price_with(name, workers)
                 _, achieved = on_devices(result)
-                rows[f"{name} {workers}"] = {"algorithm": name, **row_of(result), "layout": achieved.layout}
-                values[name].append({"workers": workers, **dataclasses.asdict(achieved)})
-    return Analysis("The fastest layout that fits, for each number of workers:", rows, values)
+                table_rows[f"{name} {workers}"] = {
+                    "algorithm": name,
+                    **row_of(result),
+                    "layout": achieved.layout,
+                }
+                json_values[name].append({"workers": workers, **dataclasses.asdict(achieved)})
+    return Analysis("The fastest layout that fits, for each number of workers:", table_rows, json_values)
 
 
 def against(report: CostReport, overrides: Sequence[str]) -> Analysis:

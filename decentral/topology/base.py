@@ -174,6 +174,7 @@ class Topology(Workers):
         nodes, labels, ends = read_graph(graph)
         n = len(nodes)
         total_rate = _total_rate(n, rate)
+        # Encoding each edge i < j as i * n + j sorts the edges and merges parallel ones.
         keys, edge_index = np.unique(ends.min(axis=1) * n + ends.max(axis=1), return_inverse=True)
         edges = np.stack([keys // n, keys % n], axis=1)
         counts = edge_values(graph, "rate") if rates is None else None
@@ -283,8 +284,10 @@ class Topology(Workers):
 
     @cached_property
     def _resistances(self) -> spectra.Resistances:
+        """The effective resistances of the edges, with rates as conductances, and the largest one in use."""
         require_neighbors(self.n, "chi_2")
         if self._origin is not self:
+            # This topology is a copy of _origin with scaled rates, so it reuses that result.
             unscaled = self._origin._resistances
             factor = self._origin.total_rate / self.total_rate
             return unscaled._replace(values=unscaled.values * factor, largest=unscaled.largest * factor)

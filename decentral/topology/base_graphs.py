@@ -57,10 +57,14 @@ def _hyper_hypercube(nodes: Sequence[int], k: int) -> list[list[Link]]:
 
 
 def _simple_base(nodes: Sequence[int], k: int) -> list[list[Link]]:
-    """Return the Simple Base-(k+1) graph (Algorithm 2), which suits any number of nodes."""
+    """Return the Simple Base-(k+1) graph (Algorithm 2), which suits any number of nodes.
+
+    Each nonzero digit d of n in base k + 1, at position p, gives a *part* of d *blocks* with (k + 1)^p nodes
+    each. A *cube* (hyper-hypercube) is a list of rounds that averages a part or a block exactly.
+    """
     n = len(nodes)
     base = k + 1
-    if _smooth_part(n, k) == n:
+    if _smooth_part(n, k) == n:  # No prime factor exceeds k + 1, so one cube averages all nodes.
         return _hyper_hypercube(nodes, k)
     parts = _digit_parts(nodes, base)
     members = [list(itertools.chain.from_iterable(blocks)) for blocks in parts]
@@ -72,14 +76,16 @@ def _simple_base(nodes: Sequence[int], k: int) -> list[list[Link]]:
     # 2. Each part in turn exchanges with all later parts. Afterwards, the mean of the later parts and the mean of each of its own
     #    blocks both equal the mean over this part and the later ones.
     # 3. Every block then reaches consensus.
-    for step in range(len(block_cubes[0][0]) + 1):
+    largest_block_cube = block_cubes[0][0]
+    for step in range(len(largest_block_cube) + 1):
         links: list[Link] = []
         if step < len(parts) - 1:
             later = list(itertools.chain.from_iterable(members[step + 1 :]))
             links += _links_to_later(parts[step], later, base)
         for part, cubes in enumerate(block_cubes[:step]):
+            rounds_since_exchange = step - 1 - part
             for cube in cubes:
-                links += _cyclic_round(cube, step - 1 - part)
+                links += _cyclic_round(cube, rounds_since_exchange)
         rounds.append(links)
     return rounds
 

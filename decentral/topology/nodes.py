@@ -52,7 +52,8 @@ class Workers:
         else:
             order = "i != j"
             is_proper = i != j
-        in_order = is_proper.all() and np.all(np.diff(i * n + j) > 0)
+        lexicographic_keys = i * n + j
+        in_order = is_proper.all() and np.all(np.diff(lexicographic_keys) > 0)
         if not in_order or pairs.min(initial=0) < 0 or pairs.max(initial=0) >= n:
             allowed = f"pairs (i, j) of workers from 0 to {n - 1} with {order}, in lexicographic order and without duplicates"
             advice = f"{type(self).__name__}.from_graph accepts {name} in any order."
@@ -129,8 +130,9 @@ def require_connected(
     """Reject edges ``pairs`` that do not (strongly) connect all workers, and list small components."""
     if not directed and len(pairs) == n * (n - 1) // 2:
         # A complete graph needs no search, but duplicate edges can give another graph as many pairs.
-        around_first = pairs[np.flatnonzero(pairs == 0) // 2]
-        if n == 1 or len(np.unique(around_first)) == n:
+        # So check that worker 0 is adjacent to all others. Halving a flat index gives the index of its pair.
+        edges_of_worker_0 = pairs[np.flatnonzero(pairs == 0) // 2]
+        if n == 1 or len(np.unique(edges_of_worker_0)) == n:
             return
     links = sp.coo_matrix((np.ones(len(pairs), np.int8), tuple(pairs.T)), shape=(n, n))
     count, component = connected_components(links, connection="strong" if directed else "weak")
@@ -154,7 +156,8 @@ def require_connected(
 def read_graph(graph: nx.Graph) -> tuple[list, tuple, np.ndarray]:
     """Return a graph's nodes, its labels, and the two workers of each edge, shape ``(E, 2)``.
 
-    Worker k is the k-th node. There are no labels if the nodes are 0, 1, ... in this order.
+    Worker k is the k-th node. There are no labels if the nodes are 0, 1, ... in this order. These numbers
+    in another order cause a warning.
     """
     if not len(graph):
         raise Conflict("graph", "The graph has 0 nodes. Give a graph with at least 1 node.")
@@ -203,7 +206,7 @@ def links_of(graph: nx.Graph, ends: np.ndarray) -> dict[str, Any] | None:
 
     The result has ``kind = "sites"`` and the ``(n, n)`` matrices ``latency_s`` and ``bandwidth_bytes_per_s``.
     Adjacent workers use their edge of lowest latency. Others use the path of lowest latency (without latencies,
-    of fewest edges), at the bandwidth of its slowest edge.
+    of fewest edges), at the bandwidth of its slowest edge. ``ends`` holds the two workers of each edge.
     """
     latency = edge_values(graph, "latency_s")
     bandwidth = edge_values(graph, "bandwidth_bytes_per_s", above=True)
@@ -221,16 +224,7 @@ def links_of(graph: nx.Graph, ends: np.ndarray) -> dict[str, Any] | None:
     if bandwidth is None:
         bandwidth = np.full(len(ends), math.inf)
 
-    # Among parallel edges, the one that is assigned last is kept.
-    order = np.argsort(-latency, kind="stable")
-    directions = [ends[order].T]
-    if not graph.is_directed():
-        directions.append(ends[order, ::-1].T)
-    edge_latency, edge_bandwidth = np.full((2, n, n), math.inf)
-    for i, j in directions:
-        edge_latency[i, j] = latency[order]
-        edge_bandwidth[i, j] = bandwidth[order]
-
+    edge_latency, edge_bandwidth = _edge_matrices(graph, ends, latency, bandwidth)
     i, j = np.nonzero(edge_latency < math.inf)
     lengths = edge_latency[i, j] if latency.any() else np.ones(len(i))
     adjacency = sp.csr_matrix((lengths, (i, j)), shape=(n, n))
@@ -240,6 +234,23 @@ def links_of(graph: nx.Graph, ends: np.ndarray) -> dict[str, Any] | None:
     path_latency[i, j] = edge_latency[i, j]
     path_bandwidth[i, j] = edge_bandwidth[i, j]
     return {"kind": "sites", "latency_s": path_latency, "bandwidth_bytes_per_s": path_bandwidth}
+
+
+def _edge_matrices(
+    graph: nx.Graph, ends: np.ndarray, latency: np.ndarray, bandwidth: np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
+    """Arrange the edges' latencies and bandwidths as ``(n, n)`` matrices, with infinity for no edge."""
+    n = len(graph)
+    # Among parallel edges, the one that is assigned last is kept, so the lowest latency comes last.
+    order = np.argsort(-latency, kind="stable")
+    directions = [ends[order].T]
+    if not graph.is_directed():
+        directions.append(ends[order, ::-1].T)
+    edge_latency, edge_bandwidth = np.full((2, n, n), math.inf)
+    for i, j in directions:
+        edge_latency[i, j] = latency[order]
+        edge_bandwidth[i, j] = bandwidth[order]
+    return edge_latency, edge_bandwidth
 
 
 def _bottlenecks(edge_bandwidth: np.ndarray, predecessors: np.ndarray) -> np.ndarray:

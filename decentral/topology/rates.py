@@ -130,6 +130,9 @@ def optimal_shares(n: int, edges: bytes, budget: _Budget = _TOTAL) -> tuple[np.n
     L-BFGS runs on the logarithms of the rates, with power means in place of maxima. Their exponent doubles
     until the result is provably within ``TOLERANCE``. It is never worse than uniform rates or rates by degree.
     ``edges`` holds the bytes of an int64 array of shape ``(E, 2)``, so that it can be a key of the cache.
+
+    The *score* is the objective of the module's docstring, for rates that are scaled to use the whole
+    ``budget``. That is a limit on their sum or on the loads of links and NICs.
     """
     from scipy.optimize import minimize  # This is slow to import and rarely needed.
     from threadpoolctl import threadpool_limits  # This is installed with scikit-learn.
@@ -140,14 +143,14 @@ def optimal_shares(n: int, edges: bytes, budget: _Budget = _TOTAL) -> tuple[np.n
     def objective(log_rates: np.ndarray, exponent: float) -> tuple[float, np.ndarray]:
         """Return the smoothed loss with a barrier against vanishing rates, and its gradient."""
         rates = np.exp(log_rates)
-        barrier = 4 / exponent
+        barrier_weight = 4 / exponent
         value, gradient, _ = _smoothed(n, pairs, rates, exponent)
-        log_used, used_gradient, _ = budget.smoothed(rates, exponent)
+        log_budget_used, budget_gradient, _ = budget.smoothed(rates, exponent)
         # The term 2 * log_used evaluates log(chi_1 chi_2) as if the rates were scaled to use the entire budget.
-        value = value + (2 + barrier) * log_used - barrier * log_rates.mean()
-        return value, rates * (gradient + (2 + barrier) * used_gradient) - barrier / n_edges
+        value = value + (2 + barrier_weight) * log_budget_used - barrier_weight * log_rates.mean()
+        return value, rates * (gradient + (2 + barrier_weight) * budget_gradient) - barrier_weight / n_edges
 
-    limits = [(-15.0, math.log(n_edges) + 1)] * n_edges
+    log_rate_bounds = [(-15.0, math.log(n_edges) + 1)] * n_edges
     options = {"maxiter": 500, "maxcor": 30, "ftol": 1e-11, "gtol": 1e-6}
     # On a busy machine two threads took 120 s for the many small eigenvalue problems where one took 0.4 s (n = 32).
     with threadpool_limits(1, "blas"):
@@ -166,10 +169,18 @@ def optimal_shares(n: int, edges: bytes, budget: _Budget = _TOTAL) -> tuple[np.n
                 best.setflags(write=False)
                 return best, max(score_bound / best_score - 1, 0.0)
             log_rates = minimize(
-                objective, log_rates, (exponent,), "L-BFGS-B", jac=True, bounds=limits, options=options
+                objective,
+                log_rates,
+                args=(exponent,),
+                method="L-BFGS-B",
+                jac=True,
+                bounds=log_rate_bounds,
+                options=options,
             ).x
             log_rates -= math.log(np.exp(log_rates).mean())
             candidate = np.exp(log_rates)
+            # Any rates r reach an objective of at most gains @ r, and use at least prices @ r of the budget.
+            # The best ratio of gain to price among the edges therefore bounds the score.
             _, _, gains = _smoothed(n, pairs, candidate, exponent)
             _, _, prices = budget.smoothed(candidate, exponent)
             score_bound = min(score_bound, float((gains / np.maximum(prices, 1e-200)).max()))
@@ -221,18 +232,22 @@ def _smoothed(
     # 3. By the inequality of arithmetic and geometric means, sqrt(lambda_2 / max_e R_e) <= c.r with c = (t a + b/t)/2 for any
     #    t > 0. For rates that sum to 1, this is at most the largest entry of c.
     # The gradients of the power means determine Y and the potentials.
-    inverse, differences, resistances = _decompose(n, edges, rates)
-    # Both 1 / lambda_2 and R are maxima, which are replaced with power means.
-    value_1, weight_1 = _power_mean(inverse, exponent)
-    value_2, weight_2 = _power_mean(resistances, exponent)
-    potentials = differences * np.sqrt(inverse)  # R_e is the squared length of row e
-    middle = (potentials * (weight_2 / resistances)[:, None]).T @ potentials
-    decrease_1 = np.square(differences) @ (weight_1 * inverse)
-    decrease_2 = ((potentials @ middle) * potentials).sum(axis=1)
-    a = decrease_1 / (weight_1 @ inverse)
-    b = decrease_2 / (weight_2 @ resistances)
+    inverse_eigenvalues, eigenvector_differences, resistances = _decompose(n, edges, rates)
+    # Both 1 / lambda_2 and R are maxima, which are replaced with power means. The weights are each term's
+    # share of its mean.
+    log_chi_1, eigenvalue_weights = _power_mean(inverse_eigenvalues, exponent)
+    log_resistance, edge_weights = _power_mean(resistances, exponent)
+    potentials = eigenvector_differences * np.sqrt(inverse_eigenvalues)  # R_e is the squared length of row e
+    weighted_gram = (potentials * (edge_weights / resistances)[:, None]).T @ potentials
+    # The negative gradients of the two logarithms. They follow from d lambda_k / d r_e =
+    # eigenvector_differences[e, k]^2 and d R_f / d r_e = -(potentials[e] . potentials[f])^2.
+    chi_1_decrease = np.square(eigenvector_differences) @ (eigenvalue_weights * inverse_eigenvalues)
+    resistance_decrease = ((potentials @ weighted_gram) * potentials).sum(axis=1)
+    a = chi_1_decrease / (eigenvalue_weights @ inverse_eigenvalues)
+    b = resistance_decrease / (edge_weights @ resistances)
+    # This t gives the tightest bound at the current rates.
     t = math.sqrt((b @ rates) / (a @ rates))
-    return value_1 + value_2, -decrease_1 - decrease_2, (t * a + b / t) / 2
+    return log_chi_1 + log_resistance, -chi_1_decrease - resistance_decrease, (t * a + b / t) / 2
 
 
 def _power_mean(values: np.ndarray, exponent: float) -> tuple[float, np.ndarray]:

@@ -67,7 +67,9 @@ class Schedule:
                 raise Conflict(name, message, matrix.shape)
             matrix.sum_duplicates()
             matrix.eliminate_zeros()
-            if not (matrix.data >= 0).all() or not (_sums_to_one(matrix, 1) or _sums_to_one(matrix, 0)):
+            if not (matrix.data >= 0).all() or not (
+                _sums_to_one(matrix, axis=1) or _sums_to_one(matrix, axis=0)
+            ):
                 sums = matrix.sum(axis=1)
                 message = (
                     "A mixing matrix must be nonnegative, and all its rows or all its columns must sum to 1. In the given "
@@ -416,12 +418,18 @@ def _matchings(topology: Topology) -> list[np.ndarray]:
 
 
 def _free_color(partner: list[dict[int, int]], u: int, v: int, n_colors: int) -> int:
-    """Return a color for the edge (u, v), recoloring a path if that avoids a new color."""
+    """Return a color for the edge (u, v), recoloring a path if that avoids a new color.
+
+    ``partner[worker][color]`` is the other end of the worker's edge of that color. The edges of a worker must
+    all have different colors.
+    """
     free_at_u = [color for color in range(n_colors) if color not in partner[u]]
     free_at_v = [color for color in range(n_colors) if color not in partner[v]]
     for color in free_at_u:
         if color not in partner[v]:
             return color
+    # Swapping two colors along their alternating path from v frees `color` at v, and keeps it free at u
+    # unless the path ends there.
     # This always succeeds in a bipartite graph, which therefore gets the minimum number of colors.
     for color, spare in itertools.product(free_at_u, free_at_v):
         path = _alternating_path(partner, v, color, spare)
@@ -468,7 +476,8 @@ def one_peer_exponential(topology: Topology | DirectedTopology | int, directed: 
     nodes = np.arange(n)
     hops = [1 << k for k in range((n - 1).bit_length())]
     check_flag("schedule.directed", directed)
-    if n & (n - 1) and not directed:
+    is_power_of_two = n & (n - 1) == 0
+    if not is_power_of_two and not directed:
         advice = "For other numbers of workers, set directed = true or use the schedule base_k."
         raise InvalidInput("topology.n", n, "a power of two for one_peer_exponential", advice)
     peers = [(nodes - hop) % n if directed else nodes ^ hop for hop in hops]

@@ -183,6 +183,7 @@ def exact_resistances(laplacian: sp.csr_matrix, edges: np.ndarray) -> np.ndarray
     n = laplacian.shape[0]
     dense = laplacian.toarray(order="F")
     dense += np.trace(dense) / n**2  # This constant matches the matrix's scale.
+    # LAPACK's dpotrf computes the Cholesky factor, and dpotri the inverse from that factor.
     factor, failed = dpotrf(dense, overwrite_a=1)
     if failed:
         raise nearly_disconnected(laplacian)
@@ -245,28 +246,30 @@ def estimated_resistances(
     rng = np.random.default_rng(_SEED)
     solve = _solver(laplacian)
 
-    weighted = (sp.diags_array(np.sqrt(weights)) @ _incidence(n, edges)).T
+    weighted_incidence = (sp.diags_array(np.sqrt(weights)) @ _incidence(n, edges)).T
     walk_transposed = sp.identity(n, format="csr") - sp.diags_array(1 / degree) @ laplacian  # D^{-1} A
     projections = int(np.clip(5e7 / n_edges, 16, 1_000))  # Denser graphs have a smaller remainder.
     batch_size = int(np.clip(2e7 / n_edges, 1, 64))  # This bounds the memory of G.
     remainder = np.zeros(n_edges)
     for start in range(0, projections, batch_size):
         gaussian = rng.standard_normal((n_edges, min(batch_size, projections - start)))
-        potentials = walk_transposed @ solve(weighted @ gaussian, 1e-4)
+        potentials = walk_transposed @ solve(weighted_incidence @ gaussian, 1e-4)
         remainder += np.square(potentials[i] - potentials[j]).sum(axis=1) / projections
-    local = 1 / degree[i] + 1 / degree[j] - 2 * weights / (degree[i] * degree[j])
+    exact_terms = 1 / degree[i] + 1 / degree[j] - 2 * weights / (degree[i] * degree[j])
     # By a union bound over the edges, every true remainder is below its estimate divided by this quantile.
     # The p-quantile of chi^2_q is 2 gammaincinv(q/2, p).
     quantile = 2 / projections * gammaincinv(projections / 2, (1 - ESTIMATE_CONFIDENCE) / n_edges)
-    values = local + remainder
-    upper_bounds = np.where(weights > 0, local + remainder / quantile, 0.0)
+    values = exact_terms + remainder
+    upper_bounds = np.where(weights > 0, exact_terms + remainder / quantile, 0.0)
     order = np.argsort(upper_bounds)[::-1]
     chosen = order[: min(candidates, np.count_nonzero(weights))]
-    right = _incidence(n, edges[chosen]).T.toarray()
-    values[chosen] = (right * solve(right, 1e-7)).sum(axis=0)
+    # Compute R_e = b_e . Lambda^+ b_e for the chosen edges.
+    edge_vectors = _incidence(n, edges[chosen]).T.toarray()
+    values[chosen] = (edge_vectors * solve(edge_vectors, 1e-7)).sum(axis=0)
     largest = float(values[chosen].max())
     bound_of_others = upper_bounds[order[len(chosen)]] if len(chosen) < n_edges else 0.0
-    return Resistances(values, largest, max(float(bound_of_others) / largest - 1, 1e-6))
+    relative_error = max(float(bound_of_others) / largest - 1, 1e-6)
+    return Resistances(values, largest, relative_error)
 
 
 def _incidence(n: int, edges: np.ndarray) -> sp.csr_matrix:
@@ -286,14 +289,19 @@ def is_edge_transitive(n: int, edges: np.ndarray) -> bool:
     i, j = edges.T
     if n_edges == n * (n - 1) // 2:
         return True
+    # In a ring, every node has two neighbors.
     if n_edges == n:
         return bool(np.all(np.bincount(edges.ravel(), minlength=n) == 2))
+    # In a hypercube, the ends of an edge differ in one bit. x & (x - 1) clears the lowest set bit of x.
     bits = n.bit_length() - 1
     if n == 1 << bits and 2 * n_edges == n * bits and not np.any((i ^ j) & ((i ^ j) - 1)):
         return True
+    # In a torus, an edge is one step forward or backward along exactly one axis.
     side = math.isqrt(n)
     if side < 3 or side * side != n or n_edges != 2 * n:
         return False
-    rows = (j // side - i // side) % side
-    columns = (j - i) % side
-    return bool(np.all(((rows == 0) | (columns == 0)) & np.isin(rows + columns, (1, side - 1))))
+    row_steps = (j // side - i // side) % side
+    column_steps = (j - i) % side
+    return bool(
+        np.all(((row_steps == 0) | (column_steps == 0)) & np.isin(row_steps + column_steps, (1, side - 1)))
+    )

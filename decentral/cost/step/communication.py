@@ -1,6 +1,14 @@
 """The communication among the devices of one worker, for each kind of parallelism.
 
 The *exposed* time is the part of the communication that overlapping computation does not hide.
+
+``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert
+parallelism. ``etp`` is the tensor parallelism within an expert, and ``virtual`` the number of interleaved
+pipeline stages per device.
+
+A device's parameters (``Held``) are ``dense`` layers, ``experts``, and ``ends`` (embedding and output).
+``ranks`` devices compute with the same dense parameters, and ``expert_ranks`` with the same experts.
+``per_node`` of the ``ranks`` devices share a node.
 """
 
 from __future__ import annotations
@@ -18,6 +26,8 @@ from decentral.cost.step.moe import all_to_all_bytes
 from decentral.cost.step.shards import Held
 from decentral.cost.workload.models import Transformer
 
+_VALUE_BYTES = 2
+"""The size of a 16-bit parameter or gradient value."""
 BUCKET_BYTES = 25e6
 """The size of a gradient bucket, in bytes. It approximates PyTorch's default of 25 MiB.
 
@@ -107,28 +117,33 @@ def expert_parallel(
         return Transfers(np.zeros(()), np.zeros(()), np.zeros(()))
     ep = np.asarray(layout.ep, float)
     etp = np.asarray(layout.etp, float)
-    per_node = np.clip(machine.node_size / etp, 1, ep)
-    sparse_share = 1 - moe.dense_layers / np.asarray(model.layers, float)
+    peers_per_node = np.clip(machine.node_size / etp, 1, ep)
+    moe_layer_share = 1 - moe.dense_layers / np.asarray(model.layers, float)
     # With tensor parallelism, the devices of a group divide their common tokens among them before sending.
-    slots = tokens / layout.tp * np.maximum(np.asarray(moe.capacity_factor, float), 1.0)
-    seconds = inside_bytes = outside_bytes = np.zeros(())
-    # The forward dispatch sends 8-bit values if the matrix products use 8 bits or fewer.
-    for value_bytes in (max(layout.payload_bytes or 2.0, 1.0), 2.0, 2.0, 2.0):
+    padded_tokens = tokens / layout.tp * np.maximum(np.asarray(moe.capacity_factor, float), 1.0)
+    seconds = intra_node_bytes = inter_node_bytes = np.zeros(())
+    # Of the four all-to-alls, the first sends 8-bit values if the matrix products use 8 bits or fewer.
+    dispatch_value_bytes = max(layout.payload_bytes or 2.0, 1.0)
+    for value_bytes in (dispatch_value_bytes, 2.0, 2.0, 2.0):
         token_bytes = np.asarray(model.hidden, float) * value_bytes
-        once = layout.dispatcher != "alltoall"
-        exchange = all_to_all_bytes(slots, token_bytes, moe.top_k, ep, per_node, moe.node_limit, once=once)
-        seconds = seconds + network.all_to_all_s(*exchange, ep, per_node, machine)
-        inside_bytes = inside_bytes + exchange.inside
-        outside_bytes = outside_bytes + exchange.outside
-    gathered_bytes = 2.0 * slots * etp * moe.top_k * model.hidden
+        once_per_node = layout.dispatcher != "alltoall"
+        exchange = all_to_all_bytes(
+            padded_tokens, token_bytes, moe.top_k, ep, peers_per_node, moe.node_limit, once=once_per_node
+        )
+        seconds = seconds + network.all_to_all_s(*exchange, ep, peers_per_node, machine)
+        intra_node_bytes = intra_node_bytes + exchange.inside
+        inter_node_bytes = inter_node_bytes + exchange.outside
+    # The etp devices of an expert all-reduce 16-bit activations in both passes, each of which sends them
+    # twice.
+    gathered_bytes = 2.0 * padded_tokens * etp * moe.top_k * model.hidden
     seconds = seconds + 2 * network.all_reduce_s(
         gathered_bytes, etp, np.minimum(etp, machine.node_size), machine
     )
-    sent_bytes = inside_bytes + outside_bytes + 4 * (etp - 1) / etp * gathered_bytes
+    sent_bytes = intra_node_bytes + inter_node_bytes + 4 * (etp - 1) / etp * gathered_bytes
     if layout.exchange_overlap:
-        seconds = seconds * constants.exchange
-    leaving = np.where(sent_bytes > 0, outside_bytes / np.maximum(sent_bytes, 1.0), 0.0)
-    return Transfers(sparse_share * seconds, sparse_share * sent_bytes, leaving)
+        seconds = seconds * constants.exchange  # The share that stays exposed.
+    inter_node_share = np.where(sent_bytes > 0, inter_node_bytes / np.maximum(sent_bytes, 1.0), 0.0)
+    return Transfers(moe_layer_share * seconds, moe_layer_share * sent_bytes, inter_node_share)
 
 
 def fully_sharded(
@@ -148,12 +163,14 @@ def fully_sharded(
     if layout.sharding != "zero_3":
         return ShardingTransfers(np.zeros(()), np.zeros(()), np.zeros(()))
     experts_per_node = np.clip(per_node * held.expert_ranks / held.ranks, 1, held.expert_ranks)
-    dense_s = network.gather_s(2 * held.dense / layers, held.ranks, per_node, machine)
-    experts_s = network.gather_s(2 * held.experts / layers, held.expert_ranks, experts_per_node, machine)
+    dense_s = network.gather_s(_VALUE_BYTES * held.dense / layers, held.ranks, per_node, machine)
+    experts_s = network.gather_s(
+        _VALUE_BYTES * held.experts / layers, held.expert_ranks, experts_per_node, machine
+    )
     gather_s = dense_s + experts_s
-    # Frozen weights are gathered twice, but have no gradient to reduce.
+    # Two gathers, and an equally expensive reduce-scatter for the weights that are not frozen.
     collectives = 2 + held.trainable_share
-    ends_s = collectives * network.gather_s(2 * held.ends, held.ranks, per_node, machine)
+    ends_s = collectives * network.gather_s(_VALUE_BYTES * held.ends, held.ranks, per_node, machine)
     sent_values = (held.dense + held.ends) * (held.ranks - 1) / held.ranks
     sent_values = sent_values + held.experts * (held.expert_ranks - 1) / held.expert_ranks
     exposed_s = collectives * gather_s
@@ -161,7 +178,7 @@ def fully_sharded(
         in_forward_s = overlapped(forward_s, gather_s, constants.sharding)
         in_backward_s = overlapped(compute_s - forward_s, (collectives - 1) * gather_s, constants.sharding)
         exposed_s = in_forward_s + in_backward_s
-    return ShardingTransfers(exposed_s, 2 * collectives * sent_values, ends_s)
+    return ShardingTransfers(exposed_s, _VALUE_BYTES * collectives * sent_values, ends_s)
 
 
 def between_stages(
@@ -191,22 +208,28 @@ def data_parallel(
     dense = held.dense + held.ends
     experts = held.experts
     experts_per_node = np.clip(per_node * held.expert_ranks / held.ranks, 1, held.expert_ranks)
-    experts_s = network.all_reduce_s(2 * experts, held.expert_ranks, experts_per_node, machine)
-    dense_s = network.all_reduce_s(2 * dense, held.ranks, per_node, machine)
-    busy_s = dense_s + np.where(experts > 0, experts_s, 0.0)
-    sent_bytes = 4 * (
+    experts_s = network.all_reduce_s(_VALUE_BYTES * experts, held.expert_ranks, experts_per_node, machine)
+    dense_s = network.all_reduce_s(_VALUE_BYTES * dense, held.ranks, per_node, machine)
+    all_reduce_s = dense_s + np.where(experts > 0, experts_s, 0.0)
+    # A ring all-reduce sends these values twice, to reduce them and to gather them.
+    sent_values = (
         dense * (held.ranks - 1) / held.ranks + experts * (held.expert_ranks - 1) / held.expert_ranks
     )
+    sent_bytes = 2 * _VALUE_BYTES * sent_values
     # ZeRO-2 keeps only a shard of the gradients, so each earlier micro-batch needs a reduce-scatter: half an all-reduce.
     scatters = 0
     if layout.sharding == "zero_2" and not layout.defer_reduction:
         scatters = layout.micro_batches - 1
-    exposed_s = busy_s * (1 + scatters / 2)
+    exposed_s = all_reduce_s * (1 + scatters / 2)
     if layout.overlap:
         # The gradients of one virtual stage are reduced while pp micro-batches run backward through the other virtual stages.
         virtual = np.asarray(layout.virtual, float)
         window_s = backward_s * np.where(virtual > 1, layout.pp * (1 - 1 / virtual), 1.0)
-        last_s = reduced_behind(window_s, busy_s, 2 * held.whole, constants.interference)
-        scatter_s = reduced_behind(backward_s, busy_s / 2, 2 * held.whole, constants.interference)
-        exposed_s = last_s + scatters * scatter_s
-    return GradientReduction(exposed_s, busy_s, sent_bytes * (1 + scatters / 2))
+        exposed_all_reduce_s = reduced_behind(
+            window_s, all_reduce_s, _VALUE_BYTES * held.whole, constants.interference
+        )
+        exposed_scatter_s = reduced_behind(
+            backward_s, all_reduce_s / 2, _VALUE_BYTES * held.whole, constants.interference
+        )
+        exposed_s = exposed_all_reduce_s + scatters * exposed_scatter_s
+    return GradientReduction(exposed_s, all_reduce_s, sent_bytes * (1 + scatters / 2))

@@ -1,4 +1,13 @@
-"""The compute time of one device: matrix products, attention and memory-bound elementwise kernels."""
+"""The compute time of one device: matrix products, attention and memory-bound elementwise kernels.
+
+The *peak* is a device's theoretical FLOP/s, and the *ceiling* that of its fastest matrix product. Training
+reaches the share ``constants.sustained`` of the ceiling. ``Work`` holds the time of the same products at the
+peak (``peak_s``), at that sustained rate (``ceiling_s``) and with their actual shapes (``products_s``). Its
+``attention_s`` is the time that attention takes in addition.
+
+``tp``, ``cp`` and ``ep`` are the degrees of tensor, context and expert parallelism, and ``etp`` is the tensor
+parallelism within an expert.
+"""
 
 from __future__ import annotations
 
@@ -181,9 +190,10 @@ def product(
     ceiling_s = flops / (ceiling_flops * constants.sustained)
     efficiency = shape_efficiency(rows, inputs, outputs, machine, constants.epilogue, count)
     arithmetic_s = ceiling_s / np.where(efficiency > 0, efficiency, 1.0)  # An empty product takes no time.
-    numbers = count * (rows * inputs + inputs * outputs + rows * outputs)
-    memory_s = (1 if low else 2) * numbers / (machine.memory_bytes_per_s * MEMORY_FRACTION)
-    return Work(flops / peak_flops, ceiling_s, np.maximum(arithmetic_s, memory_s))
+    moved_values = count * (rows * inputs + inputs * outputs + rows * outputs)
+    value_bytes = 1 if low else 2
+    memory_s = value_bytes * moved_values / (machine.memory_bytes_per_s * MEMORY_FRACTION)
+    return Work(peak_s=flops / peak_flops, ceiling_s=ceiling_s, products_s=np.maximum(arithmetic_s, memory_s))
 
 
 def quantize_s(numbers: Numeric, payload_bytes: float, machine: Machine) -> Numeric:
@@ -198,36 +208,42 @@ def linear(
     machine: Machine,
     constants: Constants,
     payload_bytes: float | None = None,
-    ranks: Numeric = 1,
+    ep: Numeric = 1,
 ) -> Passes:
     """Return the times of a linear layer for ``rows`` tokens on one device.
 
-    ``payload_bytes`` is None for 16 bits. Experts are spread over ``ranks`` devices.
+    ``payload_bytes`` is the size of a quantized operand value, or None for 16 bits. Experts are spread over
+    ``ep`` devices, and each token visits ``matrix.tokens`` of them. A dense layer counts as one expert.
     """
     inputs = matrix.inputs / (tp if matrix.split == "inputs" else 1)
     outputs = matrix.outputs / (tp if matrix.split == "outputs" else 1)
-    experts = np.maximum(np.asarray(matrix.experts, float) / ranks, 1.0)
-    expert_rows = rows * np.asarray(matrix.tokens, float) / experts
-    low = payload_bytes is not None
-    forward = product(expert_rows, inputs, outputs, machine, constants, low=low, count=experts)
-    weight = Work()
+    local_experts = np.maximum(np.asarray(matrix.experts, float) / ep, 1.0)
+    expert_rows = rows * np.asarray(matrix.tokens, float) / local_experts
+    is_quantized = payload_bytes is not None
+    forward = product(expert_rows, inputs, outputs, machine, constants, low=is_quantized, count=local_experts)
+    weight_gradient = Work()
     if not matrix.is_frozen:
-        weight = product(inputs, expert_rows, outputs, machine, constants, low=low, count=experts)
-    backward = product(expert_rows, outputs, inputs, machine, constants, low=low, count=experts) + weight
+        weight_gradient = product(
+            inputs, expert_rows, outputs, machine, constants, low=is_quantized, count=local_experts
+        )
+    backward = (
+        product(expert_rows, outputs, inputs, machine, constants, low=is_quantized, count=local_experts)
+        + weight_gradient
+    )
     if payload_bytes is not None:
-        forward_values = experts * (expert_rows * inputs + inputs * outputs)
-        backward_values = experts * (expert_rows * outputs)
+        forward_values = local_experts * (expert_rows * inputs + inputs * outputs)
+        backward_values = local_experts * (expert_rows * outputs)
         forward += Work(quantize_s=quantize_s(forward_values, payload_bytes, machine))
         backward += Work(quantize_s=quantize_s(backward_values, payload_bytes, machine))
-    return Passes(forward, backward + Work(weight_s=weight.products_s))
+    return Passes(forward, backward + Work(weight_s=weight_gradient.products_s))
 
 
 def attention(
     model: Transformer, micro_batch: Numeric, tp: Numeric, cp: Numeric, machine: Machine, constants: Constants
 ) -> Passes:
     """Return the times of one layer's attention for one micro-batch on one device."""
-    rows = np.asarray(micro_batch, float) * model.sequence
-    flops = model.core_flops(full=False) / model.layers * rows / (tp * cp)
+    tokens = np.asarray(micro_batch, float) * model.sequence
+    flops = model.core_flops(full=False) / model.layers * tokens / (tp * cp)
     peak_s = flops / machine.peak_flops
     ceiling_s = flops / (machine.ceiling_flops * constants.sustained)
     if model.flash:  # the backward pass computes the scores a second time: 2.5 times the forward FLOPs
@@ -246,8 +262,8 @@ def attention(
         forward_s = products_s + 9 * scores / bandwidth
         backward_s = 2 * products_s + 11 * scores / bandwidth
     return Passes(
-        Work(peak_s, ceiling_s, ceiling_s, forward_s - ceiling_s),
-        Work(2 * peak_s, 2 * ceiling_s, 2 * ceiling_s, backward_s - 2 * ceiling_s),
+        Work(peak_s, ceiling_s, products_s=ceiling_s, attention_s=forward_s - ceiling_s),
+        Work(2 * peak_s, 2 * ceiling_s, products_s=2 * ceiling_s, attention_s=backward_s - 2 * ceiling_s),
     )
 
 
@@ -271,22 +287,22 @@ def elementwise(
     h = np.asarray(model.hidden, float)
     gated = np.asarray(model.gated, float)
     width = np.asarray(model.ffn, float)
-    sparse_share = 0.0
+    moe_layer_share = 0.0
     routing_bytes = 0.0
     if model.moe is not None:
         moe = model.moe
         top_k = np.asarray(model.moe.top_k, float)
-        sparse_share = 1 - moe.dense_layers / np.asarray(model.layers, float)
-        width = (1 - sparse_share) * width + sparse_share * (top_k * moe.ffn + moe.shared_ffn)
+        moe_layer_share = 1 - moe.dense_layers / np.asarray(model.layers, float)
+        width = (1 - moe_layer_share) * width + moe_layer_share * (top_k * moe.ffn + moe.shared_ffn)
         ep = np.asarray(layout.ep, float)
         experts = np.asarray(moe.experts, float)
         needs_sorting = (ep > 1) & (experts > ep) & (layout.dispatcher == "alltoall")
         bytes_per_value = 4 * (1 + top_k) + 8 * top_k * needs_sorting
-        routing_bytes = sparse_share * bytes_per_value * h * layout.etp / tp
-    norm_ranks = tp if layout.sequence_parallel else 1.0
-    forward_s = rows * (12 * h / norm_ranks + routing_bytes + (4 + 2 * gated) * width / tp) * s_per_byte
-    backward_s = rows * (16 * h / norm_ranks + routing_bytes + (6 + 4 * gated) * width / tp) * s_per_byte
-    kernels = (KERNELS + SPARSE_KERNELS * sparse_share) * unfused_factor
+        routing_bytes = moe_layer_share * bytes_per_value * h * layout.etp / tp
+    norm_shards = tp if layout.sequence_parallel else 1.0
+    forward_s = rows * (12 * h / norm_shards + routing_bytes + (4 + 2 * gated) * width / tp) * s_per_byte
+    backward_s = rows * (16 * h / norm_shards + routing_bytes + (6 + 4 * gated) * width / tp) * s_per_byte
+    kernels = (KERNELS + SPARSE_KERNELS * moe_layer_share) * unfused_factor
     launch_s = kernels * constants.launch_s
     return Passes(Work(moved_s=forward_s, launch_s=launch_s), Work(moved_s=backward_s, launch_s=2 * launch_s))
 
@@ -311,20 +327,27 @@ def loss(
 
 def passes(model: ResNet | Measured, batch: Numeric, machine: Machine, constants: Constants) -> Passes:
     """Return the times of ``batch`` samples of a model that is given by its matrix products."""
+    # First the FLOPs outside the listed products, which include those of attention.
     other_flops = batch * np.maximum(model.forward_flops - sum(shape.flops for shape in model.products), 0.0)
     other_s = other_flops / (machine.ceiling_flops * constants.sustained)
     attention_s = batch * model.attention_flops / machine.ceiling_flops
     flash_s = attention_s / constants.flash
     forward = Work(
-        other_flops / machine.peak_flops, other_s, other_s, flash_s - attention_s / constants.sustained
+        peak_s=other_flops / machine.peak_flops,
+        ceiling_s=other_s,
+        products_s=other_s,
+        attention_s=flash_s - attention_s / constants.sustained,
     )
     backward = forward * 2 + Work(attention_s=flash_s / 2)  # Flash attention computes the scores again.
     for shape in model.products:
-        matrix = MatrixProduct("", shape.inputs, shape.outputs, "")
-        matrix_forward, matrix_backward = linear(matrix, batch * shape.rows, 1, machine, constants)
+        matrix = MatrixProduct(name="", inputs=shape.inputs, outputs=shape.outputs, split="")
+        matrix_forward, matrix_backward = linear(
+            matrix, batch * shape.rows, tp=1, machine=machine, constants=constants
+        )
         forward += matrix_forward * shape.calls
         backward += matrix_backward * shape.calls
-    # Frozen weights and the model's inputs need no gradient.
+    # Frozen weights and the model's inputs need no gradient, so the model's own ratio of backward to
+    # forward FLOPs replaces the ratio of 2 that was assumed so far.
     backward *= (model.gradient_flops / model.forward_flops - 1) / 2
     # Each product is followed by one fused elementwise kernel.
     activation = Work(

@@ -1,4 +1,9 @@
-"""The rules that a valid parallel layout satisfies, and warnings about settings without effect."""
+"""The rules that a valid parallel layout satisfies, and warnings about settings without effect.
+
+A ``Rule`` is an error message and the condition that must hold to avoid it. ``dp``, ``tp``, ``pp``, ``cp``
+and ``ep`` are the degrees of data, tensor, pipeline, context and expert parallelism. ``etp`` is the tensor
+parallelism within an expert, and ``virtual`` the number of interleaved pipeline stages per device.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +45,7 @@ def rules(model: Workload | None, layout: Layout, devices: Numeric = None) -> It
     )
     invalid = {name for name, rule in count_rules.items() if not np.all(rule.holds)}
     if invalid:
+        # Rules that involve an invalid count would only repeat its error.
         yield from _unaffected_rules(model, layout, devices, invalid)
         return
     yield from _degree_rules(layout, devices)
@@ -132,10 +138,11 @@ def _other_model_rules(layout: Layout) -> Iterator[Rule]:
 
 
 def _transformer_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
+    """Check that a transformer's dimensions are consistent, and that the layout splits them evenly."""
     layers = np.asarray(model.layers, float)
     pp = np.asarray(layout.pp, float)
     cp = np.asarray(layout.cp, float)
-    sequence_ranks = cp * (layout.tp if layout.sequence_parallel else 1)
+    sequence_shards = cp * (layout.tp if layout.sequence_parallel else 1)
     yield Rule(
         f"parallelism: pp x virtual = {_shown(pp * layout.virtual)} must divide the {_shown(layers)} layers, or that "
         "number plus 2 if the embedding and the output count as one layer each",
@@ -156,16 +163,16 @@ def _transformer_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
         (not model.causal)
         | (cp == 1)
         | _divides(2 * cp, model.sequence)
-        | ~_divides(sequence_ranks, model.sequence),
+        | ~_divides(sequence_shards, model.sequence),  # A rule below reports this case.
     )
     yield Rule(
         f"parallelism: tp {_shown(layout.tp)} must divide ffn {_shown(model.ffn)}",
         _divides(layout.tp, model.ffn),
     )
     yield Rule(
-        f"parallelism: cp (x tp, with sequence parallelism) = {_shown(sequence_ranks)} must divide the sequence of "
+        f"parallelism: cp (x tp, with sequence parallelism) = {_shown(sequence_shards)} must divide the sequence of "
         f"{_shown(model.sequence)}",
-        _divides(sequence_ranks, model.sequence),
+        _divides(sequence_shards, model.sequence),
     )
     yield Rule(
         f"model: kv_heads {_shown(model.kv)} must divide the {_shown(model.heads)} heads",
@@ -185,6 +192,7 @@ def _transformer_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
 
 
 def _expert_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
+    """Check the split of a mixture of experts, or that a dense model leaves its settings at their defaults."""
     moe = model.moe
     if moe is None:
         for name in ("ep", "etp", "dispatcher", "exchange_overlap"):

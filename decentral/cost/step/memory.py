@@ -1,4 +1,13 @@
-"""The peak memory of one device: parameters, gradients, optimizer state, activations and the algorithm's own state."""
+"""The peak memory of one device: parameters, gradients, optimizer state, activations and the algorithm's own state.
+
+``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert
+parallelism. ``etp`` is the tensor parallelism within an expert, and ``virtual`` the number of interleaved
+pipeline stages per device.
+
+A device's parameters (``Held``) are ``dense`` layers, ``experts``, and ``ends`` (embedding and output).
+``ranks`` devices compute with the same dense parameters, and ``expert_ranks`` with the same experts. A value
+takes 2 bytes unless stated otherwise.
+"""
 
 from __future__ import annotations
 
@@ -159,52 +168,65 @@ def _capacity(cluster: Machine) -> Numeric:
 def _unsharded_bytes(model: Workload, layout: Layout) -> Numeric:
     """Return the bytes of the temporary copies that ZeRO-2 or FSDP holds beside a device's shard."""
     parameters = held(model, layout)
-    ends = parameters.ends * (parameters.ranks > 1)
-    layers = parameters.dense * (parameters.ranks > 1) + parameters.experts * (parameters.expert_ranks > 1)
-    accumulates = (layout.micro_batches > 1) & layout.defer_reduction
+    sharded_ends = parameters.ends * (parameters.ranks > 1)
+    sharded_in_layers = parameters.dense * (parameters.ranks > 1) + parameters.experts * (
+        parameters.expert_ranks > 1
+    )
+    keeps_full_gradients = (layout.micro_batches > 1) & layout.defer_reduction
     gathered_bytes = 0.0
     if layout.sharding == "zero_3" and isinstance(model, Transformer):
         # A pipeline stage keeps its parameters and gradients unsharded across micro-batches, as in torchtitan. Otherwise
         # FSDP holds the embeddings and two layers in 16 bits, and the gradient of one layer in 16 and in 32 bits.
         pipelined = np.asarray(layout.pp) > 1
-        accumulates = accumulates | pipelined
-        gathered_bytes = 2 * ends + layers * np.where(pipelined, 2, 10 / np.asarray(model.layers, float))
-    # The sharded gradients are allocated only while the unsharded ones are freed.
-    extra_gradient_bytes = np.maximum(4 * (layers + ends) - layout.gradient_bytes * parameters.shard, 0.0)
-    return gathered_bytes + parameters.trainable_share * accumulates * extra_gradient_bytes
+        keeps_full_gradients = keeps_full_gradients | pipelined
+        resident_bytes = 2 * 2 + 2 + 4
+        bytes_per_parameter = np.where(pipelined, 2, resident_bytes / np.asarray(model.layers, float))
+        gathered_bytes = 2 * sharded_ends + sharded_in_layers * bytes_per_parameter
+    # The sharded gradients are allocated only while the unsharded ones, of 4 bytes each, are freed.
+    extra_gradient_bytes = np.maximum(
+        4 * (sharded_in_layers + sharded_ends) - layout.gradient_bytes * parameters.shard, 0.0
+    )
+    return gathered_bytes + parameters.trainable_share * keeps_full_gradients * extra_gradient_bytes
 
 
 def _saved_bytes(model: Transformer, layout: Layout) -> tuple[Numeric, Numeric, Numeric]:
     """Return an average layer's saved bytes per token with no, selective and full recomputation."""
     tp, hidden, gated = (np.asarray(x, float) for x in (layout.tp, model.hidden, model.gated))
-    residual = hidden / (tp if layout.sequence_parallel else 1.0)
+    residual_width = hidden / (tp if layout.sequence_parallel else 1.0)
     # The inputs of matrix products are saved in the precision of the product.
     operand_bytes = layout.payload_bytes or 2.0
     queries = model.heads * model.query_dim
     keys = model.kv * model.query_dim
     values = model.kv * model.value_dim
     outputs = model.heads * model.value_dim
-    width = np.asarray(model.ffn, float)
-    dispatched = 0.0
+    ffn_width = np.asarray(model.ffn, float)
+    routed_values = 0.0
     if model.moe is not None:
-        sparse_share = 1 - model.moe.dense_layers / np.asarray(model.layers, float)
-        slots = model.moe.top_k * np.maximum(np.asarray(model.moe.capacity_factor, float), 1.0)
-        width = (1 - sparse_share) * width + sparse_share * (slots * model.moe.ffn + model.moe.shared_ffn)
+        moe_layer_share = 1 - model.moe.dense_layers / np.asarray(model.layers, float)
+        copies_per_token = model.moe.top_k * np.maximum(np.asarray(model.moe.capacity_factor, float), 1.0)
+        ffn_width = (1 - moe_layer_share) * ffn_width + moe_layer_share * (
+            copies_per_token * model.moe.ffn + model.moe.shared_ffn
+        )
         # Devices that share an expert's matrices all hold its tokens.
-        dispatched = sparse_share * slots * hidden * layout.etp
+        routed_values = moe_layer_share * copies_per_token * hidden * layout.etp
     # A gated network saves both branches and, unless the kernels are fused, the activated gate.
-    ffn_bytes = (2 + operand_bytes + gated * (2 if layout.fused else 4)) * width + operand_bytes * dispatched
-    layer_bytes = (4 + 2 * operand_bytes) * residual + (
-        2 * (queries + keys + values + outputs) + ffn_bytes
-    ) / tp
+    ffn_bytes = (
+        2 + operand_bytes + gated * (2 if layout.fused else 4)
+    ) * ffn_width + operand_bytes * routed_values
+    # Each of the two norms saves its input, and its output as the operand of a product.
+    norm_bytes = (4 + 2 * operand_bytes) * residual_width
+    attention_bytes = 2 * (queries + keys + values + outputs)
+    layer_bytes = norm_bytes + (attention_bytes + ffn_bytes) / tp
     if not model.flash:  # Models of that generation also have dropout, whose masks take one byte per value.
-        layer_bytes = layer_bytes + 2 * residual
+        layer_bytes = layer_bytes + 2 * residual_width
         if layout.recompute != "attention":
             scores = model.heads * np.asarray(model.sequence, float)
+            # A score is saved after the softmax and after dropout, along with its mask.
             layer_bytes = layer_bytes + 5 * scores / tp
     # torchtitan saves the input, the output of attention, and that of every second product: queries, values, gate and down.
-    selective_bytes = 4 * residual + 2 * (queries + values + outputs + width + dispatched) / tp
-    return layer_bytes, selective_bytes, 2 * residual
+    selective_bytes = 4 * residual_width + 2 * (queries + values + outputs + ffn_width + routed_values) / tp
+    input_bytes = 2 * residual_width
+    return layer_bytes, selective_bytes, input_bytes
 
 
 def _activation_bytes(model: Workload, layout: Layout, method: MethodCosts) -> Numeric:
@@ -221,9 +243,11 @@ def _activation_bytes(model: Workload, layout: Layout, method: MethodCosts) -> N
 def _transformer_activation_bytes(model: Transformer, layout: Layout, method: MethodCosts) -> Numeric:
     """Return the peak activations per device of the pipeline stage that needs the most."""
     tokens = np.asarray(layout.micro_batch, float) * model.sequence / layout.cp
+    # What one layer saves for a micro-batch with no, selective and full recomputation.
     layer_bytes, selective_bytes, input_bytes = (tokens * size for size in _saved_bytes(model, layout))
     if method.is_reversible:  # The activations are reconstructed one layer at a time.
         return layer_bytes + 4 * input_bytes
+    # Every layer keeps saved_bytes. The layer whose backward pass is running also needs restored_bytes.
     if layout.offload_activations:
         saved_bytes = 0.0
         restored_bytes = layer_bytes
@@ -258,7 +282,7 @@ def _micro_batches_in_flight(layout: Layout, method: MethodCosts) -> tuple[Numer
     """Return how many micro-batches the first and the last stage store at once."""
     pp = np.asarray(layout.pp, float)
     micro_batches = layout.micro_batches
-    if method.stashed_batches:
+    if method.stashed_batches:  # The worker is itself a stage of a pipeline of workers.
         first = last = method.stashed_batches * micro_batches * method.stage_flops_share
     elif layout.schedule == "gpipe":
         first = last = np.where(pp > 1, micro_batches, 1.0)
@@ -267,6 +291,8 @@ def _micro_batches_in_flight(layout: Layout, method: MethodCosts) -> tuple[Numer
         first = last = np.minimum(micro_batches, pp + 1)
     else:
         virtual = np.asarray(layout.virtual, float)
+        # In 1F1B, a stage stores the micro-batches that it starts before its first backward pass: pp at the
+        # first stage and 1 at the last. Interleaving lengthens this warm-up.
         first = np.minimum(micro_batches, np.where(virtual > 1, pp + (pp - 1) / virtual, pp))
         last = np.minimum(micro_batches, pp - (pp - 1) / virtual)
     return first, last

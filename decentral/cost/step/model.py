@@ -2,6 +2,11 @@
 
 A worker consists of dp / workers replicas of tp * pp * cp devices each, which synchronize at every step.
 A run's protocol adds the communication between workers.
+
+``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert
+parallelism. ``etp`` is the tensor parallelism within an expert, and ``virtual`` the number of interleaved
+pipeline stages per device. The *exposed* time of communication is the part that computation does not hide,
+and ``leaving`` is the share of its bytes that leaves a node.
 """
 
 from __future__ import annotations
@@ -156,14 +161,15 @@ def _transformer_step(model: Transformer, layout: Layout, machine: Machine, cons
     activation_bytes = 2.0 * tokens * model.hidden
     stage_layers = model.layers / pp
     parameters = held(model, layout)
-    per_node = np.clip(machine.node_size / tp, 1, parameters.ranks)
+    # Of the parameters.ranks devices that compute with the same parameters, this many share a node.
+    peers_per_node = np.clip(machine.node_size / tp, 1, parameters.ranks)
 
     # One micro-batch in one layer.
     layer = _layer(model, layout, machine, constants, tokens)
     context = context_parallel(model, layout, machine, constants, tokens, layer.attention_s)
     experts = expert_parallel(model, layout, machine, constants, tokens)
     sharding = fully_sharded(
-        parameters, layout, machine, constants, stage_layers, layer.forward_s, layer.compute_s, per_node
+        parameters, layout, machine, constants, stage_layers, layer.forward_s, layer.compute_s, peers_per_node
     )
     layer_s = layer.compute_s + context.exposed_s + experts.exposed_s + layer.routing_s + sharding.layer_s
 
@@ -171,17 +177,17 @@ def _transformer_step(model: Transformer, layout: Layout, machine: Machine, cons
     stage_s = stage_layers * layer_s
     forward_s = stage_layers * layer.forward_s
     backward_s = stage_s - forward_s
-    output = sum(kernels.loss(model, tokens, tp, layout.fused, machine, constants), Work())
+    output_layer = sum(kernels.loss(model, tokens, tp, layout.fused, machine, constants), Work())
 
     # The whole step.
     sends = between_stages(layout, machine, constants, activation_bytes / tp, micro_batches * stage_s)
-    reduction = data_parallel(parameters.trainable, layout, machine, constants, per_node, backward_s)
+    reduction = data_parallel(parameters.trainable, layout, machine, constants, peers_per_node, backward_s)
     layer_runs = micro_batches * stage_layers
-    work = (layer.forward + layer.backward) * layer_runs + output * (micro_batches / pp)
+    work = (layer.forward + layer.backward) * layer_runs + output_layer * (micro_batches / pp)
     parts = _compute_parts(work) | {
         "recompute": layer_runs * layer.recompute_s,
         "routing": layer_runs * layer.routing_s,
-        "bubble": _pipeline_idle_s(model, layout, layer, stage_s, output.total_s + sharding.ends_s),
+        "bubble": _pipeline_idle_s(model, layout, layer, stage_s, output_layer.total_s + sharding.ends_s),
         "tensor parallel": layer_runs * layer.tensor_s,
         "context parallel": layer_runs * context.exposed_s,
         "expert parallel": layer_runs * experts.exposed_s,
@@ -208,8 +214,8 @@ def _transformer_step(model: Transformer, layout: Layout, machine: Machine, cons
             "context parallel": context.leaving,
             "expert parallel": experts.leaving,
             "sends": sends.leaving,
-            "sharding": _leaving_share(parameters.ranks, per_node),
-            "data parallel": _leaving_share(parameters.ranks, per_node),
+            "sharding": _leaving_share(parameters.ranks, peers_per_node),
+            "data parallel": _leaving_share(parameters.ranks, peers_per_node),
         },
         held=parameters,
         model_flops=model_flops,
@@ -234,14 +240,17 @@ def _layer(
     else:
         recompute_s = (forward * recomputed_share).total_s
 
+    # Tensor parallelism all-reduces the activations in the forward, backward and recomputed passes.
     all_reduces_per_pass = _all_reduces_per_pass(model)
     all_reduces = all_reduces_per_pass * (2 + recomputed_share)
-    all_reduce_s = network.all_reduce_s(2.0 * tokens * model.hidden, layout.tp, machine.node_size, machine)
+    activation_bytes = 2.0 * tokens * model.hidden
+    all_reduce_s = network.all_reduce_s(activation_bytes, layout.tp, machine.node_size, machine)
     exposed_share = constants.async_tensor if layout.async_tensor else 1.0
     tensor_s = all_reduces * all_reduce_s * exposed_share
 
     # The host launches kernels in advance, so the device waits only if a layer is faster than its launch.
     device_s = forward.total_s + backward.total_s + recompute_s + tensor_s + routing_s
+    # The backward pass launches twice as many kernels as the forward pass, hence the thirds.
     host_s = (3 + recomputed_share) * kernels.host_s(layout, machine, constants)
     starved_s = np.maximum(host_s - device_s, 0.0)
     forward += Work(launch_s=starved_s / 3)
@@ -259,6 +268,7 @@ def _linears(
     forward = Work()
     backward = Work()
     imbalance_s = np.zeros(())
+    # Dense layers and layers with experts are weighted by their numbers.
     for layers, matrices in model.kinds():
         share = np.asarray(layers, float) / model.layers
         for matrix in matrices:
@@ -417,10 +427,20 @@ def _data_parallel_step(
     compute_s = forward.total_s + backward.total_s + recompute_s
 
     parameters = held(model, layout)
-    per_node = np.clip(machine.node_size, 1, parameters.ranks)
-    reduction = data_parallel(parameters.trainable, layout, machine, constants, per_node, backward.total_s)
+    # Of the parameters.ranks devices that compute with the same parameters, this many share a node.
+    peers_per_node = np.clip(machine.node_size, 1, parameters.ranks)
+    reduction = data_parallel(
+        parameters.trainable, layout, machine, constants, peers_per_node, backward.total_s
+    )
     sharding = fully_sharded(
-        parameters, layout, machine, constants, 1.0, forward.total_s, compute_s, per_node
+        parameters,
+        layout,
+        machine,
+        constants,
+        layers=1.0,
+        forward_s=forward.total_s,
+        compute_s=compute_s,
+        per_node=peers_per_node,
     )
     parts = _compute_parts((forward + backward) * micro_batches) | {
         "recompute": micro_batches * recompute_s,
@@ -435,7 +455,7 @@ def _data_parallel_step(
         forward_s=forward.total_s,
         window_s=_window_s(layout, backward.total_s, reduction.busy_s),
         sent_bytes=sent_bytes,
-        leaving=dict.fromkeys(sent_bytes, _leaving_share(parameters.ranks, per_node)),
+        leaving=dict.fromkeys(sent_bytes, _leaving_share(parameters.ranks, peers_per_node)),
         held=parameters,
         model_flops=model_flops,
         hardware_flops=model_flops + recomputed_share * micro_batches * micro_batch * model.forward_flops,

@@ -149,8 +149,9 @@ def all_to_all_bytes(
         )
     all_nodes = ranks / node_size
 
-    def reached(places: np.ndarray) -> np.ndarray:
-        return places * (1 - (1 - 1 / places) ** top_k)
+    def reached(destinations: np.ndarray) -> np.ndarray:
+        """Return the expected number of distinct destinations among ``top_k`` uniform choices."""
+        return destinations * (1 - (1 - 1 / destinations) ** top_k)
 
     reached_nodes = reached(all_nodes)
     if node_limit is not None:

@@ -448,6 +448,7 @@ def hadamard_cost(task: RandomProjection, hardware: ProjectionHardware) -> Proje
     additions = vectors * blocks * padded * stages
 
     def timed(passes: Numeric) -> tuple[Numeric, Numeric]:
+        """Return the seconds on a fully occupied GPU, and those with idle compute units and launches."""
         stages_per_pass = stages / passes
         slowdown = np.select(
             [stages_per_pass <= most for most, _ in OVER_COPY], [factor for _, factor in OVER_COPY]
@@ -673,6 +674,7 @@ def verdict(task: RandomProjection, hardware: ProjectionHardware) -> str:
 
 
 def _standing(values: dict[str, float]) -> str:
+    """Say how the OPU compares with each baseline, given the times or energies of all three by name."""
     if not np.isfinite(values["optical"]):
         return "The optical unit cannot compute this projection, which has more inputs than mirrors or more outputs than pixels."
     results = []

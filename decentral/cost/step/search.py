@@ -1,4 +1,10 @@
-"""The search for the fastest parallel layout of one worker that fits into memory."""
+"""The search for the fastest parallel layout of one worker that fits into memory.
+
+``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert
+parallelism. ``virtual`` is the number of interleaved pipeline stages per device. A *grid* is a layout whose
+numeric fields are arrays, with one element per candidate. ``fixed`` holds the fields that the user has set,
+which are not searched.
+"""
 
 from __future__ import annotations
 
@@ -124,19 +130,22 @@ def _grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any
     tried: dict[str, list[int]] = {name: [1] for name in ("tp", "pp", "cp", "ep", "virtual")}
     if isinstance(model, Transformer):
         layers = int(model.layers)
-        tried["tp"] = _powers(machine.node_size)
+        tried["tp"] = _powers_of_two(machine.node_size)
+        # The embedding and the output may count as two more layers.
         tried["pp"] = [pp for pp in range(1, layers + 3) if layers % pp == 0 or (layers + 2) % pp == 0]
-        tried["cp"] = _powers(64 if model.sequence >= LONG else 1)
-        tried["ep"] = _powers(model.moe.experts if model.moe else 1)
-        tried["virtual"] = _powers(8)
+        tried["cp"] = _powers_of_two(64 if model.sequence >= LONG else 1)
+        tried["ep"] = _powers_of_two(model.moe.experts if model.moe else 1)
+        tried["virtual"] = _powers_of_two(8)
     choices = [_choices(fixed, name, values) for name, values in tried.items()]
-    rows = []
+    combinations = []
     for tp, pp, cp, ep, virtual in itertools.product(*choices):
         dp = fixed.get("dp", machine.devices // max(tp * pp * cp, 1))
         if dp * tp * pp * cp == machine.devices and batch % dp == 0:
-            sizes = _choices(fixed, "micro_batch", sorted({*_powers(batch // dp), batch // dp}))
-            rows += [(tp, pp, cp, ep, virtual, dp, size) for size in sizes]
-    columns = np.array(rows, float).reshape(-1, len(_DEGREES)).T
+            micro_batch_sizes = _choices(
+                fixed, "micro_batch", sorted({*_powers_of_two(batch // dp), batch // dp})
+            )
+            combinations += [(tp, pp, cp, ep, virtual, dp, size) for size in micro_batch_sizes]
+    columns = np.array(combinations, float).reshape(-1, len(_DEGREES)).T
     return dict(zip(_DEGREES, columns, strict=True))
 
 
@@ -144,7 +153,7 @@ def _choices(fixed: Mapping[str, Any], name: str, values: list) -> list:
     return [fixed[name]] if name in fixed else values
 
 
-def _powers(most: float) -> list[int]:
+def _powers_of_two(most: float) -> list[int]:
     return [2**exponent for exponent in range(int(most).bit_length())]
 
 

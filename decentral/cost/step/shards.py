@@ -53,12 +53,24 @@ class Held(NamedTuple):
 
 
 def held(model: Workload, layout: Layout) -> Held:
-    """Count the parameters of one device of the first or last stage, before ZeRO sharding."""
-    ranks = layout.replicas * layout.cp
+    """Count the parameters of one device of the first or last stage, before ZeRO sharding.
+
+    Tensor (``tp``), pipeline (``pp``) and expert parallelism (``ep``, ``etp``) split the parameters.
+    Data-parallel replicas and context parallelism (``cp``) copy them. The *ends* are the embedding and the
+    output matrix.
+    """
+    copies = layout.replicas * layout.cp
     trainable_share = model.trainable_parameters / model.parameters
     if not isinstance(model, Transformer):
-        none = np.zeros(())
-        return Held(np.asarray(model.parameters, float), none, none, ranks, ranks, trainable_share)
+        zero = np.zeros(())
+        return Held(
+            dense=np.asarray(model.parameters, float),
+            experts=zero,
+            ends=zero,
+            ranks=copies,
+            expert_ranks=copies,
+            trainable_share=trainable_share,
+        )
     tp = np.asarray(layout.tp, float)
     pp = np.asarray(layout.pp, float)
     expert_devices = np.asarray(layout.ep, float) * layout.etp
@@ -68,7 +80,7 @@ def held(model: Workload, layout: Layout) -> Held:
         dense=(model.layer_parameters - model.expert_parameters) / (tp * pp),
         experts=model.expert_parameters / (pp * expert_devices),
         ends=(model.embedding_parameters + output) / tp,
-        ranks=ranks,
-        expert_ranks=ranks * tp / expert_devices,
+        ranks=copies,
+        expert_ranks=copies * tp / expert_devices,
         trainable_share=trainable_share,
     )

@@ -31,6 +31,7 @@ def k_of_n(compute: IndependentTimes | Constant, k: ArrayLike, n: ArrayLike) -> 
     if isinstance(compute, Constant):
         return np.full(n.shape, compute.mean_s)
     if isinstance(compute, Pareto):  # Its tail matters beyond the probabilities that float64 can tell from 1.
+        # The closed form is a ratio of gamma functions, with poch(x, m) = Gamma(x + m) / Gamma(x).
         power = 1 / compute.alpha
         ratio = scipy.special.poch(n + 1 - power, power) / scipy.special.poch(slower + 1 - power, power)
         return compute.mean_s * (1 - power) * ratio
@@ -42,9 +43,11 @@ def k_of_n(compute: IndependentTimes | Constant, k: ArrayLike, n: ArrayLike) -> 
     logit = np.log(k / (slower + 1)) + width * grid
     log_u = -np.logaddexp(0, -logit)
     log_complement = -np.logaddexp(0, logit)
+    # u follows Beta(k, slower + 1). The change of variable to logit(u) adds the factor u (1 - u).
     log_density = k * log_u + (slower + 1) * log_complement - scipy.special.betaln(k, slower + 1)
     weight = np.exp(log_density) * width * _STEP
-    return (compute.quantile(np.minimum(np.exp(log_u), np.nextafter(1, 0))) * weight).sum(-1)
+    u = np.minimum(np.exp(log_u), np.nextafter(1, 0))  # The quantile at 1 may be infinite.
+    return (compute.quantile(u) * weight).sum(-1)
 
 
 def expected_max(compute: IndependentTimes | Constant, n: ArrayLike) -> np.ndarray:

@@ -82,7 +82,9 @@ def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, metho
         for hardware in dict.fromkeys(cluster.hardware)
     }
     if job.data is not None:
+        # All workers share the storage. Reading overlaps with the step, so only its excess adds time.
         read_bytes_per_s = min(job.data.read_bytes_per_s, job.data.node_read_bytes_per_s * cluster.nodes)
+        # The stages of a pipeline read a batch only once, so each counts with its share of the model.
         readers = len(cluster.hardware) * method.stage_flops_share
         read_s = readers * batch * job.data.sample_bytes / read_bytes_per_s
         estimates = {
@@ -94,6 +96,7 @@ def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, metho
     fullest = max(
         (best.memory for best in estimates.values()), key=lambda used: used.total_bytes / used.available_bytes
     )
+    # Warn about ineffective settings only if the user chose them.
     fixed_keys = tuple(f"parallelism.{name} " for name, _ in job.parallelism)
     messages = [
         f"cluster.{line}"
@@ -195,27 +198,33 @@ def performance(step: WorkerStep, cluster: Cluster, gradients_per_s: float) -> P
     """
     prices = cluster.prices
     workers = len(cluster.hardware)
+    # The sum of the workers' relative speeds gives the gradient rate that they would reach without waiting.
+    # The achieved fraction of that rate is the share of the time in which they work.
     total_speed = workers * cluster.gradient_rate(workers) * cluster.compute.mean_s
-    working = min(gradients_per_s * step.step_s / (step.estimate.method.stage_flops_share * total_speed), 1.0)
-    opus = cluster.optical_units if step.uses_opus else ()
+    working_share = min(
+        gradients_per_s * step.step_s / (step.estimate.method.stage_flops_share * total_speed), 1.0
+    )
+    optical_units = cluster.optical_units if step.uses_opus else ()
     load_w = _load_w(cluster)
     watts = None
     if load_w is not None:
-        devices_w = float(power_w(load_w, min(working * step.estimate.busy, 1.0)))
-        watts = prices.pue * (devices_w + sum(unit.hardware.power_w for unit in opus))
-    money = prices.of_devices(3600.0)
-    if opus and money is not None:
-        money = None if prices.opu_hour is None else money + prices.opu_hour * len(opus)
+        devices_w = float(power_w(load_w, min(working_share * step.estimate.busy, 1.0)))
+        watts = prices.pue * (devices_w + sum(unit.hardware.power_w for unit in optical_units))
+    money_per_hour = prices.of_devices(3600.0)
+    if optical_units and money_per_hour is not None:
+        money_per_hour = (
+            None if prices.opu_hour is None else money_per_hour + prices.opu_hour * len(optical_units)
+        )
     return Performance(
         samples_per_s=gradients_per_s * step.batch,
         tokens_per_s=_product(gradients_per_s, step.batch, step.sequence),
         mfu=gradients_per_s * step.flops / step.peak_flops,
         memory_bytes=float(step.memory.total_bytes),
         memory_capacity_bytes=float(step.memory.available_bytes),
-        waiting=1 - working,
+        waiting=1 - working_share,
         devices=sum(worker.devices for worker in cluster.hardware),
         power_w=watts,
-        money_per_hour=money,
+        money_per_hour=money_per_hour,
         kg_co2_per_hour=_product(watts, 1e-3, prices.kg_co2_per_kwh),
         batch=step.batch,
         sequence=step.sequence,

@@ -66,19 +66,21 @@ def expand_model(description: object, notes: list[str] | None = None) -> dict[st
         raise InvalidInput("model", description, "a table of dimensions or the name of a model")
     table: dict[str, Any] = dict(description)
     if table.keys() & {"model_type", "architectures", "num_hidden_layers"}:
+        # The table is a Hugging Face configuration. Any fields of Transformer in it are overrides.
         name = "config.json"
-        dimensions, source, omitted = translate_config(table)
+        dimensions, source, caveats = translate_config(table)
         table = {field.name: table[field.name] for field in fields(Transformer) if field.name in table}
         table.pop("head_dim", None)  # This key belongs to the configuration, where it may be null.
     elif "name" in table:
         name = table.pop("name")
-        dimensions, source, omitted = _named_model(name)
+        dimensions, source, caveats = _named_model(name)
     else:
         return table
     if notes is not None:
         notes.append(f"model {name}: {source}")
-    if omitted:
-        warnings.warn(f"model {name}: {' '.join(omitted)}", RunWarning, stacklevel=2)
+    if caveats:
+        warnings.warn(f"model {name}: {' '.join(caveats)}", RunWarning, stacklevel=2)
+    # Nested tables are overridden key by key.
     for part in {"moe", "latent"} & dimensions.keys():
         if isinstance(table.get(part), Mapping):
             table[part] = dimensions[part] | table[part]
@@ -117,6 +119,8 @@ def _of_size(name: str) -> dict[str, Any]:
         unit = 512
     else:
         unit = 1024
+    # A layer has 12 hidden^2 parameters, and there are about hidden / 100 layers. Using 14 instead of 12
+    # leaves room for the embedding.
     hidden = unit * max(round((parameters * 100 / 14) ** (1 / 3) / unit), 1)
     layers = max(round((parameters - vocab * hidden) / (12 * hidden**2)), 1)
     shape = {

@@ -2,6 +2,9 @@
 
 The defaults of omitted keys and the layers of each architecture follow the ``transformers`` library (version 5.27), which
 is not imported.
+
+``config.count(key, default)`` reads an integer, and ``config.flag(key)`` a Boolean. ``config.defaults`` holds
+the defaults of the architecture ``config.kind``, so its keys show which features that architecture has.
 """
 
 from __future__ import annotations
@@ -187,11 +190,11 @@ class _Config:
 
 def translate_config(contents: Mapping[str, Any]) -> Translation:
     """Translate the contents of a ``config.json`` into a model's dimensions."""
-    omitted = []
+    caveats = []
     if contents.get("model_type") == "gemma3" and isinstance(contents.get("text_config"), Mapping):
         # Gemma 3 is published only together with its vision tower from 4B on, but training on text does not run it.
         if contents.get("vision_config") is not None:
-            omitted.append("Only text_config is priced; the vision tower (vision_config) is not included.")
+            caveats.append("Only text_config is priced; the vision tower (vision_config) is not included.")
         contents = {**contents["text_config"], "model_type": "gemma3_text"}
     _check_supported(contents)
     config = _Config(contents)
@@ -212,7 +215,7 @@ def translate_config(contents: Mapping[str, Any]) -> Translation:
         "causal": not config.flag("use_bidirectional_attention"),
     }
     if config.kind not in ARCHITECTURES:
-        omitted.append(
+        caveats.append(
             f"The architecture {config.kind} is read as a plain decoder with model.gated = {json.dumps(table['gated'])} and "
             f"model.tied = {json.dumps(table['tied'])}. Check the number of parameters."
         )
@@ -220,16 +223,16 @@ def translate_config(contents: Mapping[str, Any]) -> Translation:
     if "num_experts" in config.defaults and config.count("num_experts", 0):
         table["moe"] = _experts(config, layers)
     table["vector_parameters"] = _vector_parameters(config, table)
-    extra = config.count("num_nextn_predict_layers", 0)
-    if extra:
-        omitted.append(
+    prediction_layers = config.count("num_nextn_predict_layers", 0)
+    if prediction_layers:
+        caveats.append(
             "Multi-token prediction (num_nextn_predict_layers) is not included, as in the published parameter count. "
-            f"To approximate it, set model.layers = {layers + extra}."
+            f"To approximate it, set model.layers = {layers + prediction_layers}."
         )
     source = (
         f"{config.kind} with a context of {context} tokens; model.sequence is {sequence} unless it is set"
     )
-    return Translation(table, source, omitted)
+    return Translation(table, source, caveats)
 
 
 def _check_layers(contents: Mapping[str, Any], kind: object) -> None:
@@ -320,10 +323,12 @@ def _windowed_layers(config: _Config, layers: int) -> int:
     if types:
         return types.count("local")
     if "sliding_window_pattern" in defaults:
+        # Every n-th layer has full attention.
         return layers - layers // config.count("sliding_window_pattern")
     if "max_window_layers" in defaults:
-        first = min(config.count("max_window_layers", 0), layers)
-        return (first + 1) // 2 if config.kind == "qwen2_moe" else layers - first
+        leading_layers = min(config.count("max_window_layers", 0), layers)
+        # Qwen2-MoE has a window in every second leading layer, and the others in all later layers.
+        return (leading_layers + 1) // 2 if config.kind == "qwen2_moe" else layers - leading_layers
     return layers if "sliding_window" in defaults else 0
 
 
@@ -357,18 +362,20 @@ def _vector_parameters(config: _Config, table: Mapping[str, Any]) -> float:
     hidden = table["hidden"]
     heads = table["heads"]
     ffn = table["ffn"]
-    norms = config.count("norms", 0)
-    norm_size = hidden * (1 + config.flag("norm_bias")) if norms else 0
+    norms_per_layer = config.count("norms", 0)
+    norm_size = hidden * (1 + config.flag("norm_bias")) if norms_per_layer else 0
     # A Transformer already counts the scale of a final norm.
-    output = norm_size - hidden + table["vocab"] * config.flag("logit_bias")
-    total = max(norms * norm_size + output / table["layers"], 0)
+    after_last_layer = norm_size - hidden + table["vocab"] * config.flag("logit_bias")
+    total = max(norms_per_layer * norm_size + after_last_layer / table["layers"], 0)
     latent = table.get("latent")
     if latent:
+        # Latent attention normalizes its compressed queries, and its compressed keys and values.
         return total + latent["query_rank"] + latent["kv_rank"]
     head_dim = table.get("head_dim", hidden // heads)
     kv_heads = table.get("kv_heads", heads)
     query_norm = config.defaults.get("query_norm")
     if query_norm:
+        # Queries and keys each have a norm, whose scale covers one head or all heads.
         total += head_dim * (2 if query_norm == "head" else heads + kv_heads)
     if config.flag("qkv_bias" if "qkv_bias" in config.values else "attention_bias"):
         total += (heads + 2 * kv_heads) * head_dim

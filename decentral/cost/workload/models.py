@@ -534,7 +534,7 @@ class ResNet(_Network):
         """Return ``(input channels, output channels, kernel size, output height)`` for every convolution."""
         kind, groups = RESNETS[self.depth]
         side = self.side // 4
-        shapes = [(3, 64, 7, self.side // 2)]
+        shapes = [(3, 64, 7, self.side // 2)]  # The stem, after which pooling halves the side again.
         channels = 64
         for group, blocks in enumerate(groups):
             width = 64 << group
@@ -551,7 +551,7 @@ class ResNet(_Network):
                     ]
                 else:
                     shapes += [(channels, width, 3, side), (width, width, 3, side)]
-                if channels != outputs:
+                if channels != outputs:  # The shortcut needs a projection.
                     shapes.append((channels, outputs, 1, side))
                 channels = outputs
         return shapes
