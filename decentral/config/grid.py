@@ -73,11 +73,13 @@ def parse_axes(texts: Sequence[str]) -> dict[str, Any]:
     axes: dict[str, Any] = {}
     for text in texts:
         key, _, raw = text.partition("=")
+        # Only the key is checked here, so a placeholder stands in for its values.
         key, _ = parse_override(f"{key}=0" if raw.strip() else text)
         if key in axes:
             message = f"The argument {text!r} sets {key} a second time. List all its values in one argument, as {key}=V1,V2."
             raise Conflict(f"--set {key}", message, got=text)
         values = _parse_values(key, raw)
+        # A single value is unwrapped, unless it is a list, which would be mistaken for several values.
         axes[key] = values if len(values) > 1 or isinstance(values[0], list) else values[0]
     return axes
 
@@ -167,6 +169,7 @@ def _plain(key: str, values: Any) -> Any:
 
 
 def _drawn(axes: Mapping[str, Any], draws: int, seed: int) -> list[Point]:
+    """Draw random points. Each key has its own generator, so that keys do not affect each other."""
     check_integer("--random", draws, 1, MOST_POINTS)
     if not any(isinstance(values, list | Range) for values in axes.values()):
         raise Conflict(
@@ -178,12 +181,12 @@ def _drawn(axes: Mapping[str, Any], draws: int, seed: int) -> list[Point]:
     points: list[Point] = [{} for _ in range(draws)]
     for key, values in axes.items():
         key_hash = int.from_bytes(hashlib.sha256(key.encode()).digest()[:8], "little")
-        shares = np.random.default_rng([seed, key_hash]).random(draws).tolist()
-        for point, share in zip(points, shares, strict=True):
+        quantiles = np.random.default_rng([seed, key_hash]).random(draws).tolist()
+        for point, quantile in zip(points, quantiles, strict=True):
             if isinstance(values, Range):
-                point[key] = values.at(share)
+                point[key] = values.at(quantile)
             elif isinstance(values, list):
-                point[key] = values[int(share * len(values))]
+                point[key] = values[int(quantile * len(values))]
             else:
                 point[key] = values
     return points

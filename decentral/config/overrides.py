@@ -58,6 +58,7 @@ def read_tables(
     for key, value in assignments:
         _set(tables, key, value, f"--set {key}")
     check_not_tuned(tables, dict(assignments))
+    # Copying again rejects overrides that are nested too deeply.
     return _copy(tables) if overrides else tables
 
 
@@ -99,19 +100,21 @@ def overridden(tables: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str
 def check_not_tuned(tables: Mapping[str, Any], values: Mapping[str, Any], origin: str = "--set") -> None:
     """Reject an override of a tuned hyperparameter, because tuning would replace it."""
     tune = tables.get("tune")
-    lists = tune.get("algorithm") if isinstance(tune, Mapping) else None
-    if not isinstance(lists, Mapping):
+    tuning_lists = tune.get("algorithm") if isinstance(tune, Mapping) else None
+    if not isinstance(tuning_lists, Mapping):
         return
     names = algorithm_names(tables)
     for key, value in values.items():
         if not key.startswith("algorithm."):
             continue
-        owners, setting = addressed(key.removeprefix("algorithm."), names, f"{origin} {key}", value)
+        algorithms, setting = addressed(key.removeprefix("algorithm."), names, f"{origin} {key}", value)
         affected = set(_keys_within(setting, value))
-        for tuned_key, tried in flat(lists):
-            tuned_owners, tuned_setting = addressed(tuned_key, names, f"tune.algorithm.{tuned_key}", tried)
+        for tuned_key, tried in flat(tuning_lists):
+            tuned_algorithms, tuned_setting = addressed(
+                tuned_key, names, f"tune.algorithm.{tuned_key}", tried
+            )
             overlaps = tuned_setting in affected or setting.startswith(f"{tuned_setting}.")
-            if overlaps and set(owners) & set(tuned_owners):
+            if overlaps and set(algorithms) & set(tuned_algorithms):
                 raise Conflict(
                     f"{origin} {key}",
                     f"This value would be replaced by the best one of tune.algorithm.{tuned_key}. Remove that list from the "
@@ -144,7 +147,7 @@ def parse_override(text: str) -> tuple[str, Any]:
         )
     try:
         parsed = tomllib.loads(f"value = {raw}")
-        if list(parsed) == ["value"]:
+        if list(parsed) == ["value"]:  # A line break could define further keys.
             return key, parsed["value"]
     except (ValueError, RecursionError):  # An integer with thousands of digits raises ValueError too.
         if re.fullmatch(r"[^\"'\[\]{}=\n]+", raw):
@@ -217,7 +220,10 @@ def flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]
 
 
 def _set(tables: dict[str, Any], key: str, value: Any, origin: str) -> None:
-    """Set a dotted key of a spec in place, expanding short forms and algorithm names."""
+    """Set a dotted key of a spec in place, expanding short forms and algorithm names.
+
+    ``origin`` names the assignment in errors, such as ``"--set topology.n"``.
+    """
     category, _, rest = key.partition(".")
     if category == "cluster" and rest and isinstance(tables.get("cluster"), str | os.PathLike):
         tables["cluster"] = {"file": os.fspath(tables["cluster"])}

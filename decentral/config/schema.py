@@ -50,6 +50,7 @@ def table_type(
     removes the argument. ``number`` replaces every ``float`` and ``Any``. Optional keys default to None.
     """
     types = types or {}
+    # A required field is (name, type), and an optional one is (name, type, default).
     fields: list[tuple] = [
         (key, annotation) if key == "kind" else (key, annotation | None, None)
         for key, annotation in (more or {}).items()
@@ -61,9 +62,8 @@ def table_type(
         for key, parameter in inspect.signature(build).parameters.items():
             annotation = types[key] if key in types else _readable(hints.get(key, Any), number)
             if annotation is not None:
-                is_required = (
-                    parameter.default is parameter.empty and key != "seed"
-                )  # The run supplies a seed.
+                # The run supplies a seed.
+                is_required = parameter.default is parameter.empty and key != "seed"
                 fields.append((key, annotation) if is_required else (key, annotation | None, None))
     fields.sort(key=len)  # The fields without a default must come first.
     table = dataclasses.make_dataclass(name, fields, frozen=True)

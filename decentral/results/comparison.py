@@ -1,4 +1,7 @@
-"""Comparisons of several results, in memory or loaded from folders, as a table, a figure or a data frame."""
+"""Comparisons of several results, in memory or loaded from folders, as a table, a figure or a data frame.
+
+A result's ``place`` is its location in a run folder, or None if it exists only in memory.
+"""
 
 from __future__ import annotations
 

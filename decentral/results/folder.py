@@ -138,10 +138,10 @@ def _create_numbered(root: Path, name: str) -> Path:
 def _written(folder: Path, manifest: Mapping[str, Any]) -> list[Path]:
     """List the files that the earlier run wrote or the new run will write, but not the user's."""
     earlier = read_manifest(folder)
-    algorithms = {*earlier.get("trace", {}), *manifest.get("trace", {})}
-    names = {*WRITTEN, *(form.format(name) for form in OF_ALGORITHMS for name in algorithms)}
-    names |= {LOGS[name] for name in (*logs_of(earlier), *logs_of(manifest))}
-    paths = [path for path in folder.iterdir() if path.name in names]
+    algorithms = {*earlier.get("trace", {}), *manifest.get("trace", {})}  # Its keys name the algorithms.
+    file_names = {*WRITTEN, *(template.format(name) for template in OF_ALGORITHMS for name in algorithms)}
+    file_names |= {LOGS[name] for name in (*logs_of(earlier), *logs_of(manifest))}
+    paths = [path for path in folder.iterdir() if path.name in file_names]
     for name in algorithms:
         if _NAME.fullmatch(name):
             paths += shards_of(folder / f"final_{name}.npz")
@@ -157,7 +157,7 @@ def prepare_extension(folder: Path) -> None:
     backup = no_link(folder / BEFORE_EXTENSION)
     shutil.rmtree(backup, ignore_errors=True)
     backup.mkdir()
-    for path in [*_written(folder, {}), folder / "manifest.json"]:
+    for path in [*_written(folder, manifest={}), folder / "manifest.json"]:
         if path.parent != folder or path.match(TEMPORARY):
             path.unlink()  # The finished run was killed before it could remove these.
         elif path.name not in LOGS.values():

@@ -85,7 +85,7 @@ class FinalModels:
 
     def select(self, replica: int, worker: int | None, like: Any = None) -> Any:
         """Return a copy of a worker's parameters, or for None the average, structured as ``like``."""
-        stacked = self.leaves[replica]
+        stacked = self.leaves[replica]  # The leaves of one seed, each indexed by worker.
         if worker is None:
             leaves = [self._average(replica, index) for index in range(len(stacked))]
         elif len(stacked[0]):
@@ -134,7 +134,7 @@ class FinalModels:
             if models is not None:
                 header |= {f"{prefix}names": models.names, f"{prefix}layout": models.layout}
                 if models.averages:
-                    header[f"{prefix}workers"] = len(models.leaves[0][0])
+                    header[f"{prefix}workers"] = _stored_workers(models.leaves)
                 elif models.members is not None:
                     header[f"{prefix}members"] = dict(
                         zip(map(str, seeds), models.members.tolist(), strict=True)
@@ -170,6 +170,11 @@ class FinalModels:
             raise InvalidInput("model", str(path), "an intact file written by decentral", advice) from None
 
 
+def _stored_workers(leaves: Sequence[Sequence[np.ndarray | list[np.ndarray]]]) -> int:
+    """Return the number of workers in ``leaves[seed_index][leaf_index][worker]``."""
+    return len(leaves[0][0])
+
+
 def _read_models(file: Any, header: dict[str, Any], prefix: str, seeds: Sequence[int]) -> FinalModels:
     """Read the parameters, or with the prefix ``state/`` the model state, from an open file."""
     stored = set(file.keys())
@@ -194,17 +199,21 @@ def _read_models(file: Any, header: dict[str, Any], prefix: str, seeds: Sequence
     if f"{prefix}members" not in header:
         return FinalModels(names, leaves, layout)
     members = np.array([header[f"{prefix}members"][str(seed)] for seed in seeds], bool)
-    if members.shape != (len(seeds), len(leaves[0][0])) or not members.any(axis=1).all():
+    if members.shape != (len(seeds), _stored_workers(leaves)) or not members.any(axis=1).all():
         raise ValueError("the list of the workers that are up is invalid")
     return FinalModels(names, leaves, layout, members=members)
 
 
 def average(leaf: np.ndarray | list[np.ndarray], members: np.ndarray | None = None) -> np.ndarray:
-    """Average a leaf over ``members`` in float64. Integers and booleans come from the first."""
+    """Average a leaf in float64 over its workers, or over those in the mask ``members``.
+
+    Integers and booleans come from the first of these workers.
+    """
     if members is not None and not members.all():
         leaf = [leaf[worker] for worker in np.flatnonzero(members)]
     first = np.asarray(leaf[0])
-    if first.dtype.kind in "iub" or (isinstance(leaf, list) and all(array is leaf[0] for array in leaf)):
+    is_one_shared_array = isinstance(leaf, list) and all(array is leaf[0] for array in leaf)
+    if first.dtype.kind in "iub" or is_one_shared_array:
         return np.array(first, order="C")
     total = np.zeros(first.shape, np.result_type(first, np.float64))
     if isinstance(leaf, list):
@@ -224,6 +233,7 @@ def _layout(node: Any, indices: Iterator[int]) -> Any:
         return None
     if isinstance(node, np.ndarray):
         return next(indices)
+    # Flatten only one level. JAX identifies a child by a dictionary key, an attribute name or an index.
     children = jax.tree.flatten_with_path(node, is_leaf=lambda child: child is not node)[0]
     keys = [getattr(key, "key", getattr(key, "name", getattr(key, "idx", None))) for (key,), _ in children]
     items = [_layout(child, indices) for _, child in children]

@@ -201,7 +201,7 @@ class Record:
                 different times.
         """
         if self.events is not None:
-            return Marks(None, np.asarray(self.events, np.int64), "events")
+            return Marks(times_s=None, values=np.asarray(self.events, np.int64), kind="events")
         if self.times_s is not None:
             times_s = np.asarray(self.times_s, float)
             if times_s[-1] > horizons_s.min():

@@ -132,12 +132,12 @@ class Sweep:
             specs = [changed(record["source"], run["set"]) for run in record["runs"]]
             keys = dict.fromkeys(key for run in record["runs"] for key in run["set"])
             columns = {key: [value_at(tables, key) for tables in specs] for key in keys}
-            columns = {
+            varied_columns = {
                 key: column for key, column in columns.items() if any(value != column[0] for value in column)
             }
             runs = []
             for position, (run, tables) in enumerate(zip(record["runs"], specs, strict=True)):
-                varied = {key: column[position] for key, column in columns.items()}
+                varied = {key: column[position] for key, column in varied_columns.items()}
                 run_folder = folder / "runs" / run["id"]
                 runs.append(
                     SweepRun(run["id"], run["set"], varied, tables, run_folder, *status_of(run_folder))
@@ -195,6 +195,8 @@ class Sweep:
 
         A run in which the algorithm diverged for some seed is never the best.
         """
+        # The runs of an algorithm compete if they have the same task, meaning all settings outside the
+        # algorithms.
         candidates = [candidate for run in self.having("finished") for candidate in _candidates(run)]
         shared_metrics = [name for name in DECIDE if all(name in candidate.means for candidate in candidates)]
         varies_algorithms = any(_task(run) != run.varied for run in self.runs)

@@ -1,6 +1,11 @@
 """The summary table of several results: the choice of its columns, and the paired test that marks the best value.
 
 A *raw* table, in CSV or JSON, has plain values under the keys of its columns instead of text for display.
+
+A *row* holds the cells of one result. Two rows are *paired*, and can be compared seed by seed, if their
+``conditions`` (such as the seeds and the problem) are equal. A result's ``place`` is its location in a run
+folder, with its ``settings`` if it belongs to a sweep. ``names`` holds the user's names for columns and
+results.
 """
 
 from __future__ import annotations
@@ -78,18 +83,18 @@ class Cell(NamedTuple):
 class Row(NamedTuple):
     """A result with its cells by column key.
 
-    Rows can be compared seed by seed if their conditions ``common`` are equal. ``events`` identifies the trace.
+    Rows can be compared seed by seed if their ``conditions`` are equal. ``events`` identifies the trace.
     """
 
     result: Result
-    common: dict[str, Any]
+    conditions: dict[str, Any]
     events: list[str]
     cells: dict[str, Cell]
 
     def differences(self, other: Row) -> str:
         """Name the conditions in which two rows differ, such as ``"problem and seeds"``."""
-        keys = sorted(self.common | other.common)
-        return " and ".join(key for key in keys if self.common.get(key) != other.common.get(key))
+        keys = sorted(self.conditions | other.conditions)
+        return " and ".join(key for key in keys if self.conditions.get(key) != other.conditions.get(key))
 
 
 def table(
@@ -171,22 +176,26 @@ def _format_notes(notes: Sequence[str], format: str) -> str:
 def _entries(
     rows: Sequence[Row], chosen: Sequence[str], names: Mapping[str, str], *, is_raw: bool, differences: bool
 ) -> tuple[dict[str, dict[str, Any]], dict[str, Column]]:
-    """Return the values as ``entries[result name][heading]``, and the column of each heading."""
+    """Return the values as ``entries[result name][heading]``, and the column of each heading.
+
+    The best value of each column is marked. With ``differences``, the distances from it are added.
+    """
     entries: dict[str, dict[str, Any]] = {row.result.name: {} for row in rows}
-    compared: dict[tuple, list[tuple[Row, Cell]]] = {}
-    described: dict[str, Column] = {}
+    rivals: dict[tuple, list[tuple[Row, Cell]]] = {}
+    column_of_heading: dict[str, Column] = {}
     for name in chosen:
         filled = [(row, row.cells[name]) for row in rows if name in row.cells]
         headings = [_heading(name, cell.column, names, is_raw) for _, cell in filled]
+        # Every result gets every heading, so that all have their columns in the same order.
         for entry in entries.values():
             entry |= dict.fromkeys(headings)
         for heading, (row, cell) in zip(headings, filled, strict=True):
-            described[heading] = cell.column._replace(heading=heading)
+            column_of_heading[heading] = cell.column._replace(heading=heading)
             value = cell.value() if callable(cell.value) else cell.value
             entries[row.result.name][heading] = dict(value) if isinstance(value, Mapping) else value
-            if cell.side:
-                compared.setdefault((heading, cell.target), []).append((row, cell))
-    for (heading, _), column in compared.items():
+            if cell.side:  # Either lower or higher values are better.
+                rivals.setdefault((heading, cell.target), []).append((row, cell))
+    for (heading, _), column in rivals.items():
         _mark_best(heading, column, entries, differences=differences)
     for row, entry in zip(rows, entries.values(), strict=True):
         settings = row.result.place and row.result.place.settings
@@ -195,7 +204,7 @@ def _entries(
         entry["algorithm"] = renamed(
             own_name(row.result) if has_columns else row.result.name, row.result, names
         )
-    return entries, described
+    return entries, column_of_heading
 
 
 def _heading(key: str, column: Column, names: Mapping[str, str], is_raw: bool) -> str:
@@ -220,7 +229,7 @@ def own_name(result: Result) -> str:
 
 
 def _rows(results: Sequence[Result], is_raw: bool) -> list[Row]:
-    """Return one row per result."""
+    """Return one row per result, with its conditions and a cell that says how it is paired."""
     runs = [result.place.run if result.place else None for result in results]
     # Spec tables are preferred, because the hash of a problem depends on the version of JAX.
     have_specs = all(run and run.manifest.get("kind") != SAVED for run in runs)
@@ -228,15 +237,20 @@ def _rows(results: Sequence[Result], is_raw: bool) -> list[Row]:
     one_problem = in_memory and len({tuple(map(id, result.problems)) for result in results}) == 1
     rows = []
     for result, run in zip(results, runs, strict=True):
-        common: dict[str, Any] = {"seeds": [*result.seeds]}
+        conditions: dict[str, Any] = {"seeds": [*result.seeds]}
         if run and have_specs:
-            common |= {"problem": run.spec.get("problem"), "workers": run.spec.get("topology", {}).get("n")}
+            conditions |= {
+                "problem": run.spec.get("problem"),
+                "workers": run.spec.get("topology", {}).get("n"),
+            }
         else:
-            common["problem"] = "the same" if one_problem else result.info.get("problem_hash", result.name)
-            common["workers"] = result.info.get("workers")
+            conditions["problem"] = (
+                "the same" if one_problem else result.info.get("problem_hash", result.name)
+            )
+            conditions["workers"] = result.info.get("workers")
         if run is not None and not run.finished:  # One algorithm may have progressed further than another.
-            common["end"] = result.metrics["time_s"][:, -1].tolist()
-        rows.append(Row(result, common, _events_id(result), dict(_cells(result, is_raw))))
+            conditions["end"] = result.metrics["time_s"][:, -1].tolist()
+        rows.append(Row(result, conditions, _events_id(result), dict(_cells(result, is_raw))))
     for row in rows:
         row.cells["paired"] = Cell(column_of("paired"), _pairing(row, rows))
     return rows
@@ -254,7 +268,7 @@ def _events_id(result: Result) -> list[str]:
 
 def _pairing(row: Row, rows: Sequence[Row]) -> str:
     """Return what a row shares with those that it can be compared to seed by seed."""
-    comparable = [other for other in rows if other.common == row.common]
+    comparable = [other for other in rows if other.conditions == row.conditions]
     if len(comparable) == 1:
         return "-"
     if all(other.events == row.events for other in comparable):
@@ -313,7 +327,7 @@ def _target_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
             value = partly if summary["reached"] else "not reached"
         per_seed = np.atleast_1d(time_to_target(result.metrics[axis], result.metrics[metric], level, side))
         column = column_of(f"{axis}_to_target", f"{column_of(metric).heading} {level:.6g}")
-        yield f"{axis}_to_target", Cell(column, value, per_seed, "below", (metric, level))
+        yield f"{axis}_to_target", Cell(column, value, seeds=per_seed, side="below", target=(metric, level))
     yield "target_metric", Cell(column_of("target_metric"), metric)
     yield "target", Cell(column_of("target"), level)
 
@@ -376,11 +390,14 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
     tuned = [name for name in cells if name.startswith(TUNED)]
     steps = ["steps"] if differs["steps"] else []
     targets = {cell.value for cell in cells.get("target_metric", [])}
-    deciding = [*targets, *DECIDING] if len(targets) == 1 else DECIDING
-    main_metric = [name for name in deciding if useful(name)][:1]
+    main_candidates = [*targets, *DECIDING] if len(targets) == 1 else DECIDING
+    main_metric = [name for name in main_candidates if useful(name)][:1]
     others = [name for name in PREFERRED if useful(name) and name not in main_metric]
-    chosen = [*settings, *main_metric, *sorted(others, key=lambda name: not differs[name])]
+    differing = [name for name in others if differs[name]]
+    constant = [name for name in others if not differs[name]]
+    chosen = [*settings, *main_metric, *differing, *constant]
     performance = [name for name in PERFORMANCE if name in cells]
+    # One column holds the names. The settings and one more column are always shown.
     room = max(MAX_COLUMNS - 1 - len(steps), len(settings) + 1)
     return [*chosen[:room], *performance, *tuned, *steps]
 
@@ -392,10 +409,12 @@ def _mark_best(
 
     With ``differences``, each result's difference from the best mean is added as a column.
     """
-    sign = 1 if column[0][1].side == "below" else -1
+    _, first_cell = column[0]
+    sign = 1 if first_cell.side == "below" else -1  # After multiplying by the sign, lower is better.
 
     def mean(row_and_cell: tuple[Row, Cell]) -> float:
-        value = sign * row_and_cell[1].seeds.mean()
+        _, cell = row_and_cell
+        value = sign * cell.seeds.mean()
         return value if np.isfinite(value) else np.inf
 
     best, best_cell = min(column, key=mean)
@@ -403,7 +422,7 @@ def _mark_best(
     for row, cell in column:
         if row is best:
             continue
-        difference = paired(cell.seeds, best_cell.seeds) if row.common == best.common else None
+        difference = paired(cell.seeds, best_cell.seeds) if row.conditions == best.conditions else None
         beats.append(difference is not None and difference.sign == sign)
         if not differences:
             continue
@@ -416,28 +435,32 @@ def _mark_best(
         else:
             entry = {"mean": difference.difference, "half_width": difference.difference_half_width}
         entries[row.result.name][f"{heading}_minus_best"] = entry
-    if len(column) == len(entries) > 1 and all(beats):
+    all_results_compete = len(column) == len(entries)
+    if all_results_compete and len(entries) > 1 and all(beats):
         entries[best.result.name][heading]["best"] = True
 
 
 def _notes(rows: Sequence[Row]) -> Iterator[str]:
     """Yield the notes on the number of seeds and on which rows are paired."""
-    counts = sorted({len(row.result.seeds) for row in rows})
-    if counts[-1] > 1:
-        number = str(counts[0]) if len(counts) == 1 else f"{counts[0]} to {counts[-1]}"
+    seed_counts = sorted({len(row.result.seeds) for row in rows})
+    if seed_counts[-1] > 1:
+        number = str(seed_counts[0]) if len(seed_counts) == 1 else f"{seed_counts[0]} to {seed_counts[-1]}"
         note = f"mean ± half-width of the 95% confidence interval over {number} seeds"
     else:
         note = "one seed"
+    # A pairing is "trace" for the same events, "random_streams" for the same draws, or "-" for none.
     pairings = {row.cells["paired"].value for row in rows}
-    if all(row.common == rows[0].common for row in rows) and "-" not in pairings:
+    if all(row.conditions == rows[0].conditions for row in rows) and "-" not in pairings:
         note += ", on the same events" if pairings == {"trace"} else ", with common random numbers"
     yield note
-    alone = [row for row in rows if row.cells["paired"].value == "-"]
-    if alone and len(rows) > 1:
+    unpaired = [row for row in rows if row.cells["paired"].value == "-"]
+    if unpaired and len(rows) > 1:
+        # At least one of the first two rows is another row to compare with.
         reasons = dict.fromkeys(
-            row.differences(other) for row in alone for other in rows[:2] if other is not row
+            row.differences(other) for row in unpaired for other in rows[:2] if other is not row
         )
-        yield f"not paired by seed, because they differ in {' or '.join(reasons)}: {', '.join(row.result.name for row in alone)}"
+        names = ", ".join(row.result.name for row in unpaired)
+        yield f"not paired by seed, because they differ in {' or '.join(reasons)}: {names}"
 
 
 def _protocol_notes(results: Sequence[Result], names: Mapping[str, str]) -> list[str]:

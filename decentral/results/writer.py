@@ -216,7 +216,10 @@ def event_entries(
     hashes: Mapping[str, Sequence[str]],
     labels: Sequence[Any] = (),
 ) -> dict[str, Any]:
-    """Return the manifest's entries for each algorithm's trace and each trace's hashes."""
+    """Return the manifest's entries for each algorithm's trace and each trace's hashes.
+
+    ``paired`` says what several algorithms have in common: the whole trace, or only their random draws.
+    """
     if len(trace_names) == 1:
         paired = None
     elif len(hashes) == 1:

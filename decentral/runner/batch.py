@@ -118,8 +118,11 @@ def _run_merged(
     """Compute and write the runs that can be batched, and return error messages by run id.
 
     A run gets no folder if it resembles no other run or if it fails.
+
+    ``runs`` is the parent of the run folders. A batch is computed as a whole, but only the runs in
+    ``missing`` are written.
     """
-    shared = Shared()
+    build_cache = Shared()
     setups: dict[str, list[Setup]] = {}
     manifests: dict[str, dict[str, Any]] = {}
     errors: dict[str, str] = {}
@@ -128,12 +131,12 @@ def _run_merged(
             try:
                 manifests[run_id] = new_manifest(spec.name, command_line, **fingerprints(spec))
                 with keeping_warnings(manifests[run_id], aloud=False):
-                    setups[run_id] = with_events(build_setups(spec, shared))
+                    setups[run_id] = with_events(build_setups(spec, build_cache))
             except Exception as error:
                 errors[run_id] = described(error)
 
-        kinds = {run_id: [kind_of(setup) for setup in setups[run_id]] for run_id in setups}
-        for members in group_by_kind(kinds):
+        batching_keys = {run_id: [kind_of(setup) for setup in setups[run_id]] for run_id in setups}
+        for members in group_by_kind(batching_keys):
             if len(members) < 2 or not set(members) & set(missing):
                 continue
             try:
@@ -157,7 +160,10 @@ def _run_merged(
 def _run_batch(
     setups: Mapping[str, Sequence[Setup]], manifests: Mapping[str, dict[str, Any]], checkpoint_folder: Path
 ) -> dict[str, list[Result]]:
-    """Run one simulation per algorithm, and return the results of the runs that stayed finite."""
+    """Run one simulation per algorithm, and return the results of the runs that stayed finite.
+
+    ``setups`` has one setup per algorithm for each run id. Warnings are added to the runs' ``manifests``.
+    """
     checkpoint_folder.mkdir(parents=True, exist_ok=True)
     checkpoints = Checkpoints(checkpoint_folder)
     results: dict[str, list[Result]] = {run_id: [] for run_id in setups}

@@ -178,8 +178,8 @@ def _labeled(algorithms: Any) -> dict[str, tuple[Algorithm, Any]]:
     entries = {}
     for entry in algorithms:
         algorithm, protocol = _with_protocol(entry)
-        recipe = entry[0] if isinstance(entry, tuple | list) else entry
-        kind = method_name(recipe) or kinds.get(type(algorithm), type(algorithm).__name__)
+        as_given = entry[0] if isinstance(entry, tuple | list) else entry
+        kind = method_name(as_given) or kinds.get(type(algorithm), type(algorithm).__name__)
         occurrences[kind] += 1
         label = kind if occurrences[kind] == 1 else f"{kind} ({occurrences[kind]})"
         entries[label] = (algorithm, protocol)
@@ -205,6 +205,7 @@ def _as_tune(tune: Any, methods: Mapping[str, Method]) -> Tune:
         full_keys = {label: _full_key(methods[label], setting) for label in labels}
         # If no algorithm has the setting, the check of the grids reports it with the valid names.
         owners = [label for label in labels if methods[label].has_setting(full_keys[label])] or labels
+        # A list for a single algorithm overrides a list for all of them.
         lists = own_lists if len(labels) == 1 else shared_lists
         for label in owners:
             lists[f"{methods[label].name}.{full_keys[label]}"] = _plain_values(f"tune.{key}", values)

@@ -74,9 +74,8 @@ def listening() -> Iterator[threading.Event]:
         watchdog.stop_job(signal.SIGINT)
         pressed.set()
         if any(_resume_hints):
-            signal.pthread_kill(
-                main_thread, signal.SIGUSR1
-            )  # This also wakes the main thread if it is waiting.
+            # SIGUSR1 raises KeyboardInterrupt in the main thread, and wakes it if it is waiting.
+            signal.pthread_kill(main_thread, signal.SIGUSR1)
             timer = threading.Timer(GRACE_S, end)
             timer.daemon = True
             timer.start()

@@ -137,7 +137,10 @@ def submit(launcher: Launcher, function: str, *arguments: Any) -> Any:
 
 
 def perform(caller: dict[str, Any], function: str, *arguments: Any) -> TaskResult:
-    """Run a task in a worker, after checking its versions and importing the caller's plug-ins."""
+    """Run a task in a worker, after checking its versions and importing the caller's plug-ins.
+
+    ``caller`` describes the process that submitted the task, and ``function`` has the form ``"module:name"``.
+    """
     try:
         if "jax" not in sys.modules:
             for name, value in ONE_THREAD.items():
@@ -176,7 +179,7 @@ def _versions() -> dict[str, str]:
 def launcher_from(launcher: str | Launcher, folder: Path) -> Iterator[tuple[Launcher, float]]:
     """Open a launcher, and yield it with the maximum number of tasks to submit at a time.
 
-    ``FORMS`` shows the names. A launcher object is not closed afterwards.
+    A name has the form ``KIND[:DETAIL][?OPTIONS]``. A launcher object is not closed afterwards.
     ``folder`` receives submitit's files, so all machines must have access to it.
     """
     if not isinstance(launcher, str):
@@ -249,10 +252,10 @@ class _LocalWorkers:
         """Run a task in an idle worker process, or start a new process if none is idle."""
         import loky
 
-        busy = set()
+        busy_numbers = set()
         for worker, task in self._last_task.items():
             if not task.done():
-                busy.add(self._number_of[worker])
+                busy_numbers.add(self._number_of[worker])
             elif not task.exception():
                 with contextlib.suppress(BrokenProcessPool):  # The worker died while it was idle.
                     return self._submit_to(worker, function, *arguments)
@@ -261,12 +264,12 @@ class _LocalWorkers:
         if sys.flags.ignore_environment:  # loky does not pass on -E.
             environment |= {"PYTHONPATH": "", "PYTHONHOME": ""}
         # The replacement of a process that has died takes over its GPU.
-        number = min(set(range(len(busy) + 1)) - busy)
-        environment |= gpu_environment(self._gpus, number, self._count)
+        lowest_free_number = min(set(range(len(busy_numbers) + 1)) - busy_numbers)
+        environment |= gpu_environment(self._gpus, lowest_free_number, self._count)
         worker = loky.ProcessPoolExecutor(
             1, initializer=_start_worker, initargs=(os.getpid(),), env=environment
         )
-        self._number_of[worker] = number
+        self._number_of[worker] = lowest_free_number
         return self._submit_to(worker, function, *arguments)
 
     def _submit_to(self, worker: Any, function: Callable, *arguments: Any) -> Future:
@@ -309,6 +312,7 @@ def _dask(address: str) -> Iterator[Any]:
 
 
 def _submitit(arguments: dict[str, Any], folder: Path) -> Any:
+    """Return a submitit executor with the given options, whose files go into a new subfolder."""
     submitit = _installed("submitit", "The submitit launcher")
     # submitit unpickles result files whose names can be guessed, so it must not use a directory that existed before.
     fresh = folder.absolute() / uuid.uuid4().hex

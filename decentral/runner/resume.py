@@ -199,7 +199,9 @@ def _update_inputs(writer: RunWriter, spec: Spec, setups: Sequence[Setup], *, ju
 def _extend_in_memory(
     result: Result, stop: AnyStop | None, progress: bool | None, callbacks: Sequence[Callback]
 ) -> Result:
+    """Continue a result of ``simulate`` that has no run folder up to a later stop."""
     session = result.session
+    # A replayed run has no protocol, and only a live run has kept states.
     if session is None or session.setup.protocol is None or session.kept is not None:
         raise InvalidInput(
             "run",
@@ -216,8 +218,8 @@ def _extend_in_memory(
         )
     _require_later(stop, setup.given_stop)
     assert stop is not None
-    counted = resolved_stop(stop, setup.problems, setup.given)
-    setup = dataclasses.replace(setup, stop=counted, given_stop=stop, name=result.name)
+    protocol_stop = resolved_stop(stop, setup.problems, setup.given)
+    setup = dataclasses.replace(setup, stop=protocol_stop, given_stop=stop, name=result.name)
     setup = dataclasses.replace(setup, size=setup.checked_size())
     with precision(setup.problems[0].dtype == "float64"):
         return run_setup(setup, progress=progress, callback=callbacks, resume_from=result)
@@ -316,16 +318,16 @@ def _load_unedited_spec(path: Path, manifest: Mapping[str, Any]) -> Spec:
     """Load a run's ``spec.toml``, which must have the hash that the manifest records."""
     text_hash = hash_of(folders.read_spec(path).encode())
     with files.blaming(path / "manifest.json", "manifest", advice=folders.DAMAGED):
-        extension = (manifest.get("extended") or [{}])[-1]
+        latest_extension = (manifest.get("extended") or [{}])[-1]
         # An extension can be killed after it has written the manifest and before it has written the spec.
-        is_behind = manifest.get("status") != "finished" and text_hash == extension.get("spec_hash")
-    if not is_behind and text_hash != manifest.get("spec_hash"):
+        has_old_stop = manifest.get("status") != "finished" and text_hash == latest_extension.get("spec_hash")
+    if not has_old_stop and text_hash != manifest.get("spec_hash"):
         raise Conflict(
             "spec.toml", f"The spec in {path} has been edited since the run started. {_RESTORE_ADVICE}"
         )
     spec = load_spec(path / "spec.toml")
-    if is_behind:
-        return validate(spec.as_dict() | {"stop": extension.get("new_stop")}, str(path))
+    if has_old_stop:
+        return validate(spec.as_dict() | {"stop": latest_extension.get("new_stop")}, str(path))
     return spec
 
 
@@ -340,12 +342,15 @@ def _require_later(stop: AnyStop | None, earlier: AnyStop) -> None:
 
 
 def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
-    """Return the spec with a later stop, and note the extension in the manifest in memory."""
+    """Return the spec with a later stop, and note the extension in the manifest in memory.
+
+    It warns if step sizes that were derived from the shorter run's events stay in use.
+    """
     _require_later(stop, spec.stop_object())
     tables = spec.as_dict()
     results = RunFolder(writer.path).results
     with files.blaming(writer.path / "summary.json", "summary", advice=folders.DAMAGED):
-        earlier = {
+        shorter_runs = {
             name: {
                 "record_times_s": _distinct_rows(results[name].metrics["time_s"]),
                 "events": results[name].info["events"],
@@ -353,7 +358,7 @@ def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
             }
             for name in spec.algorithm_names()
         }
-    for name in earlier:
+    for name in shorter_runs:
         # Step sizes are in spec.toml if all seeds share them. Otherwise they are derived again, and the run restarts.
         has_shared_steps = isinstance(results[name].info.get("hyper_parameters"), dict)
         if spec.constants_of(name) == "realized" and has_shared_steps:
@@ -365,15 +370,18 @@ def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
             )
     kind = next(kind for kind, stop_class in STOPS.items() if isinstance(stop, stop_class))
     new_stop = {"kind": kind, **dataclasses.asdict(stop)}
-    longer = validate(tables | {"stop": new_stop}, str(writer.path))
+    longer_spec = validate(tables | {"stop": new_stop}, str(writer.path))
     entry = {
         "stop": tables["stop"],
         "new_stop": new_stop,
         "spec_hash": writer.manifest["spec_hash"],
-        "algorithms": earlier,
+        "algorithms": shorter_runs,
     }
-    writer.manifest |= {"extended": [*writer.manifest.get("extended", []), entry], **fingerprints(longer)}
-    return longer
+    writer.manifest |= {
+        "extended": [*writer.manifest.get("extended", []), entry],
+        **fingerprints(longer_spec),
+    }
+    return longer_spec
 
 
 def _as_executed(spec: Spec, manifest: Mapping[str, Any]) -> Spec:
@@ -427,7 +435,7 @@ def _restored(writer: RunWriter, setups: Sequence[Setup], *, starts_extension: b
     for file in path.glob("final_*.npz"):
         verify_checkpoint(file)
     if (path / "metrics.npz").exists():
-        folders.read_metrics(path)
+        folders.read_metrics(path)  # This rejects a damaged file.
 
     def restored(setup: Setup) -> Simulation:
         simulation = Simulation(setup)
@@ -443,5 +451,7 @@ def _restored(writer: RunWriter, setups: Sequence[Setup], *, starts_extension: b
             }
         return simulation
 
-    later = map(restored, setups)
-    return itertools.chain(iter([next(later)]), later)
+    simulations = map(restored, setups)
+    # Unlike a list, an exhausted iterator does not keep the first simulation in memory.
+    first = iter([next(simulations)])
+    return itertools.chain(first, simulations)

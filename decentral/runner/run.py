@@ -162,7 +162,10 @@ def run_spec(
     progress: bool | None,
     callbacks: Sequence[Callback],
 ) -> Comparison:
-    """Tune and run the algorithms of a validated spec. Without a destination, nothing is written."""
+    """Tune and run the algorithms of a validated spec. Without a destination, nothing is written.
+
+    With ``live``, the events are measured on real processes instead of being simulated.
+    """
     if live is not None:
         ranks.require_one_process("A live run")
     if destination is not None:
@@ -199,7 +202,7 @@ def run_spec(
             on_interrupt(how_to_continue(writer) + import_flags)
 
         if trials is not None:
-            spec = tuned(spec, trials, {}, writer, progress=progress)
+            spec = tuned(spec, trials, done={}, writer=writer, progress=progress)
             setups = checked_setups(spec, live)
         if live is not None:
             assert writer is not None
@@ -289,6 +292,7 @@ def execute(
             result = run_to_end(simulation, progress=progress, callback=callbacks)
         else:
             result = _run_one(writer, simulation, checkpoints, progress, callbacks)
+        # A tolerant simulation survives divergence, and leaves the warning to its caller.
         warning = RunOutcome(simulation).warning if simulation.tolerant else None
         if warning:
             warnings.warn(warning, stacklevel=4)
@@ -297,6 +301,7 @@ def execute(
             writer.write_result(result, record.final)
             assert result.session is not None
             result = dataclasses.replace(result, session=dataclasses.replace(result.session, checkpoint=None))
+        # A large state stays in memory only if a checkpoint was requested and no folder holds it.
         if writer is not None or record.final != "checkpoint":
             result = without_large_state(result)
         results.append(result)
@@ -313,7 +318,7 @@ def _run_one(
     progress: bool | None,
     callbacks: Sequence[Callback],
 ) -> Result:
-    """Run one simulation, and keep its metrics in the run folder up to date, also if it fails."""
+    """Run one simulation with checkpoints, and keep its stored metrics up to date, also if it fails."""
     outcome = RunOutcome(simulation)
     written_records = 0
     due_s = 0.0
@@ -328,6 +333,7 @@ def _run_one(
             writer.write_metrics(simulation.name, outcome.metrics())
             ended_s = time.perf_counter()
             written_records = len(simulation.recorded)
+            # Writing takes at most about a twentieth of the time.
             due_s = ended_s + max(METRICS_EVERY_S, 20 * (ended_s - began_s))
 
     try:

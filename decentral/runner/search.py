@@ -41,7 +41,7 @@ def next_batch(
     Each choice lowers the uncertainty around it before the next (GP-BUCB: Desautels, Krause and Burdick,
     JMLR 2014). The last batch explores less. A failed trial has an infinite loss.
     """
-    grid = np.indices(shape).reshape(len(shape), -1).T
+    grid = np.indices(shape).reshape(len(shape), -1).T  # The shape is (points, hyperparameters).
     visited = [int(np.ravel_multi_index(index, shape)) for index in tried]
     scores = _standardized(np.asarray(losses, float))
     scaled = grid / np.maximum(_LENGTH_SCALE * np.array(shape), 1.5)
@@ -49,6 +49,7 @@ def next_batch(
     chosen: list[Index] = []
     mean = None
     for _ in range(min(count, len(grid) - len(visited))):
+        # Compute the posterior of a Gaussian process with unit prior variance at every point.
         covariance = _covariance(scaled[visited], scaled)
         weights = np.linalg.solve(covariance[:, visited] + _NOISE_VARIANCE * np.eye(len(visited)), covariance)
         if mean is None:  # The points of this batch have no results yet, so they change only the variance.

@@ -4,6 +4,8 @@ A run is identified by the hash of its spec. Repeating a sweep therefore compute
 to the existing ones. Small runs with the same structure are assigned to groups, which are determined from the full list of runs
 and stored in ``sweep.json``. One task computes a group as a single batched simulation (:mod:`decentral.runner.batch`), and writes
 a run folder for each of its runs.
+
+In ``sweep.json``, a run has an ``id``, a ``group``, and under ``set`` its changes to the spec ``source``.
 """
 
 from __future__ import annotations
@@ -103,7 +105,8 @@ def sweep(
 def run_plan(plan: SweepPlan, *, launcher: str | Launcher = "inline", progress: bool = False) -> Sweep:
     """Compute the missing runs of a plan, and return the sweep with all runs in its folder."""
     folder = plan.folder
-    if plan.before and not plan.todo and plan.record["runs"] == plan.before["runs"]:
+    lists_same_runs = plan.before and plan.record["runs"] == plan.before["runs"]
+    if lists_same_runs and not plan.todo:
         return Sweep.load(folder)  # This also works in a read-only folder.
     if launcher != "inline":
         _require_importable_plugins(plan, launcher)
@@ -182,7 +185,11 @@ def _write_record(plan: SweepPlan) -> None:
 
 
 def _computed(plan: SweepPlan, launcher: Launcher, at_once: float) -> Iterator[dict[str, Any]]:
-    """Submit the groups, and yield each run's entry in ``sweep.json`` once it has ended."""
+    """Submit the groups, and yield each run's entry in ``sweep.json`` once it has ended.
+
+    If the process of a group dies, its missing runs are submitted again one by one. Any other run that is
+    still missing is recorded as failed.
+    """
     folder = plan.folder
     runs = plan.record["runs"]
     sweep_dir = str(folder.absolute())
@@ -196,7 +203,7 @@ def _computed(plan: SweepPlan, launcher: Launcher, at_once: float) -> Iterator[d
             for run in missing:
                 newest_group += 1
                 run["group"] = newest_group
-                tasks[newest_group] = (sweep_dir, newest_group)
+                tasks[newest_group] = (sweep_dir, newest_group)  # run_tasks picks up new entries.
             folders.write_json(folder / FILE, plan.record)
             members = [run for run in members if run not in missing]
         else:

@@ -158,7 +158,10 @@ class _CheckedRuns:
 def _check_runs(
     tables: Mapping[str, Any], points: Sequence[Point], folder: Path, earlier_ids: Container[str], where: str
 ) -> _CheckedRuns:
-    """Validate the spec at every point, and estimate the sizes of new and unfinished runs."""
+    """Validate the spec at every point, and estimate the sizes of new and unfinished runs.
+
+    Warnings are shown at once. Errors are raised together, with ``where`` as the name of the spec.
+    """
     runs = _CheckedRuns()
     shared = Shared()
     points_by_error: dict[str, list[Point]] = {}
@@ -263,7 +266,7 @@ def show_warnings(
 
 
 def _record_of(folder: Path, tables: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the contents of a folder's ``sweep.json``, or None if the folder is new or empty."""
+    """Return a folder's ``sweep.json``, whose spec must equal ``tables``, or None for an unused folder."""
     if not is_sweep(folder):
         if os.path.exists(folder) and (not folder.is_dir() or any(folder.iterdir())):
             message = f"{folder} already exists and does not hold a sweep. Choose a new or empty folder."
@@ -286,21 +289,24 @@ def _record_of(folder: Path, tables: Mapping[str, Any]) -> dict[str, Any] | None
 def _groups(
     specs: Mapping[str, Spec], sizes: Mapping[str, Mapping[str, Size]], earlier_groups: Mapping[str, int]
 ) -> dict[str, int]:
-    """Assign new runs to groups of one shape and limited size, and return the groups by run id."""
+    """Assign new runs to groups that can be batched, and return each run's group number by its id.
+
+    Each run takes a share of its group's capacity, by the tightest of the limits on runs, events and memory.
+    """
     groups: dict[str, int] = {}
-    open_groups: dict[str, int] = {}  # The newest group of each shape.
+    open_groups: dict[str, int] = {}  # The newest group of each batching key.
     used_share: dict[int, float] = {}
     newest_group = max(earlier_groups.values(), default=-1)
     for run_id, spec in specs.items():
         events = sum(size.events for size in sizes[run_id].values())
         memory_bytes = max(size.memory_bytes for size in sizes[run_id].values())
         share = max(1 / GROUP_RUNS, events / GROUP_EVENTS, memory_bytes / GROUP_BYTES)
-        shape = _shape_of(spec) or run_id
-        if shape not in open_groups or used_share[open_groups[shape]] + share > 1:
+        batching_key = _shape_of(spec) or run_id  # A run that cannot be batched gets its own key.
+        if batching_key not in open_groups or used_share[open_groups[batching_key]] + share > 1:
             newest_group += 1
-            open_groups[shape] = newest_group
+            open_groups[batching_key] = newest_group
             used_share[newest_group] = 0.0
-        group = open_groups[shape]
+        group = open_groups[batching_key]
         used_share[group] += share
         groups[run_id] = group
     return groups

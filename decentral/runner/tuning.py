@@ -78,12 +78,13 @@ def _set_up(spec: Spec, trials: Mapping[str, list[Point]], shared: Shared) -> di
     prepared = {}
     for name, tried in trials.items():
         titles = [_title(name, point) for point in tried]
-        kinds = {title: kind_of(setups[title]) for title in titles if title in setups}
-        batches = [[setups[title] for title in group] for group in group_by_kind(kinds)]
+        batching_keys = {title: kind_of(setups[title]) for title in titles if title in setups}
+        batches = [[setups[title] for title in group] for group in group_by_kind(batching_keys)]
         prepared[name] = Trials(tried, batches, shared)
         for batch in batches:
             replicas = len(batch) * trials_spec.seeds
-            batch[0].checked_size(replicas, replicas if trials_spec.drawn_per_seed("problem") else 1)
+            data_sets = replicas if trials_spec.drawn_per_seed("problem") else 1
+            batch[0].checked_size(replicas, data_sets)  # This rejects a batch that does not fit into memory.
     return prepared
 
 
@@ -117,8 +118,9 @@ def _next_points(spec: Spec, name: str, trials: Sequence[Mapping[str, Any]], sig
     """Return the points to try after ``trials``, or none if the search is complete."""
     grid = spec.grids()[name]
     tune = _tune_of(spec)
-    if tune.trials is None:
+    if tune.trials is None:  # A full grid search tries all points in its first round.
         return [] if trials else points(grid)
+    # A Bayesian search starts with fixed points, and then chooses by the results so far.
     planned = _initial_points(spec, name, tune.trials)[len(trials) :]
     if planned:
         return planned[:BATCH_SIZE]
@@ -146,7 +148,8 @@ def trial_setups(spec: Spec, done: Iterable[str] = ()) -> dict[str, Trials]:
 
     A full grid search has only one round.
     """
-    first_rounds = _set_up(spec, {name: _next_points(spec, name, [], 1) for name in spec.grids()}, Shared())
+    first_points = {name: _next_points(spec, name, trials=[], sign=1) for name in spec.grids()}
+    first_rounds = _set_up(spec, first_points, Shared())
     for name, trials in first_rounds.items():
         if not trials.batches:  # No trial completes a gradient. This raises the error that explains why.
             with_events(build_setups(_trials_spec(spec, {name: trials.points}), trials.shared))
@@ -154,7 +157,8 @@ def trial_setups(spec: Spec, done: Iterable[str] = ()) -> dict[str, Trials]:
     tune = _tune_of(spec)
     if pending:  # A simulation checks more than a setup does, and no folder exists yet.
         name, trials = next(iter(pending.items()))
-        deciding(tune, spec.record_object(), together(trials.batches[0], name).metric_names())
+        recorded_metrics = together(trials.batches[0], name).metric_names()
+        deciding(tune, spec.record_object(), recorded_metrics)  # This rejects an unknown tuning metric.
     return pending
 
 
@@ -171,7 +175,9 @@ def tuned(
     ``tuning.json`` is updated after each algorithm. ``done`` holds its earlier entries.
     """
     if trials:
-        spec = with_measurement(spec, next(iter(trials.values())).batches[0][0])
+        # If the gradient time was measured, all trials and the final run use the same measurement.
+        first_batch = next(iter(trials.values())).batches[0]
+        spec = with_measurement(spec, first_batch[0])
     tune = _tune_of(spec)
     entries = dict(done)
     record = {
@@ -223,8 +229,8 @@ def tune_algorithm(spec: Spec, name: str, first: Trials, *, progress: bool | Non
     """Run an algorithm's trials, choose the best, and return its entry in ``tuning.json``."""
     began_s = time.perf_counter()
     tune = _tune_of(spec)
-    trials, metric, side = _run_trials(spec, name, first, progress)
-    sign = 1 if side == "below" else -1
+    trials, metric, direction = _run_trials(spec, name, first, progress)
+    sign = 1 if direction == "below" else -1
     best = min(trials, key=lambda trial: _order(trial, sign))
     if all(value is None for value in best["final"]) and not spec.survives_divergence:
         raise RunFailed(
@@ -247,7 +253,7 @@ def tune_algorithm(spec: Spec, name: str, first: Trials, *, progress: bool | Non
         )
     return {
         "metric": metric,
-        "direction": side,
+        "direction": direction,
         "trials": trials,
         "chosen": chosen,
         "edge": bool(edges),
@@ -257,7 +263,7 @@ def tune_algorithm(spec: Spec, name: str, first: Trials, *, progress: bool | Non
 
 
 def _run_trials(
-    spec: Spec, name: str, first: Trials, progress: bool | None
+    spec: Spec, name: str, first_round: Trials, progress: bool | None
 ) -> tuple[list[dict[str, Any]], str, str]:
     """Run all rounds of a search, and return its trials, its metric and the metric's direction."""
     tune = _tune_of(spec)
@@ -266,23 +272,23 @@ def _run_trials(
         failed["time_to_target_s"] = [None] * tune.seeds
     # The batches of a search adopt the shapes of the first, because compiling takes longer than running.
     shapes = None if tune.trials is None else BatchShapes()
-    metric = side = ""
+    metric = direction = ""
     trials: list[dict[str, Any]] = []
-    current = first
+    current_round = first_round
     while True:
         # A trial that completes no gradient is in no batch, and counts as failed.
-        measured = {_title(name, point): failed for point in current.points}
-        for batch in current.batches:
+        measured = {_title(name, point): failed for point in current_round.points}
+        for batch in current_round.batches:
             simulation = together(batch, f"tuning {name}", shapes)
-            metric, side = deciding(tune, spec.record_object(), simulation.metric_names())
+            metric, direction = deciding(tune, spec.record_object(), simulation.metric_names())
             run_to_end(simulation, progress=progress)
             for outcome in outcomes(simulation, batch):
-                measured[outcome.setup.name] = _measure(outcome, metric, tune.target, side)
+                measured[outcome.setup.name] = _measure(outcome, metric, tune.target, direction)
             if shapes is not None and isinstance(simulation.executor, BatchedExecutor):
                 shapes = simulation.executor.shapes
-        trials += [{"values": point, **measured[_title(name, point)]} for point in current.points]
+        trials += [{"values": point, **measured[_title(name, point)]} for point in current_round.points]
 
-        next_points = _next_points(spec, name, trials, sign=1 if side == "below" else -1)
+        next_points = _next_points(spec, name, trials, sign=1 if direction == "below" else -1)
         if not next_points:
-            return trials, metric, side
-        current = _set_up(spec, {name: next_points}, first.shared)[name]
+            return trials, metric, direction
+        current_round = _set_up(spec, {name: next_points}, first_round.shared)[name]

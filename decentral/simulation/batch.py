@@ -31,22 +31,20 @@ def kind_of(setup: Setup) -> tuple:
     environments = setup.environments
     algorithms = setup.algorithms
     environment = environments[0]
-    unequal = environment.cluster is not None and environment.cluster.unequal
-    clock = environment.time_unit_s, unequal, trace.duration_s is None
+    has_unequal_speeds = environment.cluster is not None and environment.cluster.unequal
+    timing = environment.time_unit_s, has_unequal_speeds, trace.duration_s is None
     sizes = (
         environment.cluster_or_default.workload,
         environment.costs.activation_bytes,
         environment.costs.message_bytes,
         environment.costs.reply_bytes,
     )
+    exchange_weights, _ = step_weights(algorithms, environments, np.float32)
     # One environment that does not specify whether its exchanges overlap would switch off the step weights of all replicas.
-    weights = (
-        environment.exchanges_overlap is None,
-        step_weights(algorithms, environments, np.float32)[0] is None,
-    )
+    missing_weights = environment.exchanges_overlap is None, exchange_weights is None
     # The communication patterns that occur decide where the model is stored and how gradients are scaled.
     patterns = {op.pattern for op in trace.ops if trace.counts[op.name]}
-    return trace.ops, trace.banks, clock, sizes, weights, patterns, jax.tree.structure(algorithms[0])
+    return trace.ops, trace.banks, timing, sizes, missing_weights, patterns, jax.tree.structure(algorithms[0])
 
 
 def group_by_kind(kinds: Mapping[Key, Any]) -> list[list[Key]]:

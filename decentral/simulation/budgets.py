@@ -21,6 +21,7 @@ def resolved_stop(stop: AnyStop, problems: Sequence[Problem], algorithm: Algorit
     """Convert a budget of data to the smallest number of gradients that uses it up."""
     if isinstance(stop, Stop):
         return stop
+    # A budget has a single field, which is named after its unit.
     ((unit, amount),) = dataclasses.asdict(stop).items()
     name = f"stop.{unit}"
     if algorithm.gradients_per_message:
@@ -40,6 +41,7 @@ def resolved_stop(stop: AnyStop, problems: Sequence[Problem], algorithm: Algorit
 
 
 def _gradients(stop: Budget, name: str, amount: float, problem: Problem) -> int:
+    """Return the gradients that use up ``amount`` of the stop's unit. ``name`` is its key in errors."""
     samples = amount
     if problem.samples_per_epoch is None:
         reason = f"Stopping by samples, epochs or tokens needs a fixed data set, but the problem {problem.name!r} has none."

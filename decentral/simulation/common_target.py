@@ -20,6 +20,7 @@ LEAST_IMPROVEMENT = 0.25
 
 def with_target(results: Sequence[Result], record: Record) -> list[Result]:
     """Return the results with ``info["to_target"]``, unless there is no meaningful target."""
+    # DECIDING lists the default metrics in order of preference.
     available = [name for name in DECIDING if all(name in result.metrics for result in results)]
     if not record.target_metric and not available:
         return list(results)
@@ -35,6 +36,7 @@ def with_target(results: Sequence[Result], record: Record) -> list[Result]:
         target["direction"] = direction
 
     def with_entry(result: Result) -> Result:
+        # The entry is computed when it is first read.
         deferred = {("to_target",): partial(_to_target, result, target)}
         return dataclasses.replace(result, info=Info(result.info, deferred))
 
@@ -42,7 +44,11 @@ def with_target(results: Sequence[Result], record: Record) -> list[Result]:
 
 
 def _default_level(results: Sequence[Result], metric: str, direction: str) -> float | None:
-    """Return the best value that all learners reach in all seeds, or None if one never improved."""
+    """Return the best value that all learners reach in all seeds, or None if one never improved.
+
+    A *learner* is a result whose improvement is a fair share of the best one.
+    """
+    # After multiplying by the sign, lower is always better.
     sign = 1 if direction == "below" else -1
     learners = _learners(results, metric, sign)
     curves = [sign * curve for result in learners for curve in result.metrics[metric]]

@@ -1,4 +1,8 @@
-"""The time that feedback alignment, learned optimizers and optical processing units (OPUs) add to a step."""
+"""The time that feedback alignment, learned optimizers and optical processing units (OPUs) add to a step.
+
+A *service* describes a gradient as computation ``before`` and ``after`` an optional OPU request, its
+``task``. These times, and every *share*, are fractions of the time of a gradient by backpropagation.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +38,14 @@ def with_sketches(
         return costs
     devices = [unit.hardware for unit in cluster.optical_units]
     largest_block = min(min(opu.max_inputs, opu.max_outputs // sketch.fraction) for opu in devices)
-    inputs = int(min(parameters, largest_block))
-    every = max(round(1 / message_rate), 1)
-    blocks = math.ceil(round(math.ceil(parameters / inputs) * message_rate * every, 6))
-    task = RandomProjection(inputs, sketch.kept(inputs), blocks, "anchor", bits=PRECISION, signed=True)
+    block_size = int(min(parameters, largest_block))
+    gradients_per_request = max(round(1 / message_rate), 1)
+    blocks_per_message = math.ceil(parameters / block_size)
+    # Rounding keeps a floating-point error from adding a block.
+    blocks_per_request = math.ceil(round(blocks_per_message * message_rate * gradients_per_request, 6))
+    task = RandomProjection(
+        block_size, sketch.kept(block_size), blocks_per_request, "anchor", bits=PRECISION, signed=True
+    )
     step = costs.worker_step
     if step is not None:
         warning = (
@@ -46,7 +54,7 @@ def with_sketches(
         )
         step = dataclasses.replace(step, uses_opus=True, warnings=(*step.warnings, warning))
     return dataclasses.replace(
-        costs, service=Service(task, before=1.0, after=0.0, every=every), worker_step=step
+        costs, service=Service(task, before=1.0, after=0.0, every=gradients_per_request), worker_step=step
     )
 
 
@@ -68,21 +76,13 @@ def with_compute_costs(
     feedback = as_feedback(algorithm.feedback)
     service = None if feedback is None else feedback.service(feedback.projection(problem))
     uses_opus = bool(service and service.task and cluster and cluster.optical_units)
-    if cluster is None and isinstance(protocol, Poisson):
+    if cluster is None and isinstance(protocol, Poisson):  # The events of ideal clocks take no time.
         return costs, cluster
     machines = cluster or Cluster()
     is_pipeline = bool({"stages", "feedback"} & set(requirements.patterns))
-    inner_cost, outer_cost = optimizer_costs(algorithm)
-    # The optimizers' times are in units of one gradient's time.
-    per_gradient = _share_of_gradient(inner_cost, problem, machines, is_pipeline)
-    per_synchronization = _share_of_gradient(outer_cost, problem, machines, is_pipeline)
-    if {"gradient", "batches"} & set(requirements.patterns):  # There is one global model.
-        per_synchronization = per_gradient * algorithm.optimizer_steps
-        per_gradient = 0.0
-        if "batches" in requirements.patterns:
-            # Each worker updates one shard. Sharing the per-tensor means costs little.
-            per_synchronization /= topology.n
-    per_gradient /= algorithm.events_per_update
+    per_gradient, per_synchronization = _optimizer_shares(
+        algorithm, problem, machines, requirements, topology.n, is_pipeline
+    )
     optimizer_s = per_synchronization / machines.gradient_rate(topology.n)
     costs = dataclasses.replace(costs, optimizer_share=per_gradient, optimizer_s=optimizer_s)
     if service is not None and uses_opus:
@@ -119,6 +119,29 @@ def check_optical_units(protocol: Protocol, topology: Topology | DirectedTopolog
         message = f"{type(protocol).__name__} has no queue for OPUs. Derive it from NodeProtocol."
         raise Conflict("protocol", message)
     require_served(topology, cluster)
+
+
+def _optimizer_shares(
+    algorithm: Algorithm,
+    problem: Problem,
+    cluster: Cluster,
+    requirements: Requirements,
+    n_workers: int,
+    is_pipeline: bool,
+) -> tuple[float, float]:
+    """Return the shares that learned optimizers add to each gradient and to each synchronization."""
+    inner_cost, outer_cost = optimizer_costs(algorithm)
+    inner_share = _share_of_gradient(inner_cost, problem, cluster, is_pipeline)
+    outer_share = _share_of_gradient(outer_cost, problem, cluster, is_pipeline)
+    has_global_model = bool({"gradient", "batches"} & set(requirements.patterns))
+    if not has_global_model:
+        return inner_share / algorithm.events_per_update, outer_share
+    # A global model is updated only after the gradients have been communicated.
+    per_synchronization = inner_share * algorithm.optimizer_steps
+    if "batches" in requirements.patterns:
+        # Each worker updates one shard. Sharing the per-tensor means costs little.
+        per_synchronization /= n_workers
+    return 0.0, per_synchronization
 
 
 def _share_of_gradient(

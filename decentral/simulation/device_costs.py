@@ -1,4 +1,9 @@
-"""The durations, sizes and memory of an algorithm's steps for a model on real devices."""
+"""The durations, sizes and memory of an algorithm's steps for a model on real devices.
+
+The *job* is the cluster's workload. If it names a model, that model's costs replace those of the problem
+being trained. A *resolved* algorithm has all its step sizes. A *service* divides a gradient into computation
+before and after an optional request to an optical processing unit (OPU).
+"""
 
 from __future__ import annotations
 
@@ -106,6 +111,7 @@ def on_devices(
         devices = math.lcm(*(worker.devices for worker in cluster.hardware))
         batch = job.gradient_batch(devices, workers * algorithm.events_per_update)
 
+    # Describe the work and the memory that the algorithm needs from a worker.
     service, projection = _feedback(algorithm, model, batch, priced_problem)
     optimizer_cost, _ = optimizer_costs(algorithm)
     has_global_model = bool({"gradient", "batches"} & set(environment.requirements.patterns))
@@ -137,22 +143,23 @@ def on_devices(
         )
         occupancy = 1.0
 
+    # Find the worker's fastest layout, and divide its time between the gradient and the optimizer.
     step = worker_step(cluster, job, model, batch, method)
     if stages:
         costs = dataclasses.replace(costs, stage_scales=_stage_scales(stages, step.estimate))
-    learned_s = float(step.estimate.parts["optimizer"]) if optimizer_cost else 0.0
-    gradient_s = step.step_s - learned_s
-    if has_global_model:
+    learned_optimizer_s = float(step.estimate.parts["optimizer"]) if optimizer_cost else 0.0
+    gradient_s = step.step_s - learned_optimizer_s
+    if has_global_model:  # The optimizer runs after the communication.
         compute_s = gradient_s
-        costs = dataclasses.replace(costs, optimizer_s=learned_s, replicas=_replicas(step.estimate))
+        costs = dataclasses.replace(costs, optimizer_s=learned_optimizer_s, replicas=_replicas(step.estimate))
     elif costs.stages:
         compute_s = gradient_s
         # A pipeline adds the optimizer's share itself, relative to three forward passes.
         three_passes_s = 3 * getattr(protocol, "forward", 1.0) * gradient_s / occupancy
-        costs = _with_local_optimizer(costs, algorithm, step.estimate, learned_s / three_passes_s)
+        costs = _with_local_optimizer(costs, algorithm, step.estimate, learned_optimizer_s / three_passes_s)
     else:
         compute_s = step.step_s
-        costs = _with_local_optimizer(costs, algorithm, step.estimate, learned_s / gradient_s)
+        costs = _with_local_optimizer(costs, algorithm, step.estimate, learned_optimizer_s / gradient_s)
     costs = _with_passes(costs, step, method, service, compute_s)
     return costs, _with_compute_time(cluster, job, step, compute_s / occupancy)
 
@@ -216,7 +223,10 @@ def _check_hardware(cluster: Cluster, workers: int) -> None:
 def _feedback(
     algorithm: Algorithm, model: Workload, batch: float, problem: Problem | None
 ) -> tuple[Service | None, ProjectionSize | None]:
-    """Return the work of a gradient by feedback alignment, and the projection that no OPU takes over."""
+    """Return the work of a gradient by feedback alignment, and the projection that no OPU takes over.
+
+    ``problem`` is None if the job names the model.
+    """
     feedback = as_feedback(algorithm.feedback)
     if feedback is None:
         return None, None
@@ -231,7 +241,8 @@ def _feedback(
     task = feedback.optical_task(size.inputs, size.outputs, round(size.vectors * batch))
     if feedback.matrix == "shared_slice" and isinstance(model, Transformer):
         size = size._replace(outputs=model.hidden)
-    return feedback.service(task), None if task else size
+    local_projection = None if task else size
+    return feedback.service(task), local_projection
 
 
 def _optimizer_bytes(job: Job, algorithm: Algorithm, resolved: Algorithm, problem: Problem) -> float:
@@ -245,13 +256,14 @@ def _optimizer_bytes(job: Job, algorithm: Algorithm, resolved: Algorithm, proble
     if job.model is not None and optimizer.kind == "sgd" and optimizer.arguments.get("momentum") is None:
         return OPTIMIZER_BYTES
     if job.model is None:
+        # The optimizer's state is what the algorithm stores in addition to its state with plain SGD.
         copies = _state_copies(resolved, problem) - _state_copies(_with_plain_sgd(resolved), problem)
     else:
         if optimizer.has_groups:
             optimizer = as_optimizer(innermost(resolved).optimizer)  # This one knows the sizes of its groups.
         if optimizer.needs_learning_rate:
             optimizer = optimizer.with_learning_rate(1.0)
-        copies = _state_copies(SGD(optimizer), None)
+        copies = _state_copies(SGD(optimizer), problem=None)
     return STATE_BYTES * (1 + round(copies, 2))
 
 
@@ -284,23 +296,27 @@ def _as_stage(
     stages: Sequence[StageWorkload],
 ) -> tuple[MethodCosts, Job]:
     """Restrict a method to the largest of the stages, and fix the layout that the schedule implies."""
-    in_flight = protocol.most_in_flight(len(stages))
-    recomputes = protocol.schedule == "petra" if protocol.reconstruct is None else protocol.reconstruct > 0
+    batches_in_flight = protocol.most_in_flight(len(stages))
+    if protocol.reconstruct is None:
+        recomputes = protocol.schedule == "petra"
+    else:
+        recomputes = protocol.reconstruct > 0
     keeps_weights = getattr(algorithm, "keep_weights", False)
     if isinstance(algorithm, PETRA):
         keeps_weights = VARIANTS[algorithm.variant].weights != "none" and protocol.schedule == "petra"
+    weight_versions = math.ceil(batches_in_flight / algorithm.events_per_update) if keeps_weights else 0
     method = dataclasses.replace(
         method,
         stage_flops_share=max(stage.share for stage in stages),
         stage_parameters_share=max(stage.parameters for stage in stages) / float(model.parameters),
-        stashed_batches=in_flight,
+        stashed_batches=batches_in_flight,
         is_reversible=recomputes and _rebuilds_inputs(algorithm),
-        state_bytes=2.0 * math.ceil(in_flight / algorithm.events_per_update) if keeps_weights else 0.0,
+        state_bytes=2.0 * weight_versions,  # Each version has 16 bits per parameter.
     )
-    fixed = dict(job.parallelism) | {"pp": 1}
+    parallelism = dict(job.parallelism) | {"pp": 1}  # A stage is not pipelined again within its worker.
     if recomputes:
-        fixed["recompute"] = "full"
-    return method, dataclasses.replace(job, parallelism=tuple(fixed.items()))
+        parallelism["recompute"] = "full"
+    return method, dataclasses.replace(job, parallelism=tuple(parallelism.items()))
 
 
 def _stage_scales(stages: Sequence[StageWorkload], largest: Estimate) -> tuple[float, ...]:

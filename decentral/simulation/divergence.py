@@ -27,7 +27,7 @@ _NEAR_ZERO = 1e-2
 
 A smaller one may come from a start near the optimum, far below the noise floor.
 """
-_WORSE = {"distance_to_optimum": 1.0, "loss": 0.25, "validation_loss": 0.25}
+_TOLERATED_INCREASE = {"distance_to_optimum": 1.0, "loss": 0.25, "validation_loss": 0.25}
 """The relative increase of each metric at which a run counts as clearly worse than at its start."""
 
 
@@ -60,7 +60,10 @@ class Diverged(RunFailed):
 
 
 def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -> str:
-    """Return sentences that name the likely cause of a divergence and what to change."""
+    """Return sentences that name the likely cause of a divergence and what to change.
+
+    ``holder`` says where the models are stored: ``"worker"``, ``"server"`` or ``"stage"``.
+    """
     algorithm = innermost(algorithm)  # A wrapper has no step sizes of its own.
     changes = [_smaller_steps(algorithm, environment)]
     if getattr(algorithm, "outer_optimizer", None) is not None:
@@ -147,7 +150,7 @@ def growth(curves: Mapping[str, np.ndarray], progress: np.ndarray, rounding: flo
 
 def worsening(curves: Mapping[str, np.ndarray], optimum: PyTree) -> Growth | None:
     """Return the main error metric of one seed if it ended clearly above its initial value, and otherwise None."""
-    name = next((name for name in _WORSE if name in curves), None)
+    name = next((name for name in _TOLERATED_INCREASE if name in curves), None)
     if name is None:
         return None
     initial = float(curves[name][0])
@@ -156,8 +159,8 @@ def worsening(curves: Mapping[str, np.ndarray], optimum: PyTree) -> Growth | Non
     noise_floor = -math.inf
     if abs(initial) < _NEAR_ZERO:
         squared_norm = sum(float(np.square(leaf).sum()) for leaf in jax.tree.leaves(optimum))
-        noise_floor = min(1.0, _NEAR_ZERO * squared_norm) or 1.0
-    if final > max(initial + _WORSE[name] * abs(initial), noise_floor):
+        noise_floor = min(1.0, _NEAR_ZERO * squared_norm) or 1.0  # The optimum may be zero or unknown.
+    if final > max(initial + _TOLERATED_INCREASE[name] * abs(initial), noise_floor):
         return Growth(name, initial, final)
     return None
 

@@ -31,26 +31,26 @@ def run_to_end(
     """
     callbacks = as_callbacks(callback)
     outcome = RunOutcome(simulation)
-    reported = len(simulation.recorded)
+    reported_records = len(simulation.recorded)
     # This also detects ranks that have restored different checkpoints.
     ranks.barrier(f"step {simulation.position} of {simulation.name}")
     with watchdog.collective():
         simulation.warm_up()
-    layout = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
+    bar_format = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
     total_s = simulation.trace.horizon_s
     with (
         watchdog.collective(Diverged),
         bar(
-            shown=progress, total=total_s, desc=simulation.name, mininterval=0.2, bar_format=layout
+            shown=progress, total=total_s, desc=simulation.name, mininterval=0.2, bar_format=bar_format
         ) as progress_bar,
     ):
         while not simulation.done:
             simulation.step()
             if simulation.has_diverged:
                 raise _divergence_error(simulation)
-            if callbacks and len(simulation.recorded) > reported:
-                _report(outcome, reported, callbacks)
-                reported += 1
+            if callbacks and len(simulation.recorded) > reported_records:
+                _report(outcome, reported_records, callbacks)
+                reported_records += 1
             progress_bar.update(simulation.reached_s - progress_bar.n)
             after_step()
     if not simulation.tolerant and outcome.warning:
@@ -82,20 +82,22 @@ def as_callbacks(callback: Callback | Sequence[Callback] | None) -> list[Callbac
 
 def _divergence_error(run: Simulation) -> Diverged:
     """Return an error that names the worker, the seed and the time of a divergence."""
-    sizes = run.executor.magnitudes()
-    model = int(np.argmax(np.where(np.repeat(run.bad, run.models), sizes, -1.0)))
-    index, worker = divmod(model, run.models)
-    replica = run.trace.replicas[index]
+    magnitudes = run.executor.magnitudes()  # There is one per model, and each seed has run.models of them.
+    is_in_diverged_seed = np.repeat(run.bad, run.models)
+    largest_model = int(np.argmax(np.where(is_in_diverged_seed, magnitudes, -1.0)))
+    seed_index, worker = divmod(largest_model, run.models)
+    replica = run.trace.replicas[seed_index]
     # A finite state can still overflow its loss, which may be a sum of squares.
-    what = "too large for a finite loss" if np.isfinite(sizes[model]) else "NaN or infinite"
-    records = len(run.recorded)
-    since_s = run.times_s[index, records - 1] if records else 0.0
-    if records == len(run.events):  # The divergence followed the last record.
+    what = "too large for a finite loss" if np.isfinite(magnitudes[largest_model]) else "NaN or infinite"
+    # The state diverged between the latest record and the next. run.events counts the events before each.
+    n_records = len(run.recorded)
+    since_s = run.times_s[seed_index, n_records - 1] if n_records else 0.0
+    if n_records == len(run.events):  # The divergence followed the last record.
         time_s = float(replica.horizon_s)
-        event = len(run.trace)
+        executed_events = len(run.trace)
     else:
-        time_s = float(run.times_s[index, records])
-        event = int(run.events[records])
+        time_s = float(run.times_s[seed_index, n_records])
+        executed_events = int(run.events[n_records])
     owner = {
         "worker": worker_name(replica.labels, worker),
         "server": "the server",
@@ -103,9 +105,9 @@ def _divergence_error(run: Simulation) -> Diverged:
     }[run.holder]
     message = (
         f"the state of {owner} (seed {replica.seed}) became {what} between {since_s:.6g} and {time_s:.6g} s. "
-        + remedy(run.algorithms[index], run.environments[index], run.holder)
+        + remedy(run.algorithms[seed_index], run.environments[seed_index], run.holder)
     )
-    if event == 0:
+    if executed_events == 0:
         message = (
             f"a metric or the state (seed {replica.seed}) is NaN or infinite before the first update. Check the initial "
             "parameters, the loss function, and the training and validation data. Class labels must be integers from 0 to the "
@@ -113,7 +115,7 @@ def _divergence_error(run: Simulation) -> Diverged:
         )
     return Diverged(
         f"{run.name}: {message}",
-        event,
+        executed_events,
         time_s,
         worker,
         replica.seed,

@@ -1,4 +1,7 @@
-"""The rates, compute times and message sizes with which an algorithm runs on a topology and a cluster."""
+"""The rates, compute times and message sizes with which an algorithm runs on a topology and a cluster.
+
+The *job* is the cluster's workload, and ``environment.worst`` is set only for time-varying graphs.
+"""
 
 from __future__ import annotations
 
@@ -48,12 +51,13 @@ from decentral.trace.ops import StageShape
 
 
 def with_gradient_time(cluster: Cluster | None, problem: Problem) -> Cluster | None:
-    """Resolve a compute model that depends on the problem."""
+    """Complete a compute model that needs the problem, by describing its hardware or timing a gradient."""
     if cluster is None or not cluster.compute.needs_problem:
         return cluster
     compute = cluster.compute
     if isinstance(compute, DeviceTime):
         chip = device(compute.name)
+        # The cost model reads the bf16 peak, so that entry gets the peak of the requested dtype.
         peaks = chip.peaks | {"bf16": chip.peak_flops(compute.dtype)}
         hardware = Hardware(
             dataclasses.replace(chip, peaks=peaks, ceilings={}), efficiency=compute.efficiency
@@ -88,6 +92,7 @@ def environment_of(
     requirements = _requirements(algorithm, Environment(topology))
     is_pipeline = bool({"stages", "feedback"} & set(requirements.patterns))
     if problem is None:
+        # The message sizes will be traced on a small stand-in problem, and scaled to the job's model.
         _check_needs_no_problem(algorithm, job, has_hardware)
         costs = StepCosts(stages=_stage_shapes(stages or topology.n) if is_pipeline else ())
         traced_algorithm = _for_stand_in(algorithm)
@@ -97,6 +102,7 @@ def environment_of(
         costs = _stage_costs(algorithm, problem, cluster) if is_pipeline else StepCosts()
         traced_algorithm = algorithm
 
+    # Derive preliminary rates, before the message sizes are known.
     if not isinstance(protocol, Recorded):
         # Without a cluster, only the accuracy of optical methods is simulated.
         if cluster is not None and cluster != Cluster() and needs_opus(protocol, algorithm, cluster):
@@ -108,7 +114,7 @@ def environment_of(
         )
     environment = protocol.environment(topology, requirements, cluster, costs)
     # With time-varying graphs or a mixing matrix, the required communication rate follows from those instead of the topology.
-    if (environment.worst or environment.schedule) is not None:
+    if environment.worst is not None or environment.schedule is not None:
         revised = _requirements(algorithm, environment)
         if revised != requirements:
             requirements = revised
@@ -132,6 +138,7 @@ def environment_of(
             environment = environment_for(cluster, costs)
     elif environment.exchanges_overlap and environment.worst is None:  # The links limit the edge clocks.
         environment = environment_for(cluster, costs)
+    # Communication can also slow the gradients, through optical sketches or by sharing their devices.
     if cluster is not None and isinstance(protocol, ClusterProtocol):
         sketch = _timed_sketch(algorithm, cluster)
         if sketch:
@@ -143,10 +150,15 @@ def environment_of(
     if has_hardware:
         environment = environment_for(cluster, costs)
 
-    if environment.topology.labels != topology.labels:  # The graph of a schedule has no labels.
-        labeled = dataclasses.replace(environment.topology, labels=topology.labels)
-        environment = dataclasses.replace(environment, topology=labeled)
-    return dataclasses.replace(environment, costs=costs)
+    return dataclasses.replace(_with_labels_of(topology, environment), costs=costs)
+
+
+def _with_labels_of(topology: Topology | DirectedTopology, environment: Environment) -> Environment:
+    """Restore the workers' labels, which the graph of a mixing schedule lacks."""
+    if environment.topology.labels == topology.labels:
+        return environment
+    labeled = dataclasses.replace(environment.topology, labels=topology.labels)
+    return dataclasses.replace(environment, topology=labeled)
 
 
 def _requirements(algorithm: Algorithm, environment: Environment) -> Requirements:
@@ -252,6 +264,7 @@ def with_learning_rates(algorithm: Algorithm) -> Algorithm:
         return dataclasses.replace(algorithm, inner=with_learning_rates(inner))  # type: ignore[type-var]
     if getattr(algorithm, "learning_rate", 0.0) is None:
         algorithm = dataclasses.replace(algorithm, learning_rate=0.01)  # type: ignore[type-var]
+    # The outer optimizer needs no placeholder if the algorithm has a separate outer_learning_rate.
     has_outer_rate = getattr(algorithm, "outer_learning_rate", None) is not None
 
     def with_rate(name: str, optimizer: Optimizer) -> Optimizer:

@@ -23,7 +23,8 @@ def evaluation_warning(setup: Setup) -> str | None:
     has_one_model = any(
         operand.bank == "server" for op in events.ops if events.counts[op.name] for operand in op.operands
     )
-    models = 1 + min(record.evaluated_workers(problem), 1 if has_one_model else problem.n_workers)
+    worker_models = min(record.evaluated_workers(problem), 1 if has_one_model else problem.n_workers)
+    models = 1 + worker_models  # The average model is always evaluated.
     samples = len(setup.seeds) * record.number * models * problem.samples_per_evaluation
     trained_samples = float(events.gradients_of_workers.sum()) * problem.samples_per_gradient
     if not 0 < COST_RATIO * PASSES_PER_GRADIENT * trained_samples <= samples:

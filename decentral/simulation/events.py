@@ -49,6 +49,9 @@ def with_events(setups: Sequence[Setup]) -> list[Setup]:
     """Return the setups with their events. All must have the same seeds and stop.
 
     Runs with the same protocol and rates share their events, unless the protocol observes the workers' states.
+
+    This also issues the warnings about the events. With ``constants="realized"``, it derives the step sizes
+    again from the rates in the events.
     """
     generated: dict[Hashable, Setup] = {}
     completed = []
@@ -110,13 +113,14 @@ def _generated(setup: Setup) -> Setup:
     with _collected_warnings() as messages:
         try:
             events = _events_of(setup)
-        except ObserverRequired:
+        except ObserverRequired:  # The protocol tried to read a worker's state.
             events = None
         if events is None:
             setup = _with_observed_events(setup)
             events = setup.trace
-    if np.isinf(setup.diverged_s).all():
-        # A run that is long enough for the first warning needs its causes, and not a later stop.
+    no_seed_diverged = np.isinf(setup.diverged_s).all()
+    if no_seed_diverged:
+        # Poor mixing takes precedence, because the other warning's advice to stop later would not help.
         message = mixing_warning(events, setup.environments, setup.protocol)
         message = message or no_communication_warning(events)
         if message:
@@ -139,7 +143,7 @@ def _with_observed_events(setup: Setup) -> Setup:
     with naming(setup.environments[0].topology.labels):
         traces, diverged_s = observed_traces(setup)
     events = merge(list(map(_marked, traces, setup.environments)))
-    if np.isinf(diverged_s).all():
+    if np.isinf(diverged_s).all():  # No seed diverged.
         require_gradients(events, setup.environments)
     return dataclasses.replace(setup, events=events, diverged_s=diverged_s)
 
@@ -164,6 +168,7 @@ def _events_of(setup: Setup) -> Trace | Stream:
 
 
 def _stream_of(setup: Setup) -> Stream:
+    """Return the events of all seeds as a stream, which generates them in parts instead of storing them."""
     sources = []
     replicas = []
     for environment, seed in zip(setup.environments, setup.seeds, strict=True):

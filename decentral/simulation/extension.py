@@ -73,10 +73,10 @@ class ExtendedRecord(Record):
         if self.spacing == "log" and previous_s > 0:
             ends = np.log(ends)
             spaced = np.geomspace
-        interval, remaining = np.diff(ends)
+        last_interval, remaining = np.diff(ends)
         count = MOST_NEW_RECORDS * self.count
-        if interval:
-            count = min(max(1, round(remaining / interval)), count)
+        if last_interval:
+            count = min(max(1, round(remaining / last_interval)), count)
         return spaced(earlier[-1], horizon_s, int(count) + 1)[1:]
 
 

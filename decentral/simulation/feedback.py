@@ -17,6 +17,8 @@ def feedback_keys(trace: Trace, algorithm: Algorithm, keys: jax.Array) -> jax.Ar
     """Return the key of each worker's feedback matrix, or None for backpropagation.
 
     A matrix belongs to a seed, to a worker, or to the optical unit that serves the worker.
+
+    ``keys`` has the random key of each worker of every seed.
     """
     feedback = algorithm.feedback
     if feedback is None:
@@ -32,7 +34,8 @@ def feedback_keys(trace: Trace, algorithm: Algorithm, keys: jax.Array) -> jax.Ar
     unit_of_worker = np.zeros(trace.total_workers, np.uint32)  # The first OPU has the shared matrix.
     if request_codes:
         requests = trace.operands[np.isin(trace.op, request_codes)]
-        unit_of_worker[requests[:, 0]] = requests[:, 1]
+        workers, units = requests[:, :2].T
+        unit_of_worker[workers] = units
         if trace.has_stages:  # The last stage of a pipeline requests the projections of all its stages.
             stages = pipeline_length(trace)
             unit_of_worker = np.repeat(unit_of_worker[stages - 1 :: stages], stages)

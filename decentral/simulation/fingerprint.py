@@ -96,6 +96,7 @@ def _contents(value: Any, parents: tuple[Any, ...] = ()) -> Iterator[bytes]:
     A function is described by its code, its defaults and its closure, but not by the global variables that it uses. Its name
     would not be enough, because ``optax.sgd(0.1)`` and ``optax.sgd(0.2)`` differ only in their closures.
     """
+    # The parents are the values that contain this one, so this ends a reference cycle.
     if any(value is parent for parent in parents):
         return
     parts: Any = ()

@@ -58,9 +58,11 @@ def warn_of_other_constants(setup: Setup, events: Trace | Stream) -> None:
     # On a time-varying graph the step sizes assume the worst graph, not the average one.
     if not has_graph_constants(environment) or environment.worst is not None:
         return
-    if events.realized_rates()["exchange"] * events.horizon_s < ENOUGH_EXCHANGES:  # Even a tree has too few.
+    # The realized constants are reliable only with ENOUGH_EXCHANGES per edge. This first test is cheap.
+    if events.realized_rates()["exchange"] * events.horizon_s < ENOUGH_EXCHANGES:
         return
-    if hyperparameters([setup.given]) == hyperparameters(setup.algorithms[:1]):
+    nothing_was_derived = hyperparameters([setup.given]) == hyperparameters(setup.algorithms[:1])
+    if nothing_was_derived:
         return
     realized = events.realized_topology(environment.time_unit_s, 0)
     if realized is None or realized.total_rate * events.horizon_s < ENOUGH_EXCHANGES * len(realized.edges):

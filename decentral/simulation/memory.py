@@ -75,7 +75,7 @@ def check_memory(
     events = replicas * expected_events(protocol, stop, environment, n)
     is_streamed = may_stream and can_stream(protocol, record, environment)
     held_events = min(events, window_events(workers)) if is_streamed else events
-    parts = {
+    bytes_by_purpose = {
         f"a graph of {n:,} workers": BYTES_PER_WORKER * n,
         f"{events:.3g} events": BYTES_PER_EVENT * held_events,
         f"{records:,} records": records * (BYTES_PER_RECORD + 8.0 * workers),
@@ -88,17 +88,17 @@ def check_memory(
         state_bytes = workers * size_of(state) / problem.workers_per_model
         if is_batched:
             device_bytes = COPIES * state_bytes
-            parts[f"the state of {workers:,} workers"] = device_bytes
+            bytes_by_purpose[f"the state of {workers:,} workers"] = device_bytes
         else:
             is_one_model = {"gradient", "batches"} & set(environment.requirements.patterns)
             sequential_bytes = state_bytes / (n if is_one_model else 1) + COPIES * size_of(params)
         # The problem's own arrays, and the run's.
-        parts["data"] = 2 * data_sets * size_of(problem.shards)
+        bytes_by_purpose["data"] = 2 * data_sets * size_of(problem.shards)
     advice = (
         "Use fewer workers, seeds or events (an earlier stop), or smaller parameters. "
         "With record.trace = false, events are not kept."
     )
-    checked_bytes = require_memory(parts, advice)
+    checked_bytes = require_memory(bytes_by_purpose, advice)
     if device_bytes:
         require_device_memory(device_bytes)
     check_integer("topology.n * seeds", workers, maximum=MOST_EVENTS)

@@ -98,15 +98,23 @@ def _overlaps(trace: Trace) -> bool:
     ended = events(ops.EXCHANGE_COMMIT, ops.CANCEL)
     if not len(ended):
         return False
-    event = np.concatenate([started, started, offered, ended])
     # An exchange starts at both of its workers at once, and ends at each of them separately.
-    position = np.repeat([0, 1, 0], [len(started), len(started), len(offered) + len(ended)])
-    worker = trace.operands[event, position]
-    order = np.lexsort((event, worker))
-    worker = worker[order]
-    change = np.where(order < len(event) - len(ended), 1, -1)
-    total = np.cumsum(change)
-    of_earlier_workers = (total - change)[np.searchsorted(worker, worker)]
-    in_flight = total - of_earlier_workers
+    first_worker = trace.operands[:, 0]
+    second_worker = trace.operands[:, 1]
+    event = np.concatenate([started, started, offered, ended])
+    worker = np.concatenate(
+        [first_worker[started], second_worker[started], first_worker[offered], first_worker[ended]]
+    )
+    change = np.repeat([1, -1], [len(event) - len(ended), len(ended)])
+    by_worker_then_event = np.lexsort((event, worker))
+    in_flight = _cumsum_per_worker(change[by_worker_then_event], worker[by_worker_then_event])
     # In a live run, the next exchange of a rendezvous can overtake the cancellation of the previous one.
-    return bool(in_flight.max() > (2 if len(offered) else 1))
+    is_live = len(offered) > 0
+    return bool(in_flight.max() > (2 if is_live else 1))
+
+
+def _cumsum_per_worker(values: np.ndarray, sorted_workers: np.ndarray) -> np.ndarray:
+    """Return a cumulative sum that restarts at each worker's first value."""
+    total = np.cumsum(values)
+    first_of_worker = np.searchsorted(sorted_workers, sorted_workers)
+    return total - (total - values)[first_of_worker]

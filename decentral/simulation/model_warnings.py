@@ -63,6 +63,7 @@ def _statistics_warnings(
 
 
 def _optimizer_warnings(model: Model, rule: ModelStateRule, algorithm: Algorithm) -> list[str]:
+    """Return warnings about clipping in parts, and about updates that torch.optim would not make."""
     messages = []
     algorithm = innermost(algorithm)
     optimizer = getattr(algorithm, "optimizer", None)
@@ -98,7 +99,11 @@ def _optimizer_warnings(model: Model, rule: ModelStateRule, algorithm: Algorithm
 
 
 def _pace_of_statistics(events: Trace | Stream) -> float:
-    """Return how far a count of forward passes gets with stale one-sided messages, relative to fresh ones."""
+    """Return the factor by which delayed one-sided messages slow the updates of running statistics.
+
+    Each worker counts its forward passes, and averages this count with every one that it receives. ``stale``
+    uses the sender's count when the message left, and ``fresh`` its count when the message arrives.
+    """
     if RECEIVE not in events.ops:
         return 1.0
     trace = events if isinstance(events, Trace) else next(events.windows()).trace
@@ -142,6 +147,7 @@ def _moved_by_communication(algorithm: Algorithm, shapes: Mapping[str, Any]) -> 
     # DiLoCo compresses the change of each tensor, and a change of zero stays zero.
     if algorithm.outer_optimizer is None:
         return set()
+    # Try the outer optimizer on tiny tensors, to see which ones it moves without a gradient.
     outer = algorithm.outer_optimizer.transformation()
     params = {name: jnp.ones((2,) * shape.ndim, shape.dtype) for name, shape in shapes.items()}
     zeros = optax.tree.zeros_like(params)

@@ -82,6 +82,7 @@ def observed_traces(setup: Setup) -> tuple[list[Trace], tuple[float, ...]]:
 
 
 def _check_observable(setup: Setup) -> None:
+    """Reject the settings that need all events before training starts."""
     why = f"The timing of {setup.name} on {type(setup.protocol).__name__} depends on the workers' states"
     if setup.requested_executor == "batched":
         reason = f"{why}, so its events are not known in advance and cannot be batched or differentiated."
@@ -111,6 +112,9 @@ class _SeedObserver:
 
     A protocol that stops by gradients may be restarted with longer durations, so answers are cached. All seeds share the
     cache ``routines``.
+
+    A *routine* is a compiled function of a worker's state, and a *snapshot* is a copy of a worker's
+    parameters that later queries can compare with.
     """
 
     def __init__(self, setup: Setup, index: int, routines: dict[Hashable, _Routines]) -> None:
@@ -155,9 +159,10 @@ class _SeedObserver:
             self._start_executor(empty)
 
     def _start_executor(self, empty: Trace) -> None:
+        """Create the initial states and snapshots, given a trace that has event types but no events."""
         seed = self._setup.seeds[0]
         environment = self._setup.environments[0]
-        empty = dataclasses.replace(empty, replicas=(environment.marked(Replica(seed, 1.0)),))
+        empty = dataclasses.replace(empty, replicas=(environment.marked(Replica(seed, horizon_s=1.0)),))
         # Resets need a copy of the initial states, which other runs should not pay for.
         resets = environment.cluster_or_default.faults.on_return == "reset"
         expected = [op for op in empty.ops if resets or op != RESET]
@@ -167,6 +172,7 @@ class _SeedObserver:
         self._is_started = True
         self._interpreter: EventInterpreter = executor.interpreter
         self._has_worker_states = self._layout.served or self._layout.holder == "worker"
+        # Seeds with the same program and the same array shapes share their routines.
         leaves, structure = jax.tree.flatten(
             (shapes_like(self._layout.context), self._layout.elements["worker"])
         )
@@ -216,7 +222,11 @@ class _SeedObserver:
             )
 
     def _query(self, events: Trace, time_s: float, worker: int | None, evaluate: Callable[[], Any]) -> Any:
-        """Execute the events since the previous query and return ``evaluate()``, unless it is cached."""
+        """Execute the events since the previous query and return ``evaluate()``, unless it is cached.
+
+        ``worker`` is None for a query about all workers. ``EndOfEvents`` is raised once the run has reached
+        its number of gradients or has diverged.
+        """
         query = (len(events), time_s, worker)
         number = self._queries
         self._queries += 1
@@ -231,7 +241,8 @@ class _SeedObserver:
         if isinstance(self._stop, StopAtGradients):
             self._gradients += int(events.gradients_of_events.sum())
             # A query about all workers belongs to the synchronization that completes the round of the last gradient.
-            if self._gradients >= self._stop.gradients + (worker is None):
+            allowance = 1 if worker is None else 0
+            if self._gradients >= self._stop.gradients + allowance:
                 raise EndOfEvents
         if self.diverged_s < math.inf:
             raise EndOfEvents
@@ -248,7 +259,10 @@ class _SeedObserver:
     def _routine(
         self, variant: Hashable, source: Hashable, function: Callable, others: tuple = ()
     ) -> Routine:
-        """Trace ``function(algorithm, state, *others)``, cached by its code and its variant."""
+        """Trace ``function(algorithm, state, *others)`` into a routine that also tests for divergence.
+
+        In the cache, ``source`` identifies the function's code, and ``variant`` its captured values and shapes.
+        """
         variants = self._routines.setdefault(source, {})
         if variant not in variants:
             if len(variants) >= MOST_VARIANTS:
@@ -263,14 +277,14 @@ class _SeedObserver:
                 algorithm = program.algorithm_of(context, 0)
                 # The algorithm's continuous dynamics advance the state from its last update to the time of the query.
                 state = algorithm.flow(state, elapsed)
-                if program.model_state is not None:
+                if program.model_state is not None:  # Remove the wrapper for non-trainable state.
                     algorithm = algorithm.inner
                     state = state.algorithm
                 # With this factor, the squared distance between any two models that pass the test is finite.
                 is_finite = jnp.isfinite(4 * _squared_norm(algorithm.eval_params(state)))
                 return function(algorithm, state, *values), is_finite
 
-            elapsed = self._interpreter.scalar_shapes()[1]
+            _, elapsed, _ = self._interpreter.scalar_shapes()
             state = self._layout.elements["worker"]
             variants[variant] = Routine(
                 compute, [self._interpreter.context_packing, elapsed, state, *others], {}, self._params
@@ -285,10 +299,10 @@ class _SeedObserver:
         interpreter = self._interpreter
         elapsed = (time_s - interpreter.clock.written_s["worker"][worker]) / interpreter.clock.unit_s
         state = interpreter.store.elements["worker", worker]
-        row = [interpreter.context, scalars([elapsed], interpreter.dtype), state, *others]
-        result, flags = interpreter.runner.run(routine, row, interpreter.placement.of_worker(worker))
-        is_finite = bool(flags[0].value)
-        interpreter.store.release(flags)
+        inputs = [interpreter.context, scalars([elapsed], interpreter.dtype), state, *others]
+        result, finite_flag = interpreter.runner.run(routine, inputs, interpreter.placement.of_worker(worker))
+        is_finite = bool(finite_flag[0].value)
+        interpreter.store.release(finite_flag)
         # The initial snapshots are taken before the first query, outside of the protocol.
         if not is_finite and self._queries:
             self.diverged_s = time_s
@@ -355,6 +369,8 @@ def _identity(value: Any, enclosing: tuple = ()) -> Hashable:
 
     The key identifies the compiled form of a function that is passed to ``ctx.observe``. A protocol's event handler creates a new
     lambda each time it runs, so the function object itself cannot be the key.
+
+    ``enclosing`` lists the functions through which ``value`` was reached, outermost first.
     """
     if isinstance(value, Node | Context | list | dict | set):
         what = "self" if isinstance(value, Node) else f"a {type(value).__name__}"

@@ -47,6 +47,11 @@ class RunOutcome:
 
     If the simulation computes several runs, ``member`` selects one, whose seeds begin at the position ``first``. Wall times
     and execution statistics still cover the whole simulation.
+
+    A *replica* is the set of workers of one seed, and a *record* is one evaluation of the metrics.
+    ``times_s`` and ``events`` give the time of each record and the number of events before it. ``slots``
+    counts the buffers in each *bank*, the array for one kind of state or message. ``run.holder`` is the kind
+    of node that stores the models, and ``run.served`` says whether both workers and servers have states.
     """
 
     def __init__(self, run: Simulation, first: int = 0, member: Setup | None = None) -> None:
@@ -95,6 +100,7 @@ class RunOutcome:
         curves = self._error_curves
         if not curves:
             return [None] * len(self.trace.replicas)
+        # The curves include the initial and the final state, even if no record falls there.
         before = [0.0] if "initial" in run.unrecorded else []
         after = [1.0] if "final" in run.unrecorded else []
         growths = []
@@ -153,6 +159,7 @@ class RunOutcome:
         return f"{self.run.name}: the run diverged to NaN or infinity in {self.bad.sum()} of {len(self.bad)} seeds. {advice}"
 
     def _worsening_message(self) -> str | None:
+        """Return a message if the error of some seed ended clearly above its initial value."""
         replicas = self.trace.replicas
         increases = {}
         for index in range(len(replicas)):
@@ -178,7 +185,8 @@ class RunOutcome:
             return None
         errors = self._error_curves[names[0]]
         is_solved = np.abs(errors).max() <= np.finfo(self.run.dtype).eps
-        if is_solved or np.ptp(errors, axis=1).any():
+        has_changed = np.ptp(errors, axis=1).any()
+        if is_solved or has_changed:
             return None
         return "the run ended before the global server's model had changed. Use a later stop, unless a step size is zero."
 
@@ -191,6 +199,7 @@ class RunOutcome:
             metrics[name] = values[:, records].copy()
         if not self._has_exchanges:
             del metrics["exchanges"]  # A count of zero would wrongly suggest that nothing was sent.
+        # Some algorithms compute further gradients for their messages, which are not events of the trace.
         per_message = self.algorithms[0].gradients_per_message
         if per_message:
             metrics["gradients"] = metrics["gradients"] + per_message * metrics["messages"]
@@ -211,6 +220,7 @@ class RunOutcome:
                 metrics[name] = np.stack([entry[name][self._replicas] for entry in recorded], axis=1)
         if "messages_sent" in metrics:  # The trace also counts messages that the algorithm chose not to send.
             metrics["messages"] = metrics.pop("messages_sent")
+        # Pipelines and servers send messages of several sizes, so their bytes were counted by event type.
         metrics["bytes"] = metrics.pop("activation_bytes", metrics["messages"] * self.run.message_bytes)
         metrics["bytes"] += metrics.pop("state_bytes", 0)
         return metrics
@@ -221,15 +231,20 @@ class RunOutcome:
         setup = self.setup
         model_range = slice(self._replicas.start * run.models, self._replicas.stop * run.models)
         layout = run.executor.layout
-        final, models = run.executor.final(
+        get_final_states, get_models = run.executor.final(
             model_range, self.algorithms, run.elapsed_at_end(), layout.among_models(run.members)
         )
+        # The members are the workers that are up. Only they count in the average model.
         members = None if run.members is None else run.members[self._replicas]
-        models = partial(_with_members, models, layout.among_models(members))
+        get_models = partial(_with_members, get_models, layout.among_models(members))
         if run.program.model_state is not None:
             states = jax.tree.map(lambda leaf: leaf[self._replicas], run.executor.model_states())
-            models = partial(
-                _with_model_states, models, states, len(self.algorithms), layout.among_model_states(members)
+            get_models = partial(
+                _with_model_states,
+                get_models,
+                states,
+                len(self.algorithms),
+                layout.among_model_states(members),
             )
         trace = self.trace if run.record.trace and run.stream is None else None
         # The trace does not record which workers stayed silent.
@@ -243,8 +258,8 @@ class RunOutcome:
             setup=dataclasses.replace(setup, events=None),
             trace=trace,
             states=run.states,
-            final=final,
-            models=models,
+            final=get_final_states,
+            models=get_models,
             state_bytes=self._state_bytes(),
             checkpoint=self._checkpoint(),
             link_load=partial(_link_load, setup) if has_link_load else None,
@@ -292,6 +307,7 @@ class RunOutcome:
         accounts = accounts_of(trace, self.environments) if self.run.stream is None else ()
         if accounts:
             values["optical_units"] = [[unit._asdict() for unit in of_seed] for of_seed in accounts]
+        # Each function computes the entries that its tuple of keys names.
         deferred = {
             ("hyper_parameters",): partial(_hyperparameters, self.algorithms),
             ("problem_hash",): partial(_problem_hash, self.problems),
@@ -302,7 +318,8 @@ class RunOutcome:
         if self.run.record.trace:
             return Info(values, deferred | of_events | {("timeline",): partial(_timeline, trace)})
         # Deferring these would keep the trace in memory.
-        return Info(values | dict(Info({}, of_events)), deferred)
+        computed_now = dict(Info({}, deferred=of_events))
+        return Info(values | computed_now, deferred)
 
     @property
     def _has_exchanges(self) -> bool:
@@ -317,17 +334,19 @@ class RunOutcome:
         if self.run.stream is not None:
             totals = self.run.stream.totals
         else:
-            segment = np.searchsorted(self.events, np.arange(len(trace)), side="right")
-            totals = count_events(trace, segment, records + 1, unequal_samples(self.problems))
+            # Each event is counted at the first record that follows it.
+            next_record = np.searchsorted(self.events, np.arange(len(trace)), side="right")
+            totals = count_events(trace, next_record, records + 1, unequal_samples(self.problems))
         counts = {name: values.cumsum(-1)[..., :records] for name, values in totals.items()}
         # A model that accumulates gradients is updated only once per events_per_update events.
         updates = counts["updates"] // self.algorithms[0].events_per_update
         counts["updates"] = updates.reshape(len(trace.replicas), -1, records).sum(1)
-        ops = counts.pop("ops")
+        counts_by_op = counts.pop("ops")
+        # A worker fetches another one's state after an outage.
         if FETCH in trace.ops:
-            counts["state_bytes"] = ops[trace.ops.index(FETCH)] * self.run.state_bytes
+            counts["state_bytes"] = counts_by_op[trace.ops.index(FETCH)] * self.run.state_bytes
         if self.run.holder == "stage" or self.run.served:
-            counts["activation_bytes"] = np.tensordot(np.array(self.run.op_bytes, float), ops, 1)
+            counts["activation_bytes"] = np.tensordot(np.array(self.run.op_bytes, float), counts_by_op, 1)
         return counts
 
     def _money(self) -> dict[str, float | None]:
@@ -344,6 +363,7 @@ class RunOutcome:
             if self.run.stream is None and not trace.has_stages:
                 routes = traffic_routes(trace.replica(0), self.setup.protocol, environment)
             elif self._has_exchanges:
+                # Assume equal traffic on every edge and in both directions.
                 edges = environment.topology.edges
                 source, target = np.concatenate([edges, edges[:, ::-1]]).T
                 routes = source, target, np.ones(len(source))
@@ -353,6 +373,7 @@ class RunOutcome:
         }
 
     def _constants(self) -> dict[str, Any]:
+        """Return the entries of ``Result.info`` that describe the run's sizes, rates and settings."""
         run = self.run
         trace = self.trace
         environment = self.environments[0]
@@ -448,23 +469,23 @@ class RunOutcome:
 
         For pipelines, return instead the peak of each stage of each pipeline of the first seed.
         """
-        size = self.run.element_bytes
+        bytes_of = self.run.element_bytes
         if self.run.holder != "stage":
             banks = ("worker", "server") if self.run.served else (self.run.holder,)
-            slots = {bank: count * size[bank] for bank, count in self.slots.items()}
-            return {bank: size[bank] for bank in banks} | {"in_flight": slots}
+            slots = {bank: count * bytes_of[bank] for bank, count in self.slots.items()}
+            return {bank: bytes_of[bank] for bank in banks} | {"in_flight": slots}
         if self.run.stream is not None:
             return {"stages": None}  # The peak in flight can only be computed from the whole trace.
-        order = self.problems[0].stages.shapes
-        held = stage_bytes(
+        stages = self.problems[0].stages.shapes
+        peak_bytes = stage_bytes(
             in_flight(self.trace.replica(0)),
-            [size[f"stage:{stage.kind}"] for stage in order],
-            stash=[size.get(f"stash:{stage.kind}", 0) for stage in order],
-            activation=[size.get(f"token:{stage.gives}", 0) for stage in order],
-            activation_gradient=[size.get(f"cotoken:{stage.takes}", 0) for stage in order],
-            error=size.get("error", 0),
+            [bytes_of[f"stage:{stage.kind}"] for stage in stages],
+            stash=[bytes_of.get(f"stash:{stage.kind}", 0) for stage in stages],
+            activation=[bytes_of.get(f"token:{stage.gives}", 0) for stage in stages],
+            activation_gradient=[bytes_of.get(f"cotoken:{stage.takes}", 0) for stage in stages],
+            error=bytes_of.get("error", 0),
         )
-        return {"stages": held.tolist()}
+        return {"stages": peak_bytes.tolist()}
 
 
 def _hyperparameters(algorithms: Sequence[Algorithm]) -> dict[str, Any]:

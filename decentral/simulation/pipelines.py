@@ -17,6 +17,15 @@ from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
 
 
+def _longest_pipeline(problem: Any, topology: Topology) -> int | None:
+    """Return the most stages for which the graph links the consecutive workers of every pipeline."""
+    linked_to_previous = {second for first, second in topology.edges.tolist() if second == first + 1}
+    # Each of the other workers must start a pipeline, so its index must be a multiple of the length.
+    starts = set(range(topology.n)) - linked_to_previous
+    lengths = [length for length in pipeline_lengths(problem) if all(start % length == 0 for start in starts)]
+    return max(lengths, default=None)
+
+
 def arranged_for(
     algorithm: Algorithm,
     problem: Any,
@@ -37,12 +46,7 @@ def arranged_for(
     if stages is None and problem.workers_per_model > 1:
         stages = problem.workers_per_model
     if stages is None and isinstance(topology, Topology):
-        linked = {second for first, second in topology.edges.tolist() if second == first + 1}
-        starts = set(range(topology.n)) - linked
-        lengths = [
-            length for length in pipeline_lengths(problem) if not any(start % length for start in starts)
-        ]
-        stages = max(lengths, default=None)
+        stages = _longest_pipeline(problem, topology)
     return problem.pipelined(stages, distinct=as_optimizer(algorithm.optimizer).has_groups)
 
 

@@ -38,7 +38,11 @@ _MOST_EDGES = 100_000
 def mixing_warning(
     trace: Trace | Stream, environments: Sequence[Environment], protocol: Protocol
 ) -> str | None:
-    """Return a warning about the first seed that mixed much worse than assumed."""
+    """Return a warning about the first seed that mixed much worse than assumed.
+
+    ``share`` is the realized connectivity relative to the assumed one. Whether chance can explain a low share
+    depends on the largest effective resistance of an edge, which falls as more exchanges are expected.
+    """
     if isinstance(protocol, Recorded):  # Its rates are derived from the events, so nothing was assumed.
         return None
     if trace.has_stages or not any(op.pattern in (EXCHANGE.pattern, MIX.pattern) for op in trace.ops):
@@ -51,12 +55,17 @@ def mixing_warning(
         gradients_per_s = environment.gradients_per_s
         duration_s = gradients[index] / gradients_per_s if gradients_per_s else replica.horizon_s
         duration = duration_s / environment.time_unit_s
+        if not duration:
+            continue
         # By Foster's theorem some edge has at least this resistance, so short runs are dismissed without linear algebra.
-        if not duration or not _is_significant(0.0, graph.n, (graph.n - 1) / (graph.total_rate * duration)):
+        least_resistance = (graph.n - 1) / (graph.total_rate * duration)
+        if not _is_significant(share=0.0, n=graph.n, resistance=least_resistance):
             continue
         edges, counts = trace.pair_counts.edges(graph.n, index)
         share = _share_of_connectivity(graph, duration, edges, counts)
-        if share > 1 / SHORTFALL or not _is_significant(share, graph.n, 2 * graph.chi_2 / duration):
+        if share > 1 / SHORTFALL or not _is_significant(
+            share, graph.n, resistance=2 * graph.chi_2 / duration
+        ):
             continue
         if share:
             finding = (
@@ -127,6 +136,7 @@ def _starved(graph: Topology, realized: sp.csr_matrix, expected: sp.csr_matrix) 
     if len(workers):
         items = [f"{names[k]} ({had[k]:.0f} of {due[k]:.0f})" for k in workers]
         return f"Starved workers, with their realized and expected exchanges: {_listed(items)}."
+    # Off its diagonal, a Laplacian has the negated weights of the edges.
     i, j = graph.edges_in_use.T
     had = -np.asarray(realized[i, j]).ravel()
     due = -np.asarray(expected[i, j]).ravel()
@@ -135,11 +145,12 @@ def _starved(graph: Topology, realized: sp.csr_matrix, expected: sp.csr_matrix) 
         items = [f"{names[i[k]]}-{names[j[k]]} ({abs(had[k]):.0f} of {due[k]:.0f})" for k in edges]
         return f"Starved edges, with their realized and expected exchanges: {_listed(items)}."
     # No single edge of a dense graph expects enough exchanges to stand out, but a cut does.
-    side = _smaller_side(realized)
-    cut = side[i] != side[j]
+    is_on_smaller_side = _smaller_side(realized)
+    crosses_cut = is_on_smaller_side[i] != is_on_smaller_side[j]
+    cut_off = [names[worker] for worker in np.flatnonzero(is_on_smaller_side)]
     return (
-        f"Workers {_listed([names[k] for k in np.flatnonzero(side)])} had {abs(had[cut].sum()):.0f} exchanges with the "
-        f"other workers instead of {due[cut].sum():.0f}."
+        f"Workers {_listed(cut_off)} had {abs(had[crosses_cut].sum()):.0f} exchanges with the "
+        f"other workers instead of {due[crosses_cut].sum():.0f}."
     )
 
 
@@ -195,7 +206,8 @@ def _slow_parts(environment: Environment, protocol: Protocol, seed: int) -> list
     cluster = environment.cluster_or_default
     graph = environment.undirected
     causes = []
-    edges = graph.edges_in_use[:: 1 + len(graph.edges_in_use) // _MOST_EDGES]
+    stride = 1 + len(graph.edges_in_use) // _MOST_EDGES
+    edges = graph.edges_in_use[::stride]  # A sample suffices, in which each edge counts in both directions.
     links = LinkTable.between(
         cluster.links, edges.ravel(), edges[:, ::-1].ravel(), environment.costs.message_bytes, seed
     )

@@ -93,7 +93,12 @@ def _check_trains_local_parameters(algorithm: Algorithm, params: PyTree, key: An
 
 
 def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
-    """Return the shapes of a resolved algorithm's states and messages on a problem."""
+    """Return the shapes of a resolved algorithm's states and messages on a problem.
+
+    For a neural network, the algorithm is executed in a wrapper that carries the non-trainable state.
+    ``point`` is where a gradient is computed, ``model`` the payload of a whole model, and ``recovery`` what a
+    worker downloads after an outage.
+    """
     key = jax.eval_shape(lambda: jax.random.key(0))
     rule = model_state_rule(problem)
     params = jax.eval_shape(problem.initial, key)
@@ -116,7 +121,8 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
         leaf for leaf in jax.tree.leaves(downloaded) if leaf.ndim or jnp.issubdtype(leaf.dtype, jnp.inexact)
     ]
     shapes = Shapes(params, point, model, state, recovery, message=None)
-    if type(algorithm).message is Algorithm.message:
+    defines_message = type(algorithm).message is not Algorithm.message
+    if not defines_message:
         return shapes
 
     message = jax.eval_shape(partial(_first_message, problem, executed), state, key, problem.shards)
@@ -217,24 +223,40 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
 
 
 def _pipeline_elements(problem: Any, algorithm: Any, state: PyTree) -> dict[str, Any]:
-    """Trace one batch through a pipeline, and return an example of each kind of state and buffer."""
+    """Trace one batch through a pipeline, and return an example of each kind of state and buffer.
+
+    A *token* is an activation, a *cotoken* its gradient, and a *stash* what a forward pass saves for the
+    backward pass. ``takes`` and ``gives`` label the shapes of a stage's input and output.
+    """
     banks = stage_banks(problem.stages, state)
     elements = jax.tree.map(lambda leaf: leaf[0], banks)
     key = jax.random.key(0)
     count = jnp.uint32(0)
-    read = partial(read_batches, [problem], None, 0)
+    shard = position = 0  # The shapes do not depend on these indices, nor on the key and the count.
+    device_data = None
+    read = partial(read_batches, [problem], device_data, shard)
 
     def actor(kind: str) -> Actor:
+        """Return a stage as instructions see it, and add its gossip message to the elements."""
         stage_state = elements[f"stage:{kind}"]
         wrapped = WithModelState(for_problem(algorithm, problem, kind), model_state_rule(problem), None)  # type: ignore[arg-type]
         elements[f"message:{kind}"] = (
             wrapped.eval_params(stage_state),
             wrapped.sent_state(stage_state.model_state),
         )
-        stage = StagePass(problem, kind, 0, stage_state, read, key, count, key)
-        return Actor(stage_state, count, count, wrapped, problem.gradient, key, stage=stage)
+        stage = StagePass(problem, kind, position, stage_state, read, key, count, key)
+        return Actor(
+            stage_state,
+            elapsed=count,
+            count=count,
+            algorithm=wrapped,
+            oracle=problem.gradient,
+            key=key,
+            stage=stage,
+        )
 
-    # A token is an activation, and a cotoken is its gradient. Instructions return their buffers last.
+    # An instruction takes the worker and its stage, which are one actor here, then its input buffers, and
+    # None for each output buffer. It returns the output buffers last.
     *hidden, last = problem.stages.shapes
     actors = {kind: actor(kind) for kind in dict.fromkeys(problem.stages.kinds)}
     for kind, takes, gives in dict.fromkeys(hidden):

@@ -55,6 +55,12 @@ class Simulation:
 
     The mask ``bad`` marks the seeds that became NaN or infinite. If the run is ``tolerant``, the others continue.
     ``later_ops`` are event types that the trace lacks, but that the caller will execute on the same states.
+
+    A window is executed in ``pieces``, one per step, and ``position`` is the index of the next. ``times_s``
+    and ``events`` give the time of each evaluation and the number of events before it. ``holder`` is the kind
+    of node that stores the models, of which each seed has ``models``. ``served`` says whether both workers
+    and servers have states, and ``per_problem`` whether the seeds have different problems. A *bank* is the
+    array for one kind of state or message, and ``elements`` has the shapes of one item of each bank.
     """
 
     def __init__(self, setup: Setup, *, tolerant: bool = False, later_ops: Collection[Op] = ()) -> None:
@@ -64,7 +70,8 @@ class Simulation:
         assert trace is not None
         require_same_on_ranks(setup)
         check_workers(setup.problems, trace)
-        for problem in {id(problem): problem for problem in setup.problems}.values():
+        distinct_problems = {id(problem): problem for problem in setup.problems}
+        for problem in distinct_problems.values():
             problem.begin_run()
         self.setup = setup
         self.environments = setup.environments
@@ -84,8 +91,8 @@ class Simulation:
             self.unit_s = self.environments[0].time_unit_s
         self.wall_s: dict[str, float] = dict.fromkeys(("timeline", "plan", "compile", "run", "record"), 0.0)
         self.wall_s["timeline"] = setup.events_wall_s
-        self.recorded: list[dict[str, np.ndarray]] = []
-        self.states: list[PyTree] = []
+        self.recorded: list[dict[str, np.ndarray]] = []  # The metrics of each evaluation so far.
+        self.states: list[PyTree] = []  # The states at each evaluation, if record.states is set.
         self.bad = np.zeros(len(trace.replicas), bool)
         layout = self._prepare(is_batched, later_ops)
         self.executor: Executor = BatchedExecutor(layout) if is_batched else SequentialExecutor(layout)
@@ -101,16 +108,19 @@ class Simulation:
         """Describe the run for its executor, without allocating any state."""
         trace = self.trace
         self.per_problem = len(set(map(id, self.problems))) > 1
-        algorithm, per_replica = stack_algorithms(self.algorithms, self.dtype)
-        self.program = self._program(per_replica, is_batched, later_ops)
+        algorithm, hyperparameters_differ = stack_algorithms(self.algorithms, self.dtype)
+        self.program = self._program(hyperparameters_differ, is_batched, later_ops)
         self.served = any(op.pattern == SYNC.pattern for op in trace.ops)
-        used = {operand.bank for op in trace.ops if op.name in self.program.occurs for operand in op.operands}
-        self.holder, self.models = self._model_holders(used)
+        used_banks = {
+            operand.bank for op in trace.ops if op.name in self.program.occurs for operand in op.operands
+        }
+        self.holder, self.models = self._model_holders(used_banks)
 
         shapes = checked_shapes(self.program, trace, self.algorithms[0], self.holder, self.served)
         self.elements = slot_shapes(self.problems[0], self.algorithms[0], shapes)
         exchange_weights, update_weights = step_weights(self.algorithms, self.environments, self.dtype)
         if exchange_weights is not None:
+            # An exchange's weight depends on the partner, so each message carries its sender's index.
             message = FromWorker(shapes.message, jax.ShapeDtypeStruct((), jnp.int32))
             self.elements["pair"] = Pair(message, message)
         self.element_bytes = {bank: size_of(element) for bank, element in self.elements.items()}
@@ -138,25 +148,36 @@ class Simulation:
             elements=self.elements,
             element_bytes=self.element_bytes,
             unit_s=self.unit_s,
-            used=frozenset(used),
+            used=frozenset(used_banks),
         )
 
-    def _program(self, per_replica: bool, is_batched: bool, later_ops: Collection[Op]) -> Program:
+    def _program(self, hyperparameters_differ: bool, is_batched: bool, later_ops: Collection[Op]) -> Program:
+        """Return the static configuration that determines the compiled code."""
         trace = self.trace
         problem = self.problems[0]
-        occurs = tuple(
+        executed_ops = tuple(
             op.name for op in trace.ops if (trace.counts[op.name] or op in later_ops) and not op.is_mark
         )
-        rule = model_state_rule(problem, trace.persistent["server"])
-        if rule is not None:
-            rule = rule._replace(is_live=self.setup.is_live)
-        readers = ()
+        state_rule = model_state_rule(problem, trace.persistent["server"])
+        if state_rule is not None:
+            state_rule = state_rule._replace(is_live=self.setup.is_live)
+        seed_problems = ()
         uses_stages = trace.has_stages or self.algorithms[0].feedback is not None
         if self.per_problem and not is_batched and uses_stages:
+            # The seeds share the code of the stages, but each reads the data of its own problem.
             check_same_stages(self.problems)
-            readers = tuple(self.problems)
+            seed_problems = tuple(self.problems)
         persistent = tuple(persistent_banks(trace))
-        return Program(problem, trace.ops, occurs, per_replica, trace.n_workers, persistent, rule, readers)
+        return Program(
+            problem,
+            trace.ops,
+            executed_ops,
+            hyperparameters_differ,
+            trace.n_workers,
+            persistent,
+            state_rule,
+            seed_problems,
+        )
 
     def _model_holders(self, used_banks: Collection[str]) -> tuple[str, int]:
         """Return the kind of node whose models are evaluated, and the number of models per seed."""
@@ -187,6 +208,7 @@ class Simulation:
                 "error": costs.error_bytes,
             }
             for stage, (forward, backward) in zip(costs.stages, costs.activation_bytes, strict=False):
+                # A token is an activation, and a cotoken is its gradient.
                 sent_bytes[f"token:{stage.gives}"] = forward
                 sent_bytes[f"cotoken:{stage.gives}"] = backward
         self.op_bytes = [_wire_bytes(op, self.element_bytes | sent_bytes) for op in self.trace.ops]
@@ -203,6 +225,7 @@ class Simulation:
         exchange_weights: EdgeWeights | None,
         update_weights: jax.Array | None,
     ) -> ExecutionContext:
+        """Return the arrays that events read: hyperparameters, data, random keys and weights."""
         trace = self.trace
         problem = self.problems[0]
         keys = self.start.keys_of([jax.random.key(replica.seed or 0) for replica in trace.replicas])
@@ -210,6 +233,7 @@ class Simulation:
         n_shards = jax.tree.leaves(problem.shards)[0].shape[0]  # This is 1 if all workers share their data.
         shard_of = np.minimum(worker_in_replica // problem.workers_per_model, n_shards - 1)
         if self.per_problem:
+            # The data shards of the seeds are concatenated.
             shard_of += replica_of * n_shards
 
         has_one_optimizer = self.holder == "server" and not self.served
@@ -246,16 +270,17 @@ class Simulation:
         self.times_s, self.events = self.record.schedule(trace)
         self._weights = worker_weights(self.problems, trace.n_workers)
         self.window_number = -1
-        self._past_windows = ColumnHash()
-        self._membership: Membership | None = None
+        self._past_windows = ColumnHash()  # The hash of the events before the current window.
+        self._membership: Membership | None = None  # This tracks which workers are up.
         if stream is None:
-            self._windows = iter([Window(trace, 0, self.events, 0)])
+            self._windows = iter([Window(trace, first=0, barriers=self.events, first_barrier=0)])
             self.last_window = 0
         else:
             self._windows = stream.windows()
-            self.last_window = len(stream.cuts) - 2
+            n_windows = len(stream.cuts) - 1  # The cuts are the boundaries of the windows.
+            self.last_window = n_windows - 1
         self.next_window()
-        self.slots = self.executor.slots
+        self.slots = self.executor.slots  # The number of buffers in each bank.
 
     def next_window(self) -> None:
         """Load the next window, and plan its execution."""
@@ -300,15 +325,20 @@ class Simulation:
         with self._timed("run"):
             if piece.has_events:
                 self.executor.advance(piece.first_row, piece.end_row, piece.first_section, piece.end_section)
-        if piece.barrier >= 0:
+        ends_at_evaluation = piece.barrier >= 0
+        if ends_at_evaluation:
             with self._timed("record"):
                 self._record(piece.barrier)
         self.position += 1
-        if piece.barrier < 0 and self.done:  # No record checks the final state.
-            self.bad |= np.isfinite(self.setup.diverged_s)
-            self.bad |= ~np.isfinite(self.executor.magnitudes()).reshape(len(self.bad), -1).all(1)
-            with self._timed("record"):
-                self.unrecorded["final"] = self.executor.measure(self._no_time, self.members)
+        if self.done and not ends_at_evaluation:
+            self._check_final_state()
+
+    def _check_final_state(self) -> None:
+        """Look for divergence in a final state that no evaluation has seen."""
+        self.bad |= np.isfinite(self.setup.diverged_s)
+        self.bad |= ~np.isfinite(self.executor.magnitudes()).reshape(len(self.bad), -1).all(1)
+        with self._timed("record"):
+            self.unrecorded["final"] = self.executor.measure(self._no_time, self.members)
 
     @property
     def _no_time(self) -> np.ndarray:
@@ -461,16 +491,18 @@ class Simulation:
         records = max((len(arrays[key]) for key in arrays if key.startswith("metric_")), default=0)
         if not 0 < records <= len(self.events):
             return "their records"
+        # Move to the window of the shorter run's last evaluation, and compare the runs up to there.
         while self.window.first_barrier + len(self.window.barriers) < records:
             self.next_window()
         difference = self.fingerprint(int(self.events[records - 1])).difference(arrays)
         if difference:
-            if self.window_number:
+            if self.window_number > 0:  # Rewind to the first window.
                 self._begin()
             return difference
         final_metrics = [key for key in arrays if key.startswith("final_")]
         self._load(LazyArrays.merge(arrays, without=final_metrics), grow=True)
-        self.position = 1 + [piece.barrier for piece in self.pieces].index(records - 1)
+        last_executed_piece = [piece.barrier for piece in self.pieces].index(records - 1)
+        self.position = last_executed_piece + 1
         return ""
 
     def _load(self, arrays: Mapping[str, np.ndarray], *, grow: bool = False) -> None:

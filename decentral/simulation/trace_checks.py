@@ -21,7 +21,11 @@ ONE_MODEL = {"server": "a single global model at a server", "stage": "the stages
 
 
 def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder: str, served: bool) -> Shapes:
-    """Check that an algorithm can run on a trace, and return the shapes of its states and messages."""
+    """Check that an algorithm can run on a trace, and return the shapes of its states and messages.
+
+    ``holder`` is the kind of node that stores the models, and ``served`` says whether both workers and
+    servers have states. An *op* is a type of event, and a *group* op is a collective.
+    """
     name = name_in_messages(algorithm)
     worker_ops = [op for op in trace.ops if op.name in program.occurs and op.is_of_workers]
     sending_ops = [op for op in worker_ops if op.messages or op.is_group]
@@ -69,11 +73,13 @@ def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> Non
             f"pass. Use an algorithm that does, such as {example}."
         )
         raise Conflict("algorithm", message, name)
-    sizes = {f"stage:{stage.kind}": 0 for stage in stages}
+    workers_per_kind = {f"stage:{stage.kind}": 0 for stage in stages}
     for stage in stages:
-        sizes[f"stage:{stage.kind}"] += trace.n_workers // len(stages)
-    computed = {op for op in trace.ops if op.kind or not op.is_mark}
-    if dict(trace.banks) != sizes or not computed <= {*pipeline_ops(stages), *feedback_ops(stages)}:
+        workers_per_kind[f"stage:{stage.kind}"] += trace.n_workers // len(stages)
+    # Markers change no state, so they need to match only if they name a kind of stage.
+    required_ops = {op for op in trace.ops if op.kind or not op.is_mark}
+    available_ops = {*pipeline_ops(stages), *feedback_ops(stages)}
+    if dict(trace.banks) != workers_per_kind or not required_ops <= available_ops:
         message = (
             f"The event types of the trace ({', '.join(op.name for op in trace.ops)}) do not match the {len(stages)} pipeline "
             "stages of the problem. Use a trace that was generated for the same kinds, shapes and number of stages."

@@ -4,6 +4,10 @@ The events are stored as arrays in chunks of equal shape. They are executed by t
 ``row_step`` and ``group_step``, but in a ``lax.scan`` instead of a loop that updates its state in
 place. A *row* is a batch of independent events, and a *section* is a sequence of rows followed by group operations such as an
 all-reduce.
+
+A chunk consists of *pieces*, the units of gradient checkpointing. A piece consists of *frames*, each of which
+has a fixed number of rows and then any group operations. *Banks* are the arrays of states and messages, and
+*members* are the workers that are up.
 """
 
 from __future__ import annotations
@@ -112,31 +116,34 @@ class Unroll:
         self.algorithm = simulation.context.algorithm
         self.program = simulation.program
         plan = self._executor.plan
-        events = simulation.events
+        events_before_record = simulation.events
         # If several records follow the same event, the last of them ends the chunk.
-        is_last = np.diff(events, append=-1) != 0
-        ends = np.flatnonzero(is_last & (events > 0) & (simulation.times_s.max(0) > 0))
-        if not ends.size:
+        is_last = np.diff(events_before_record, append=-1) != 0
+        chunk_ends = np.flatnonzero(is_last & (events_before_record > 0) & (simulation.times_s.max(0) > 0))
+        if not chunk_ends.size:
             message = (
                 "The run records no metrics after its first event, so there is nothing to differentiate. Use Record(count=1) to "
                 "record them at the end."
             )
             raise Conflict("record", message)
-        self.times_s = simulation.times_s[:, ends]
-        elapsed = np.stack([simulation.elapsed_at(int(end)) for end in ends])
-        frames, groups_of = _frames(plan, ends)
+        self.times_s = simulation.times_s[:, chunk_ends]
+        elapsed = np.stack([simulation.elapsed_at(int(end)) for end in chunk_ends])
+        row_indices, section_indices = _frames(plan, chunk_ends)
         # One extra row and one extra section serve as padding.
         sections = len(plan.section_rows) - 1
         dtype = simulation.dtype
         rows = plan.rows(0, plan.n_rows, plan.n_rows + 1, dtype)
         groups = plan.group_rows(0, sections, sections + 1, dtype) if self.program.active_groups() else {}
-        members = [self._executor.layout.among_models(simulation.members_after(events[end])) for end in ends]
+        members = [
+            self._executor.layout.among_models(simulation.members_after(events_before_record[end]))
+            for end in chunk_ends
+        ]
         self.chunks = Chunk(
-            jax.tree.map(lambda column: jnp.asarray(column[frames]), rows),
-            jax.tree.map(lambda column: jnp.asarray(column[groups_of]), groups),
-            jnp.asarray(elapsed),
-            jax.tree.map(lambda *masks: jnp.asarray(np.stack(masks)), *members),
-            jnp.asarray(np.stack([simulation.targets.among(mask).recorded for mask in members])),
+            rows=jax.tree.map(lambda column: jnp.asarray(column[row_indices]), rows),
+            groups=jax.tree.map(lambda column: jnp.asarray(column[section_indices]), groups),
+            elapsed=jnp.asarray(elapsed),
+            members=jax.tree.map(lambda *masks: jnp.asarray(np.stack(masks)), *members),
+            recorded=jnp.asarray(np.stack([simulation.targets.among(mask).recorded for mask in members])),
         )
 
     @property
@@ -149,14 +156,14 @@ class Unroll:
         simulation = self.simulation
         seeds = [replica.seed or 0 for replica in simulation.trace.replicas]
         if key is None:
-            roots = [jax.random.key(seed) for seed in seeds]
+            seed_keys = [jax.random.key(seed) for seed in seeds]
         else:
-            roots = [jax.random.fold_in(key, index) for index in range(len(seeds))]
-        keys = simulation.start.keys_of(roots)
-        context = simulation.context._replace(algorithm=algorithm, keys=keys)
-        states = simulation.start.states_at(simulation.start.starting_points(roots), context)
-        resets = self._executor.context.start is not None
-        return Moment(self._executor.banks_of(states), keys, states if resets else None)
+            seed_keys = [jax.random.fold_in(key, index) for index in range(len(seeds))]
+        worker_keys = simulation.start.keys_of(seed_keys)
+        context = simulation.context._replace(algorithm=algorithm, keys=worker_keys)
+        states = simulation.start.states_at(simulation.start.starting_points(seed_keys), context)
+        has_resets = self._executor.context.start is not None
+        return Moment(self._executor.banks_of(states), worker_keys, states if has_resets else None)
 
     def advance(self, algorithm: Any, moment: Moment, chunk: Chunk) -> Moment:
         """Execute one chunk."""
@@ -164,7 +171,7 @@ class Unroll:
 
         def frame(banks, step):
             rows, groups = step
-            if rows and jax.tree.leaves(rows)[0].shape[0] == 1:
+            if rows and jax.tree.leaves(rows)[0].shape[0] == 1:  # A single row needs no loop.
                 banks = row_step(self.program, banks, jax.tree.map(lambda column: column[0], rows), context)
             elif rows:
                 banks = scan_rows(self.program, banks, rows, context)
@@ -201,16 +208,16 @@ class Unroll:
         simulation = self.simulation
         context = self._context(algorithm, moment)
         if simulation.problems[0].evaluator is None:
-            record = measures(
+            compute_metrics = measures(
                 self.program, simulation.holder, simulation.per_problem, simulation.record.evaluate
             )
         else:
-            record = self._model_metrics
+            compute_metrics = self._model_metrics
 
         @jax.checkpoint
         def measured(banks: Banks, chunk: Chunk) -> jax.Array:
             targets = simulation.targets._replace(members=chunk.members, recorded=chunk.recorded)
-            metrics = record(banks, chunk.elapsed, context, targets)
+            metrics = compute_metrics(banks, chunk.elapsed, context, targets)
             return metrics[require_recorded("metric", metric, metrics)]
 
         def run_chunk(moment: Moment, chunk: Chunk) -> tuple[Moment, jax.Array]:
@@ -234,6 +241,7 @@ class Unroll:
         states = self._model_states(banks)
 
         def of_seed(problem: Any, seed: int) -> dict[str, jax.Array]:
+            """Evaluate a seed's average model, and the models of the workers in ``targets.recorded``."""
             seed_models, state, members = jax.tree.map(
                 lambda leaf: leaf[seed], (models, states, targets.members)
             )
@@ -244,6 +252,7 @@ class Unroll:
             if layout.holder == "worker":
                 state = jax.tree.map(lambda leaf: leaf[targets.recorded[seed]], state)
             else:
+                # The models do not belong to single workers, so each gets the mean non-trainable state.
                 count = targets.recorded.shape[1]
                 state = jax.tree.map(lambda leaf: jnp.stack([leaf] * count), _mean_state(state, members))
             of_workers = evaluate(
@@ -286,32 +295,34 @@ def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     The shapes are ``(chunks, pieces, frames, rows)`` and ``(chunks, pieces, frames)``, as in :class:`Chunk`. An index one
     past the end marks padding.
     """
-    chunk_starts = [0, *plan.segment_sections[ends + 1].tolist()]
-    chunks = list(itertools.pairwise(chunk_starts))
-    used = slice(0, chunk_starts[-1])
-    section_rows = np.diff(plan.section_rows)
+    section_bounds = [0, *plan.segment_sections[ends + 1].tolist()]
+    chunks = list(itertools.pairwise(section_bounds))
+    used = slice(0, section_bounds[-1])
+    rows_per_section = np.diff(plan.section_rows)
     has_group = np.any(plan.group_event >= 0, axis=1)
-    frame_rows = _frame_rows(section_rows[used]) if has_group[used].any() else 1
+    rows_per_frame = _frame_rows(rows_per_section[used]) if has_group[used].any() else 1
 
     # A section gets as many frames as its rows need, and its group operations go into the last of them.
-    section_frames = np.maximum(-(-section_rows // frame_rows), has_group)
-    chunk_frames = [int(section_frames[first:last].sum()) for first, last in chunks]
-    checkpoint_interval = max(1, math.isqrt(sum(chunk_frames)))
-    pieces = math.ceil(max(chunk_frames) / checkpoint_interval)
-    piece_frames = math.ceil(max(chunk_frames) / pieces)
+    frames_for_rows = (rows_per_section + rows_per_frame - 1) // rows_per_frame
+    frames_per_section = np.maximum(frames_for_rows, has_group)
+    frames_per_chunk = [int(frames_per_section[first:last].sum()) for first, last in chunks]
+    checkpoint_interval = max(1, math.isqrt(sum(frames_per_chunk)))
+    pieces = math.ceil(max(frames_per_chunk) / checkpoint_interval)
+    frames_per_piece = math.ceil(max(frames_per_chunk) / pieces)
 
-    rows = np.full((len(chunks), pieces * piece_frames, frame_rows), plan.n_rows, np.int64)
-    sections = np.full(rows.shape[:2], len(section_rows), np.int64)
+    rows = np.full((len(chunks), pieces * frames_per_piece, rows_per_frame), plan.n_rows, np.int64)
+    sections = np.full(rows.shape[:2], len(rows_per_section), np.int64)
     for chunk, (first, last) in enumerate(chunks):
         frame = 0
         for section in range(first, last):
-            view = rows[chunk, frame : frame + section_frames[section]].reshape(-1)
-            view[: section_rows[section]] = np.arange(*plan.section_rows[section : section + 2])
-            frame += int(section_frames[section])
+            view = rows[chunk, frame : frame + frames_per_section[section]].reshape(-1)
+            first_row, end_row = plan.section_rows[section : section + 2]
+            view[: end_row - first_row] = np.arange(first_row, end_row)
+            frame += int(frames_per_section[section])
             if has_group[section]:
                 sections[chunk, frame - 1] = section
-    shape = len(chunks), pieces, piece_frames
-    return rows.reshape(*shape, frame_rows), sections.reshape(shape)
+    shape = len(chunks), pieces, frames_per_piece
+    return rows.reshape(*shape, rows_per_frame), sections.reshape(shape)
 
 
 def _frame_rows(lengths: np.ndarray) -> int:

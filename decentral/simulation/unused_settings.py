@@ -44,20 +44,24 @@ def _cluster_warnings(components: Components, environment: Environment) -> list[
 
 
 def _setting_warnings(components: Components, environment: Environment) -> dict[str, str | None]:
-    """Return a warning or None for each setting, by the conditions in its component's ``needs``."""
-    nested = {}
+    """Return a warning or None for each setting, by the conditions in its component's ``needs``.
+
+    ``needs`` maps a setting to an explanation and a test of whether it has an effect. Settings that have
+    their default value get no warning.
+    """
+    components_by_path = {}
     for path, component in components.items():
-        nested.update(_inside(path, component))
-    settings = {
+        components_by_path.update(_inside(path, component))
+    values_and_defaults = {
         f"{path}.{field.name}": (getattr(component, field.name), field.default)
-        for path, component in nested.items()
+        for path, component in components_by_path.items()
         for field in dataclasses.fields(component)
     }
-    messages: dict[str, str | None] = dict.fromkeys(settings)
-    for path, component in nested.items():
+    messages: dict[str, str | None] = dict.fromkeys(values_and_defaults)
+    for path, component in components_by_path.items():
         for name, (reason, is_used) in getattr(component, "needs", {}).items():
             key = name if "." in name else f"{path}.{name}"
-            value, default = settings.get(key, (None, None))
+            value, default = values_and_defaults.get(key, (None, None))
             if _differ(value, default) and not is_used(component, environment):
                 assignment = f" = {shown(value)}" if isinstance(value, str | int | float) else ""
                 messages[key] = f"{key}{assignment} is not used: {reason}."

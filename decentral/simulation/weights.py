@@ -32,27 +32,37 @@ def unequal_samples(problems: Sequence[Problem]) -> np.ndarray | None:
 
 
 def with_objective_weights(trace: Trace, weights: np.ndarray | None) -> Trace:
-    """Return a trace whose averages weigh each model like its worker's loss in the objective."""
+    """Return a trace whose averages weigh each model like its worker's loss in the objective.
+
+    The second operand of an averaging event selects a *table* in ``trace.groups``, with one entry (sender,
+    weight) per participant. ``weights`` covers the workers of all replicas, that is, of all seeds.
+    """
     code = next((code for code, op in enumerate(trace.ops) if op.pattern == AVERAGE.pattern), None)
     if weights is None or code is None:
         return trace
     # Replicas may share a table of participants, but weigh them differently. So each gets a copy, after the originals.
-    averages = np.flatnonzero(trace.op == code)
+    average_events = np.flatnonzero(trace.op == code)
     n_originals = len(trace.groups)
-    uses = trace.replica_of_event[averages].astype(np.int64) * n_originals + trace.operands[averages, 1]
+    # Encode each pair (replica, table) as one integer, to find the distinct pairs.
+    uses = (
+        trace.replica_of_event[average_events].astype(np.int64) * n_originals
+        + trace.operands[average_events, 1]
+    )
     distinct_uses, copy_of_average = np.unique(uses, return_inverse=True)
     replica_of_copy, original_of_copy = np.divmod(distinct_uses, max(1, n_originals))
     groups = trace.groups.taken(np.concatenate([np.arange(n_originals), original_of_copy]))
 
     # Reweight the entries of each copy, and keep their sum.
-    table = np.repeat(np.arange(len(groups)), groups.sizes)
+    table_of_entry = np.repeat(np.arange(len(groups)), groups.sizes)
     first_worker = trace.n_workers * np.concatenate([np.zeros(n_originals, np.int64), replica_of_copy])
-    reweighted = groups.weight * weights[first_worker[table] + groups.sender]
-    old_sums = np.bincount(table, groups.weight, len(groups))
-    new_sums = np.bincount(table, reweighted, len(groups))
-    weight = np.where(table >= n_originals, reweighted * (old_sums / new_sums)[table], groups.weight)
+    reweighted = groups.weight * weights[first_worker[table_of_entry] + groups.sender]
+    old_sums = np.bincount(table_of_entry, groups.weight, len(groups))
+    new_sums = np.bincount(table_of_entry, reweighted, len(groups))
+    weight = np.where(
+        table_of_entry >= n_originals, reweighted * (old_sums / new_sums)[table_of_entry], groups.weight
+    )
     operands = trace.operands.copy()
-    operands[averages, 1] = n_originals + copy_of_average
+    operands[average_events, 1] = n_originals + copy_of_average
     return dataclasses.replace(trace, operands=operands, groups=dataclasses.replace(groups, weight=weight))
 
 
@@ -75,22 +85,23 @@ def step_weights(
     algorithms: Sequence[Algorithm], environments: Sequence[Environment | None], dtype
 ) -> tuple[EdgeWeights | None, jax.Array | None]:
     """Return the factors of each edge's exchanges and each worker's updates, or None for ones."""
-    known = [
+    # Only asynchronous exchanges on a cluster have weights, and only they set exchanges_overlap.
+    asynchronous = [
         environment
         for environment in environments
         if environment is not None and environment.exchanges_overlap is not None
     ]
-    if len(known) < len(environments):
+    if len(asynchronous) < len(environments):
         return None, None
-    pairs = list(zip(algorithms, known, strict=True))
+    pairs = list(zip(algorithms, asynchronous, strict=True))
     exchanges = [algorithm.exchange_weights(environment) for algorithm, environment in pairs]
     updates = [algorithm.update_weights(environment) for algorithm, environment in pairs]
-    n = known[0].topology.n
+    n = asynchronous[0].topology.n
     of_edges = None
     of_workers = None
     if any(weights is not None for weights in exchanges):
         of_edges = EdgeWeights.of(
-            n, [environment.undirected.edges for environment in known], exchanges, dtype
+            n, [environment.undirected.edges for environment in asynchronous], exchanges, dtype
         )
     if any(weights is not None for weights in updates):
         filled = [np.ones(n) if weights is None else weights for weights in updates]

@@ -61,25 +61,26 @@ def worker_scales(
     """Return the factors of a run, or raise an error if its optimizer would undo them."""
     inner = innermost(algorithm)
     problem = problems[0]
-    gradients = None
+    gradient_scales = None
     # An average over all workers applies the objective's weights itself.
     if program.occurs and all(op.pattern != AVERAGE.pattern for op in program.active_groups()):
-        gradients = worker_weights(problems, trace.n_workers)
-    is_reduced_first = has_one_optimizer and PUSH.name not in program.occurs
-    if gradients is not None and np.ptp(gradients) and not is_reduced_first:
+        gradient_scales = worker_weights(problems, trace.n_workers)
+    # An optimizer can undo unequal weights only if it sees the gradients of single workers.
+    averages_before_optimizer = has_one_optimizer and PUSH.name not in program.occurs
+    if gradient_scales is not None and np.ptp(gradient_scales) and not averages_before_optimizer:
         _check_sample_weights(inner, problem, has_one_optimizer)
 
-    steps = None
+    step_scales = None
     if algorithm.rescale == "realized_rate":
         counts = trace.gradients_of_workers.reshape(len(trace.replicas), -1)
         inverse_rates = (counts.mean(1, keepdims=True) / np.maximum(counts, 1)).ravel()
         if _steps_with_optimizer(inner, problem) and not _averages_accumulators(inner, problem):
-            steps = inverse_rates
+            step_scales = inverse_rates
         else:
             # Fast workers would dominate a shared momentum, so the correction has to precede the optimizer.
             _check_rescaled_gradients(inner, problem)
-            gradients = inverse_rates if gradients is None else gradients * inverse_rates
-    arrays = jax.tree.map(lambda factors: jnp.asarray(factors, problem.dtype), (gradients, steps))
+            gradient_scales = inverse_rates if gradient_scales is None else gradient_scales * inverse_rates
+    arrays = jax.tree.map(lambda factors: jnp.asarray(factors, problem.dtype), (gradient_scales, step_scales))
     return WorkerScales(*arrays)
 
 
@@ -170,6 +171,8 @@ def _response(algorithm: Algorithm, problem: Problem) -> _Response:
             step, state = transformation.update(gradient, state, params)
         return jax.tree.map(lambda leaf: leaf / size, step), accumulators_of(state)
 
+    # If doubling the gradient does not double the step, the gradient was either clipped before it reached the
+    # accumulators (such as momentum), or normalized afterward.
     step_per_unit, accumulators = probe(_LARGE_GRADIENT)
     other_step_per_unit, other_accumulators = probe(2 * _LARGE_GRADIENT)
     if _are_close(step_per_unit, other_step_per_unit):

@@ -1,4 +1,7 @@
-"""Construction of the graphs, problems, rates and step sizes of a spec. All errors are reported in one message."""
+"""Construction of the graphs, problems, rates and step sizes of a spec. All errors are reported in one message.
+
+To that end, ``_call_all`` takes functions by the prefix of their error messages, and returns their results.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +35,9 @@ from decentral.spec.spec import Spec
 from decentral.spec.tune import deciding
 from decentral.topology import DirectedTopology, Topology, named
 from decentral.trace.trace import Trace
+
+_NO_PREFIX = ""
+"""The prefix of error messages that concern no particular seed or algorithm."""
 
 
 def step_size_origins(spec: Spec, setups: Sequence[Setup]) -> dict[str, str]:
@@ -131,7 +137,7 @@ def build_setups(
     shared = shared or Shared()
     algorithms = spec.algorithms()
     protocols = spec.protocols()
-    _call_all(spec, {"": [partial(_check_size, spec, may_stream)]})
+    _call_all(spec, {_NO_PREFIX: [partial(_check_size, spec, may_stream)]})
     data_sets = spec.seeds if spec.drawn_per_seed("problem") else 1
     topologies, problems = _topologies_and_problems(spec, shared, data_sets, dry)
     grids = spec.grids()
@@ -159,7 +165,7 @@ def build_setups(
         return setup
 
     setups = _call_all(spec, {f"algorithm {name}: ": [partial(checked, name)] for name in algorithms})
-    _call_all(spec, {"": [partial(_check_metrics, spec, shared, setup) for setup in setups]})
+    _call_all(spec, {_NO_PREFIX: [partial(_check_metrics, spec, shared, setup) for setup in setups]})
     if check_unused:
         warn_of_unused(
             [
@@ -173,15 +179,19 @@ def build_setups(
 def _topologies_and_problems(
     spec: Spec, shared: Shared, data_sets: int, dry: bool
 ) -> tuple[list[Topology | DirectedTopology], list[Problem]]:
-    """Build each seed's graph and problem, if the first seed shows that the data will fit."""
+    """Build each seed's graph and problem, if the first seed shows that the data will fit.
+
+    ``data_sets`` is the number of distinct problems. With ``dry``, all seeds reuse the objects of the first.
+    """
 
     def builders(seed: int) -> list[Callable[[], Any]]:
         return [partial(shared.topology, spec, seed), partial(shared.problem, spec, seed)]
 
-    topology, problem = _call_all(spec, {"": builders(spec.seed)})
+    topology, problem = _call_all(spec, {_NO_PREFIX: builders(spec.seed)})
+    # The problem and the run each hold a copy of the data.
     data_bytes = {f"the data of {data_sets:,} seeds": 2.0 * data_sets * size_of(problem.shards)}
     advice = "Use fewer seeds, or give all of them the same data with problem.seed."
-    _call_all(spec, {"": [partial(require_memory, data_bytes, advice)]})
+    _call_all(spec, {_NO_PREFIX: [partial(require_memory, data_bytes, advice)]})
     if dry:
         return [topology] * spec.seeds, [problem] * spec.seeds
     alternating = _call_all(spec, {f"seed {seed}: ": builders(seed) for seed in spec.seed_list[1:]})
@@ -232,15 +242,13 @@ def _check_metrics(spec: Spec, shared: Shared, setup: Setup) -> None:
     # The metrics of pipelines and of runs on several devices are checked later.
     if metric is None or spec.devices is not None or problem.workers_per_model > 1:
         return
-    if (
-        tune is None
-        and record.evaluate
-        and (metric == "loss" or (metric == "suboptimality" and problem.optimal_value is not None))
-    ):
+    is_usual_target = metric == "loss" or (metric == "suboptimality" and problem.optimal_value is not None)
+    if tune is None and record.evaluate and is_usual_target:
         return  # The usual targets are certain to be recorded, and a trial simulation takes a second or two.
-    unequal = environment.cluster is not None and environment.cluster.unequal
+    has_unequal_speeds = environment.cluster is not None and environment.cluster.unequal
 
     def recorded_names() -> tuple[str, ...]:
+        """Return the names of the metrics, from a simulation without events."""
         empty_trace = Trace.from_arrays([], [], np.zeros((0, 2), int), n_workers=spec.topology.n)
         plain_record = Record(evaluate=record.evaluate, gradient_norm=record.gradient_norm)
         return Simulation(
@@ -250,7 +258,7 @@ def _check_metrics(spec: Spec, shared: Shared, setup: Setup) -> None:
     cache_key = (
         "metrics",
         id(problem),
-        unequal,
+        has_unequal_speeds,
         record.evaluate,
         record.gradient_norm,
         jax.tree.structure(algorithm),
@@ -287,6 +295,7 @@ def check_update(problem: Problem, algorithm: Algorithm) -> None:
 
         def step(key, optimizer=optimizer):
             params = problem.initial(key)
+            # The parameters also stand in for the gradient, which has their shapes.
             return optimizer.descend(params, params, optimizer.transformation().init(params))
 
         try:

@@ -35,7 +35,7 @@ def source_hash(spec: Spec) -> str:
     """
     algorithms = spec.algorithms()
     protocols = spec.protocols()
-    cluster = _canonical(spec.cluster_object())
+    cluster = _canonical(spec.cluster_object())  # This is [kind, arguments].
     if getattr(spec.cluster, "file", None):
         cluster[0] = None  # Existing run folders have the hash of a cluster file without a kind.
     settings = [
@@ -57,7 +57,10 @@ def source_hash(spec: Spec) -> str:
 
 
 def _canonical(value: Any) -> Any:
-    """Convert a setting to plain data, in which 1.0 is 1 and defaults are left out."""
+    """Convert a setting to plain data, in which 1.0 is 1 and defaults are left out.
+
+    An object becomes ``[kind, arguments]``, and an array becomes its hash.
+    """
     if isinstance(value, Mapping):
         return {str(key): _contents(str(key), item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -118,6 +121,7 @@ def _defaults(build: Callable) -> dict[str, Any]:
     }
     # If `build` is the dataclass of a TOML table, such as ring_topology, use the defaults of the function behind it (ring).
     factory = factories.get(build.__name__)
+    # ``named`` has the defaults of the arguments that all topologies share.
     functions = (build,) if factory is None else (named, factory)
     defaults = {}
     for function in functions:

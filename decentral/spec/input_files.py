@@ -21,9 +21,11 @@ _BLOCK_BYTES = 2**14
 
 def input_hashes(tables: Mapping[str, Any]) -> dict[str, str]:
     """Return the SHA-256 of every existing file that a string in the spec names, by path."""
+    # Names and imports are not input files, even if a file happens to have the same name.
     settings = {key: value for key, value in tables.items() if key not in ("name", "import")}
     if isinstance(settings.get("algorithm"), list):
         settings["algorithm"] = [{**table, "name": None} for table in settings["algorithm"]]
+    # These two keys can name a cluster file, which may refer to further files.
     for table, key in (("cluster", "file"), ("topology", "name")):
         if not isinstance(settings.get(table), Mapping):
             continue
@@ -48,6 +50,7 @@ def hashes_under(key: str, value: Any) -> dict[str, str]:
         if path.endswith(".toml"):
             # The code that uses the file reports what is wrong with it.
             with contextlib.suppress(InvalidInput):
+                # A file's top-level name is a title, not a path.
                 pending += _paths("", files.read_toml(path, "spec") | {"name": None})
     return hashes
 

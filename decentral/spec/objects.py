@@ -88,26 +88,28 @@ def _below(name: str, values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _replaced(component: Any, values: Mapping[str, Any], where: str) -> Any:
-    """Return a copy with new values for dotted keys, which are validated together."""
+    """Return a copy with new values for dotted keys, which are validated together.
+
+    ``where`` is the component's own dotted key, for error messages.
+    """
     if not values:
         return component
     if isinstance(component, Optimizer | optax.GradientTransformation | optax.MultiSteps):
         component = _tunable_optimizer(component, where)
     settings = _settings(component)
-    is_recipe = isinstance(component, Optimizer | LearningRateSchedule)
+    accepts_new_keys = isinstance(component, Optimizer | LearningRateSchedule)
     changes = {}
     for name in dict.fromkeys(key.partition(".")[0] for key in values):
         if not settings:
             raise Conflict(
                 f"{where}.{name}", f"{where} is {component!r}, which has no settings. Tune it as a whole."
             )
-        if name not in settings and not is_recipe:
+        if name not in settings and not accepts_new_keys:
             message = f"{type(component).__name__} has no argument {name}. {suggest(name, settings)}"
             raise Conflict(f"{where}.{name}", message)
-        changes[name] = _replaced(
-            values.get(name, settings.get(name)), _below(name, values), f"{where}.{name}"
-        )
-    if is_recipe:
+        child = values.get(name, settings.get(name))
+        changes[name] = _replaced(child, _below(name, values), f"{where}.{name}")
+    if accepts_new_keys:
         return type(component)(**{**settings, **changes})
     return dataclasses.replace(component, **changes)
 

@@ -1,4 +1,7 @@
-"""Loading and validation of specs, the TOML files that describe a run. All problems are reported in one message."""
+"""Loading and validation of specs, the TOML files that describe a run. All problems are reported in one message.
+
+``attempt(function, errors)`` calls a function, and appends its error messages to a list instead of raising.
+"""
 
 from __future__ import annotations
 
@@ -220,16 +223,16 @@ class Spec:
 
     def at(self, values: Mapping[str, Mapping[str, Any]]) -> Spec:
         """Return a copy with new hyperparameters, given as ``{algorithm: {dotted key: value}}``."""
-        problems: list[str] = []
+        errors: list[str] = []
         tables = dict(zip(self.algorithm_names(), self.algorithm, strict=True))
         for name, changes in values.items():
             plain = _plain(tables[name])
             for key, value in changes.items():
-                attempt(partial(set_in, plain, key, value, f"tune.algorithm.{name}.{key}"), problems)
-            tables[name] = read_table(f"algorithm.{name}", plain, "algorithm", problems)
-            problems += misspelled_names({"algorithm": plain}, list(tables))
-        if problems:
-            raise InvalidInputs(self.name, dict.fromkeys(problems))
+                attempt(partial(set_in, plain, key, value, f"tune.algorithm.{name}.{key}"), errors)
+            tables[name] = read_table(f"algorithm.{name}", plain, "algorithm", errors)
+            errors += misspelled_names({"algorithm": plain}, list(tables))
+        if errors:
+            raise InvalidInputs(self.name, dict.fromkeys(errors))
         return dataclasses.replace(self, algorithm=tuple(tables.values()))
 
 
@@ -259,32 +262,30 @@ def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool
             "Run it with 'decentral meta-train SPEC'."
         )
         raise InvalidInputs(where, [str(Conflict("pes", message))])
-    problems: list[str] = []
+    errors: list[str] = []
     # Only the leaderboard reads the [leaderboard] table.
     tables = {key: value for key, value in tables.items() if key != "leaderboard"}
-    attempt(lambda: require_imported(tables.pop("import", [])), problems)
-    if problems:
-        raise InvalidInputs(where, problems)
+    attempt(lambda: require_imported(tables.pop("import", [])), errors)
+    if errors:
+        raise InvalidInputs(where, errors)
     fields = [field.name for field in dataclasses.fields(Spec)]
-    problems += [
+    errors += [
         f"{key}: unknown key. {suggest(key, [*fields, 'import', 'smoke'])}"
         for key in tables
         if key not in fields
     ]
-    attempt(lambda: check_name("name", tables.get("name")), problems)
-    seed, seeds = _read_seeds(tables, problems)
+    attempt(lambda: check_name("name", tables.get("name")), errors)
+    seed, seeds = _read_seeds(tables, errors)
     values: dict[str, Any] = dict.fromkeys(_omitted_tables(tables, is_partial))
     for category in REGISTRIES:
         if category != "algorithm" and category not in values:
-            values[category] = read_table(category, tables.get(category, {}), category, problems, seed)
-    _check_cluster(tables.get("cluster"), values, problems)
+            values[category] = read_table(category, tables.get(category, {}), category, errors, seed)
+    _check_cluster(tables.get("cluster"), values, errors)
     if "executor" in tables:
-        values["executor"] = attempt(
-            lambda: check_choice("executor", tables["executor"], EXECUTORS), problems
-        )
-    values["algorithm"] = read_algorithm_tables(tables.get("algorithm"), problems)
-    if problems:
-        raise InvalidInputs(where, dict.fromkeys(problems))
+        values["executor"] = attempt(lambda: check_choice("executor", tables["executor"], EXECUTORS), errors)
+    values["algorithm"] = read_algorithm_tables(tables.get("algorithm"), errors)
+    if errors:
+        raise InvalidInputs(where, dict.fromkeys(errors))
 
     spec = Spec(**values, name=tables["name"], seed=seed, seeds=seeds)
     conflicts = [] if is_partial else _conflicts(spec)
@@ -351,16 +352,16 @@ def _conflicts(spec: Spec) -> list[str]:
             "possible seed, 2**31 - 1. Reduce seed or tune.seeds."
         )
         conflicts.append(Conflict("tune.seeds", message, got=tune.seeds))
-    problems = list(map(str, conflicts))
-    attempt(spec.protocols, problems)
-    return problems + grid_errors(spec)
+    errors = list(map(str, conflicts))
+    attempt(spec.protocols, errors)
+    return errors + grid_errors(spec)
 
 
 def grid_errors(spec: Spec) -> list[str]:
     """Return an error message for each invalid key or value in the tuning grids of a spec."""
-    problems: list[str] = []
+    errors: list[str] = []
     tune = spec.tune_object()
-    grids = attempt(spec.grids, problems) or {}
+    grids = attempt(spec.grids, errors) or {}
     for name, grid in grids.items():
         if tune is None or tune.trials is None:
             to_check = points(grid)
@@ -369,8 +370,8 @@ def grid_errors(spec: Spec) -> list[str]:
             first = {key: values[0] for key, values in grid.items()}
             to_check = [first | {key: value} for key, values in grid.items() for value in values]
         for point in to_check:
-            attempt(partial(_check_point, spec, name, point), problems)
-    return problems
+            attempt(partial(_check_point, spec, name, point), errors)
+    return errors
 
 
 def _check_point(spec: Spec, name: str, point: Mapping[str, Any]) -> None:

@@ -107,7 +107,10 @@ def table_type(category: str, kind: str, build: Callable) -> type:
 
 
 def read_table(key: str, table: Any, category: str, problems: list[str], seed: int = 0) -> Any:
-    """Return a validated table, or None if it is invalid."""
+    """Return a validated table, or None if it is invalid.
+
+    ``key`` is the table's dotted key in error messages.
+    """
     if category == "cluster" and isinstance(table, str | os.PathLike):
         table = {"file": os.fspath(table)}
     if not isinstance(table, Mapping):
@@ -127,6 +130,7 @@ def read_table(key: str, table: Any, category: str, problems: list[str], seed: i
         return None
 
     def check_values(validated: Any) -> Any:
+        """Validate the nested tables, and build the object to find its errors if that is cheap."""
         if category in ("algorithm", "problem"):
             validated = _read_nested(key, validated, category, problems)
         if validated is not None and _is_cheap(category, validated):
@@ -134,6 +138,7 @@ def read_table(key: str, table: Any, category: str, problems: list[str], seed: i
         return validated
 
     def dotted_key(name: str) -> str:
+        """Translate the name of an argument in an error to its key in the spec."""
         name = name.removeprefix(f"{category}.")
         return key if name in (category, "graph") else f"{key}.{name}"
 
@@ -196,7 +201,8 @@ def _arguments(category: str, table: Any) -> dict[str, Any]:
         if dtype:
             arguments.setdefault("dtype", dtype)
     if category == "algorithm":
-        return {key: value for key, value in arguments.items() if key not in MORE["algorithm"]}
+        run_keys = MORE["algorithm"]
+        return {key: value for key, value in arguments.items() if key not in run_keys}
     return arguments
 
 
