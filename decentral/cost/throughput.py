@@ -380,11 +380,8 @@ def _with_merged_steps(protocol: Protocol, environment: Environment) -> tuple[Pr
         gradients_per_s=environment.gradients_per_s / steps_per_event,
         time_unit_s=environment.time_unit_s * steps_per_event,
     )
-    return (
-        dataclasses.replace(protocol, local_steps=steps_per_round // steps_per_event),
-        environment,
-        steps_per_event,
-    )
+    protocol = dataclasses.replace(protocol, local_steps=steps_per_round // steps_per_event)
+    return protocol, environment, steps_per_event
 
 
 def _availability_correction(

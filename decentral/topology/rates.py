@@ -146,7 +146,7 @@ def optimal_shares(n: int, edges: bytes, budget: _Budget = _TOTAL) -> tuple[np.n
         barrier_weight = 4 / exponent
         value, gradient, _ = _smoothed(n, pairs, rates, exponent)
         log_budget_used, budget_gradient, _ = budget.smoothed(rates, exponent)
-        # The term 2 * log_used evaluates log(chi_1 chi_2) as if the rates were scaled to use the entire budget.
+        # The term 2 * log_budget_used evaluates log(chi_1 chi_2) as if the rates were scaled to use the entire budget.
         value = value + (2 + barrier_weight) * log_budget_used - barrier_weight * log_rates.mean()
         return value, rates * (gradient + (2 + barrier_weight) * budget_gradient) - barrier_weight / n_edges
 

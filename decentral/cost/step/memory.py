@@ -169,9 +169,9 @@ def _unsharded_bytes(model: Workload, layout: Layout) -> Numeric:
     """Return the bytes of the temporary copies that ZeRO-2 or FSDP holds beside a device's shard."""
     parameters = held(model, layout)
     sharded_ends = parameters.ends * (parameters.ranks > 1)
-    sharded_in_layers = parameters.dense * (parameters.ranks > 1) + parameters.experts * (
-        parameters.expert_ranks > 1
-    )
+    sharded_dense = parameters.dense * (parameters.ranks > 1)
+    sharded_experts = parameters.experts * (parameters.expert_ranks > 1)
+    sharded_in_layers = sharded_dense + sharded_experts
     keeps_full_gradients = (layout.micro_batches > 1) & layout.defer_reduction
     gathered_bytes = 0.0
     if layout.sharding == "zero_3" and isinstance(model, Transformer):
@@ -210,9 +210,8 @@ def _saved_bytes(model: Transformer, layout: Layout) -> tuple[Numeric, Numeric, 
         # Devices that share an expert's matrices all hold its tokens.
         routed_values = moe_layer_share * copies_per_token * hidden * layout.etp
     # A gated network saves both branches and, unless the kernels are fused, the activated gate.
-    ffn_bytes = (
-        2 + operand_bytes + gated * (2 if layout.fused else 4)
-    ) * ffn_width + operand_bytes * routed_values
+    gate_bytes = gated * (2 if layout.fused else 4)
+    ffn_bytes = (2 + operand_bytes + gate_bytes) * ffn_width + operand_bytes * routed_values
     # Each of the two norms saves its input, and its output as the operand of a product.
     norm_bytes = (4 + 2 * operand_bytes) * residual_width
     attention_bytes = 2 * (queries + keys + values + outputs)
