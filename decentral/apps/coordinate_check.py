@@ -90,7 +90,10 @@ def coordinate_check(
 def _changes(
     problem: Problem, optimizer: Optimizer, steps: Sequence[int], seeds: int
 ) -> tuple[tuple[str, ...], np.ndarray]:
-    """Return the layers' names and the spreads of their changes, shape ``(steps, seeds, layers)``."""
+    """Train from each seed, and measure how far each layer's outputs have moved after each of ``steps``.
+
+    Return the layers' names and the spreads of these changes, shape ``(steps, seeds, layers)``.
+    """
     optimizer = optimizer.bound_to(problem)
     descend = jax.jit(optimizer.descend)
     gradient = _gradient_of(problem)

@@ -195,6 +195,7 @@ def _graph_arguments(name: str, overrides: list[str]) -> dict[str, Any]:
         raise InvalidInput("topology", name, "a spec with a [topology] table that sets kind", advice)
     graph = graphs.get(str(arguments["kind"]))
     if graph and "seed" in inspect.signature(graph).parameters:
+        # A random graph uses the spec's seed, unless it has its own.
         return {"seed": tables.get("seed", 0)} | arguments
     return arguments
 

@@ -56,7 +56,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     If ``arguments`` is None, they are read from ``sys.argv`` and a handler for Ctrl-C is installed.
     """
     with (
-        interruption.listening() if arguments is None else nullcontext(Event()) as pressed,
+        interruption.listening() if arguments is None else nullcontext(Event()) as ctrl_c_pressed,
         contextlib.redirect_stdout(_Escaping(sys.stdout)),  # type: ignore[type-var]
         contextlib.redirect_stderr(_Escaping(sys.stderr)),  # type: ignore[type-var]
     ):
@@ -72,7 +72,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             return 0
         except (Exception, KeyboardInterrupt) as error:
-            if pressed.is_set():  # A normal exit would wait for JAX's running computation.
+            if ctrl_c_pressed.is_set():  # A normal exit would wait for JAX's running computation.
                 interruption.end(str(error) if isinstance(error, Interrupted) else "interrupted")
             if isinstance(error, KeyboardInterrupt):
                 message = str(error) or "interrupted"
@@ -86,6 +86,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             else:
                 raise
         if arguments is None:
+            # In a job of several processes, this ends all of them and does not return.
             watchdog.end_job(message, status)
         print(f"decentral: {message}", file=sys.stderr)
         return status
@@ -105,6 +106,7 @@ class _Escaping:
 
 
 def _run_command(arguments: list[str]) -> int:
+    """Parse the arguments, run the command that they select, and return its exit status."""
     options = parser().parse_args(arguments)
     options.command_line = ["decentral", *arguments]
     if options.function not in (runs.run, runs.resume):

@@ -130,16 +130,20 @@ def trace(options: argparse.Namespace) -> None:
     from decentral.analysis.trace_summary import trace_table
     from decentral.files import blaming
 
-    traces, trace_of = _load_traces(options.dir)
+    traces, trace_name_of_algorithm = _load_traces(options.dir)
     if options.only is not None:
-        traces = _selected(traces, trace_of, options.only.split(","))
-        trace_of = {}
-    shared = "".join(f"{name}: same events as {trace}\n" for name, trace in trace_of.items() if name != trace)
+        traces = _selected(traces, trace_name_of_algorithm, options.only.split(","))
+        trace_name_of_algorithm = {}
+    sharing_notes = "".join(
+        f"{name}: same events as {trace}\n"
+        for name, trace in trace_name_of_algorithm.items()
+        if name != trace
+    )
     with blaming(
         options.dir, "DIR", "a run folder or file with a valid trace", "The trace is damaged ({error})."
     ):
         if not (options.perfetto or options.gantt or options.cluster):
-            print(trace_table(traces) + shared, end="")
+            print(trace_table(traces) + sharing_notes, end="")
         if options.perfetto:
             try:
                 write_perfetto(traces, options.perfetto)
@@ -157,7 +161,7 @@ def trace(options: argparse.Namespace) -> None:
             print(f"To simulate these machines: decentral run SPEC --cluster {options.cluster}")
         if options.gantt:
             _draw_gantt_charts(traces, options.gantt)
-            print(shared, end="")
+            print(sharing_notes, end="")
 
 
 def _load_traces(source: str) -> tuple[dict[str, Trace], dict[str, str]]:

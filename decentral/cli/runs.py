@@ -134,6 +134,7 @@ def run(options: argparse.Namespace, processes: EventSource | None = None) -> No
     name = options.cluster
     if name and os.path.isfile(name):  # The run can then be resumed from any folder.
         name = os.path.abspath(name)
+    # json.dumps quotes the name as a TOML string.
     cluster_override = [f"cluster={json.dumps(name, ensure_ascii=False)}"] if name else []
     spec = load_spec(
         options.spec, overrides=[*cluster_override, *options.set], seeds=options.seeds, smoke=options.smoke
@@ -205,6 +206,7 @@ def resume(options: argparse.Namespace) -> None:
 
     stop = options.stop
     if stop is not None and folder:
+        # --stop is a number in the unit of the run's own stop condition, such as gradients or seconds.
         stop_table = folder.spec.get("stop", {})
         stop = next((kind(stop) for unit, kind in STOPS.items() if unit in stop_table), stop)
     _print_results(

@@ -69,6 +69,7 @@ def training_faults() -> dict[str, str | None]:
     faults: dict[str, str | None] = {}
     losses: dict[str, float] = {}
     for device in dict.fromkeys([host_device(), *jax.local_devices()]):
+        # Frameworks that are not installed are skipped.
         for framework in filter(importlib.util.find_spec, PROBLEMS):
             name = f"{framework} on {device.platform}:{device.id}"
             try:
@@ -76,6 +77,7 @@ def training_faults() -> dict[str, str | None]:
             except Exception as error:  # A broken installation can raise anything.
                 faults[name] = described(error)
             else:
+                # Every loss is compared with that of the first run that finished.
                 reference = next(iter(losses))
                 faults[name] = _wrong_loss(losses[name], reference, losses[reference])
     return faults

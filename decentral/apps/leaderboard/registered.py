@@ -1,4 +1,7 @@
-"""The leaderboard entries and tuning grids of the algorithms that a user has registered."""
+"""The leaderboard entries and tuning grids of the algorithms that a user has registered.
+
+A *table* is a part of a spec as a dictionary. A *grid* maps dotted keys to the values that tuning tries.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from decentral.spec.spec import Spec, validate
 
 Grid = dict[str, list]
 """The values to try for each hyperparameter, by its dotted key."""
-RATE_OF = {
+FREQUENCY_KEYS = {
     "poisson": "exchanges_per_time_unit",
     "rendezvous": "exchanges_per_gradient",
     "mailbox": "messages_per_gradient",
@@ -82,28 +85,31 @@ def _grid_of(spec: Spec, table: dict[str, Any], algorithm: Any, requirements: Re
     tune = spec.tune_object()
     if tune is None:
         return {}
+    # Without a budget of trials, every point of the grid is run.
     is_full_grid = tune.trials is None
     grid = _optimizer_grid(spec, table, algorithm, is_full_grid)
     if is_full_grid:  # A full grid has the same number of points for every algorithm.
         return grid
 
-    known_values = _longest_lists(spec)
+    # Tune how often workers communicate, with the values that the spec tries for its own algorithms.
+    spec_values = _longest_lists(spec)
     fields = {field.name for field in dataclasses.fields(algorithm)}
-    rate_key = RATE_OF.get(table["protocol"]["kind"])
-    protocol_key = f"protocol.{rate_key}"
-    if rate_key == "local_steps" and rate_key in fields:
+    frequency_key = FREQUENCY_KEYS.get(table["protocol"]["kind"])
+    protocol_key = f"protocol.{frequency_key}"
+    if frequency_key == "local_steps" and frequency_key in fields:
         # The algorithm may compute with this number, as SCAFFOLD does, so the protocol must not override it.
-        known_values[rate_key] = known_values.get(protocol_key, known_values.get(rate_key, []))
-    elif protocol_key in known_values and not requirements.exact_rounds:
-        grid[protocol_key] = known_values[protocol_key]
-        if rate_key == "local_steps":
-            table["protocol"][rate_key] = requirements.local_steps
-            grid[protocol_key] = sorted({*known_values[protocol_key], requirements.local_steps})
+        spec_values[frequency_key] = spec_values.get(protocol_key, spec_values.get(frequency_key, []))
+    elif protocol_key in spec_values and not requirements.exact_rounds:
+        grid[protocol_key] = spec_values[protocol_key]
+        if frequency_key == "local_steps":
+            table["protocol"][frequency_key] = requirements.local_steps
+            grid[protocol_key] = sorted({*spec_values[protocol_key], requirements.local_steps})
 
+    # Also tune each field that the spec tunes under the same name, if it is a float or the local steps.
     defaults = _with_defaults(algorithm)
-    for key, values in known_values.items():
+    for key, values in spec_values.items():
         default: Any = getattr(defaults, key, None)
-        is_local_steps = key == rate_key == "local_steps" and type(default) is int
+        is_local_steps = key == frequency_key == "local_steps" and type(default) is int
         is_tunable = type(default) is float or is_local_steps
         if is_tunable and key in fields and key not in grid:
             accepted = [value for value in values if _accepts(algorithm, key, value)]

@@ -179,15 +179,19 @@ class Leaderboard:
         return figure
 
     def _draw_setting(self, axes: Axes, setting: Setting) -> None:
+        """Draw the mean and the range of each algorithm's final losses in one setting."""
         for y, name in enumerate(self.ranks):
             score = self.scores[name][setting]
             if score is None:
+                # A cross at the right edge marks a failed run.
                 axes.plot(0.97, y, "x", color=BLUE, transform=axes.get_yaxis_transform())
                 continue
             color = RED if self.leads(score, setting) else BLUE
-            face = "white" if score.edge_mark == "!" else color
+            needs_wider_search = score.edge_mark == "!"
+            face = "white" if needs_wider_search else color
             axes.plot([score.losses.min(), score.losses.max()], [y, y], color=color, linewidth=0.9)
             axes.plot(score.losses.mean(), y, "o", color=color, markerfacecolor=face, markersize=4)
         axes.set(title=", ".join(setting), xlabel="final loss", xmargin=0.08)
-        if 0 < 10 * axes.dataLim.x0 < axes.dataLim.x1:
+        spans_a_decade = 0 < 10 * axes.dataLim.x0 < axes.dataLim.x1
+        if spans_a_decade:
             axes.set_xscale("log")

@@ -283,7 +283,7 @@ class Processes:
                 trace = merge(traces)
                 wall_s = time.perf_counter() - began_s
                 keep(setup.name, trace, dict(zip(setup.seeds, kept, strict=True)))
-                require_gradients(trace, [None] * len(traces))
+                require_gradients(trace, environments=[None] * len(traces))
                 measured.append(
                     dataclasses.replace(
                         setup,
@@ -306,17 +306,22 @@ class Processes:
         algorithm: Algorithm,
         environment: Environment,
     ) -> tuple[Trace, Kept]:
+        """Launch and coordinate the processes of one seed, and return its trace and logged states.
+
+        ``title`` labels the progress bar, which is hidden if it is empty.
+        """
+        # The protocol determines the event types and the class of each process.
         roles = roles_of(run.protocol, environment)
         n = problem.n_workers
-        key = new_key()
-        code, initial, _ = at_start(roles.ops, problem, algorithm, environment, seed)
+        secret_key = new_key()
+        kernel_code, initial_states, _ = at_start(roles.ops, problem, algorithm, environment, seed)
         bar_format = f"{title}, seed {seed}: {n} workers " + "{percentage:3.0f}%|{bar}| [{elapsed}]"
         with (
-            contextlib.closing(Wire(key, self.listen)) as wire,
+            contextlib.closing(Wire(secret_key, self.listen)) as wire,
             bar(shown=bool(title), total=1.0, bar_format=bar_format) as progress_bar,
         ):
             job = Job(
-                code,
+                kernel_code,
                 run.protocol,
                 environment,
                 run.stop,
@@ -324,14 +329,15 @@ class Processes:
                 paced=run.cluster is not None,
                 clock_error=self.clock_error,
                 folder=Path(tempfile.mkdtemp(dir=folder)),
-                key=key,
+                key=secret_key,
                 address=wire.address,
             )
 
             def launch(node: int, attempt: int) -> Future:
-                state = initial[place_of(node, initial)]
+                state = initial_states[place_of(node, initial_states)]
                 return submit(launcher, "decentral.apps.live.roles:take_part", job, node, attempt, state)
 
+            # These are the settings and callbacks of the coordinator, which runs in this process.
             caller = Caller(
                 nodes=n + 1 if roles.server else n,
                 launch=launch,
@@ -363,6 +369,7 @@ def _run_seeds(
     # An emulated cluster specifies the mean time per gradient. Without one, this time is measured on the real processes.
     knows_time_unit = run.cluster is not None
     if not knows_time_unit and flows(run.problems[0], run.algorithms[0]):
+        # The state changes between events, which needs the unit in advance. A short run measures it.
         trial = dataclasses.replace(run, stop=StopAtGradients(TRIAL_GRADIENTS * run.problems[0].n_workers))
         trial_trace, _ = run_seed(
             trial, "", run.seeds[0], run.problems[0], run.algorithms[0], environments[0]
@@ -378,6 +385,7 @@ def _run_seeds(
         logged_states.append(states)
     if not knows_time_unit:
         environments = _with_measured_time_unit(environments, traces[0])
+    # Store the unit of time and the workers' names in each trace.
     marked_traces = [
         dataclasses.replace(trace, replicas=(environment.marked(trace.replicas[0]),))
         for trace, environment in zip(traces, environments, strict=True)

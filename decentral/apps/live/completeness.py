@@ -3,11 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from decentral.trace.trace import Trace
 
 State = tuple[int, int]
 """An event and the node whose state it wrote. Workers are nodes ``0 ... n - 1``, and the server is node ``n``."""
+
+
+class _Access(NamedTuple):
+    """One event's use of the state of a node, which is a worker or the server."""
+
+    event: int
+    node: int
+    reads: bool
+    writes: bool
+    is_collective: bool
 
 
 def required_states(trace: Trace, replicated: bool) -> dict[State, bool]:
@@ -27,20 +38,22 @@ def required_states(trace: Trace, replicated: bool) -> dict[State, bool]:
     return dict(sorted(is_optional.items()))
 
 
-def _accesses(trace: Trace, replicated: bool) -> Iterator[tuple[int, int, bool, bool, bool]]:
-    """Yield ``(event, node, reads, writes, is_collective)`` for each state that an event uses."""
+def _accesses(trace: Trace, replicated: bool) -> Iterator[_Access]:
+    """Yield every use of a state. With ``replicated``, each worker holds a copy of one global model."""
     server = trace.n_workers
     for event, (code, operands) in enumerate(zip(trace.op.tolist(), trace.operands.tolist(), strict=True)):
         op = trace.ops[code]
-        if op.is_group and (replicated or not op.is_reduction):
+        # A reduction of gradients updates only the server, unless the workers hold copies of its model.
+        updates_all_senders = op.is_group and (replicated or not op.is_reduction)
+        if updates_all_senders:
             # With a replicated model, the trace lists only the workers that contributed a gradient to the step. It does not
             # show when a worker replaces its copy with that of another worker.
-            table = operands[len(op.operands) - 1]
-            senders = trace.groups.sender[trace.groups.start[table] : trace.groups.start[table + 1]]
+            group = operands[len(op.operands) - 1]  # the last operand selects the participants
+            senders = trace.groups.sender[trace.groups.start[group] : trace.groups.start[group + 1]]
             for worker in set(senders.tolist()):
-                yield event, worker, not replicated, True, True
+                yield _Access(event, worker, reads=not replicated, writes=True, is_collective=True)
             continue
         for operand, number in zip(op.operands, operands, strict=False):
             if operand.bank in ("worker", "server"):
                 node = number if operand.bank == "worker" else server
-                yield event, node, operand.reads, operand.writes, False
+                yield _Access(event, node, operand.reads, operand.writes, is_collective=False)

@@ -46,15 +46,15 @@ class LiveContext(Context):
         super().__init__(process.shared, process.number)
         self._process = process
         self.slots: dict[Slot | None, Tensors] = {}
-        self._offered: dict[Slot, Tensors] = {}
+        self._offered: dict[Slot, Tensors] = {}  # this worker's own messages of unfinished exchanges
         self._senders: dict[Slot, int] = {}  # The origins of the gradients that wait for a step.
-        self._recorded = {op.name for op in self.protocol.ops(self.environment)}
-        self._unrecorded = {op.name for op in self.protocol.unrecorded_ops(self.environment)}
-        self._deferred: deque[tuple[Callable, tuple]] = deque()
-        self._starting: Callable[[], None] | None = None
-        self._at_own_model = False
-        self._started_ns = 0
-        self._called_ns: int | None = None
+        self._recorded_ops = {op.name for op in self.protocol.ops(self.environment)}
+        self._unrecorded_ops = {op.name for op in self.protocol.unrecorded_ops(self.environment)}
+        self._deferred_calls: deque[tuple[Callable, tuple]] = deque()  # run by settle(), after the handler
+        self._start_requested_gradient: Callable[[], None] | None = None
+        self._computes_at_own_model = False  # as opposed to a point in a slot
+        self._gradient_started_ns = 0
+        self._called_ns: int | None = None  # when another process requested the call that is running
 
     @property
     def now_ns(self) -> int:
@@ -68,13 +68,13 @@ class LiveContext(Context):
 
     def settle(self) -> None:
         """Run the deferred calls, and then start the requested gradient, if any."""
-        while self._deferred:
-            function, arguments = self._deferred.popleft()
+        while self._deferred_calls:
+            function, arguments = self._deferred_calls.popleft()
             function(*arguments)
-        start = self._starting
-        self._starting = None
+        start = self._start_requested_gradient
+        self._start_requested_gradient = None
         if start is not None:
-            self._started_ns = self.now_ns
+            self._gradient_started_ns = self.now_ns
             start()
 
     # -- ops ---------------------------------------------------------------------------------------------------------
@@ -85,7 +85,7 @@ class LiveContext(Context):
     def execute(
         self, op: Op, a: Any, b: Any = -1, c: Any = -1, d: Any = -1, e: Any = -1, took_ns: int = 0
     ) -> None:
-        if op.name not in self._recorded and op.name not in self._unrecorded:
+        if op.name not in self._recorded_ops and op.name not in self._unrecorded_ops:
             raise ProtocolError(
                 f"The op {op.name!r} is not among those that the protocol's ops() returns. "
                 "A protocol must declare every op (event type) that it executes, so add this one to ops()."
@@ -93,15 +93,21 @@ class LiveContext(Context):
         self._execute(op, (a, b, c, d, e), took_ns=took_ns)
 
     def _execute(self, op: Op, operands: Sequence[Any], **fields: Any) -> None:
-        names = []
+        """Compute and log one event. ``fields`` are added to its log entry.
+
+        An operand is a worker, the server or a slot. The event fills the slots that it *opens*, and frees
+        those that it *closes*.
+        """
+        logged_operands = []
         inputs = []
         output_slots = []
         for operand, value in zip(op.operands, operands, strict=False):
             if operand.bank in ("worker", "server"):
-                names.append(int(value))
+                logged_operands.append(int(value))
                 continue
-            names.append(str(value))
+            logged_operands.append(str(value))
             if operand.closes:
+                # An exchange reads the partner's message, followed by this worker's own.
                 content = self.slots.pop(value, []) + self._offered.pop(value, [])
                 if operand.reads:
                     inputs.append(content)
@@ -109,16 +115,17 @@ class LiveContext(Context):
                 output_slots.append(value)
 
         process = self._process
-        is_recorded = op.name not in self._unrecorded
+        is_recorded = op.name not in self._unrecorded_ops
         # The gradient of an evaluate event has been computed by compute_at, in the worker's other thread.
-        if op.name != EVALUATE.name and parts_of(op):
-            outputs = process.do(op, names, *inputs, recorded=is_recorded, **fields)
+        needs_kernel = op.name != EVALUATE.name and bool(parts_of(op))
+        if needs_kernel:
+            outputs = process.do(op, logged_operands, *inputs, recorded=is_recorded, **fields)
             self.slots.update(zip(output_slots, outputs, strict=True))
             if op.name == PULL.name:
                 self._continue_model_state(int(operands[0]), output_slots[0])
         elif is_recorded:
-            process.log(process.stamp(), op.name, *names, **fields)
-            process.counts[op.name, names[0]] += 1
+            process.log(process.stamp(), op.name, *logged_operands, **fields)
+            process.counts[op.name, logged_operands[0]] += 1
 
     def _continue_model_state(self, worker: int, point: Slot) -> None:
         """Give a pulled point the model state of the worker's last gradient of this step."""
@@ -176,9 +183,9 @@ class LiveContext(Context):
 
     def defer(self, function: Callable[..., None], *arguments: Any, first: bool = False) -> None:
         if first:
-            self._deferred.appendleft((function, arguments))
+            self._deferred_calls.appendleft((function, arguments))
         else:
-            self._deferred.append((function, arguments))
+            self._deferred_calls.append((function, arguments))
 
     def recovery_ns(self, worker: int) -> int:
         if worker != self.rank:
@@ -215,6 +222,7 @@ class LiveContext(Context):
         empty: bool = False,
         on_departure: Callable[[Message], None] | None = None,
     ) -> Message:
+        """Send a slot's tensors over an emulated link. An ``empty`` message takes no transmission time."""
         process = self._process
         transmission_ns, lost = link.draw()
         receiver = process.peers.get(link.target)
@@ -225,6 +233,7 @@ class LiveContext(Context):
                 on_departure(message)
             # Even a lost message carries its tensors, because the receiver may hand it back.
             tensors = self.slots.pop(message.slot, [])
+            # The receiver's process may have died or been replaced while the message was queued.
             if process.peers.get(link.target) == receiver:
                 process.send_to(
                     link.target, "link", tensors, what="arrival", route=route, fields=_fields_of(message)
@@ -246,7 +255,7 @@ class LiveContext(Context):
         """Store a received payload under its slot, and return the ``Message`` that refers to it."""
         if slot is not None:
             self.slots[slot] = tensors
-            if STEP.name in self._recorded and self.rank == self._process.job.n:
+            if STEP.name in self._recorded_ops and self.rank == self._process.job.n:
                 self._senders[slot] = sender
         return Message(sender, slot, decode_plain(tag), sent_ns, lost)
 
@@ -256,8 +265,8 @@ class LiveContext(Context):
         if not self.is_up:
             self._computes_after_outage = True
         elif not self.is_computing:
-            self.is_computing = self._at_own_model = True
-            self._starting = lambda: self._process.start_gradient(self._commit)
+            self.is_computing = self._computes_at_own_model = True
+            self._start_requested_gradient = lambda: self._process.start_gradient(self._commit)
 
     def _commit(self) -> None:
         self.is_computing = False
@@ -272,19 +281,21 @@ class LiveContext(Context):
         if self.is_up and not self.is_computing:
             count = self._process.counts[EVALUATE.name, self.rank] if index is None else index
             self.is_computing = True
-            self._at_own_model = False
-            self._starting = lambda: self._process.compute(slot, self.slots[slot], count, finish)
+            self._computes_at_own_model = False
+            self._start_requested_gradient = lambda: self._process.compute(
+                slot, self.slots[slot], count, finish
+            )
 
     def stop_gradient(self) -> int | None:
-        had_begun = self.is_computing and self._starting is None
+        had_begun = self.is_computing and self._start_requested_gradient is None
         self.is_computing = False
-        self._starting = None
+        self._start_requested_gradient = None
         self._process.cancel_gradient()
-        return self.now_ns - self._started_ns if had_begun else None
+        return self.now_ns - self._gradient_started_ns if had_begun else None
 
     def crash(self) -> None:
         """Begin an outage. A gradient at the worker's own model is discarded, and restarts afterwards."""
-        interrupted = self.is_computing and self._at_own_model
+        interrupted = self.is_computing and self._computes_at_own_model
         if interrupted:
             self._process.lose_gradient()
             self.stop_gradient()

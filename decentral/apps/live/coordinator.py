@@ -1,6 +1,9 @@
 """The coordinator of a live run, which runs in the calling process and holds no parameters.
 
 It starts the other processes, tracks which are alive, replaces those that die, and ends the run.
+
+A *node* is the number of a worker or the server. ``peers`` has the current process of each node, and a
+process's *life* is the identifier that tells it from its replacements.
 """
 
 from __future__ import annotations
@@ -67,20 +70,20 @@ class Coordinator(Process):
         self.caller = caller
         self.up = set[int]()
         self.gradients = 0
-        self._absent: set[int] = set()
-        self._futures: dict[int, Future] = {}
-        self._attempts: dict[int, int] = {}
-        self._exiting: set[int] = set()
-        self._evicted: set[int] = set()
-        self._cut_links = Counter[int]()
+        self._absent: set[int] = set()  # workers that are logged as having left
+        self._futures: dict[int, Future] = {}  # the launcher's task of each node
+        self._attempts: dict[int, int] = {}  # the number of each node's latest launch
+        self._exiting: set[int] = set()  # nodes that have announced their exit
+        self._evicted: set[int] = set()  # workers that were told to leave because of a broken link
+        self._broken_link_counts = Counter[int]()  # by node
         self._stopping = False
-        self._final: dict[int, Tensors] = {}
+        self._final_states: dict[int, Tensors] = {}
         self._last_message_s: dict[int, float] = {}
-        self._deaths = Counter[int]()
+        self._deaths = Counter[int]()  # by node
         self._running = False
         self._fraction_done = 0.0
         self._last_progress_s = time.monotonic()
-        self._watchdog = Watchdog(max_step_s=2 * BEAT_S)
+        self._watchdog = Watchdog(max_step_s=2 * BEAT_S)  # measures how long processes are silent
 
     def run(self) -> dict[int, Tensors]:
         """Execute the run, and return the final states of the processes that survived."""
@@ -90,15 +93,17 @@ class Coordinator(Process):
             with contextlib.suppress(Over):
                 self.lead()
             self._finish()
+            self._warn_of_frozen_processes()
         except Exception as error:
-            raise_in_node(error, "time")
+            # If the protocol's code failed, name the node and the time in the error.
+            raise_in_node(error, clock="time")
             raise
         finally:
             self._broadcast("stop")
-            for end in (self.file.close, *(future.cancel for future in self._futures.values())):
+            for clean_up in (self.file.close, *(future.cancel for future in self._futures.values())):
                 with contextlib.suppress(Exception):
-                    end()
-        return self._final
+                    clean_up()
+        return self._final_states
 
     def lead(self) -> None:
         """Handle messages until the run stops. Subclasses override this method to direct the workers."""
@@ -140,19 +145,24 @@ class Coordinator(Process):
         self._broadcast("stop")
         self._watchdog.tick(time.monotonic())
         deadline_s = time.monotonic() + SILENT_S
-        lost: dict[int, str] = {}
+        loss_reasons: dict[int, str] = {}
         while self._futures and time.monotonic() < deadline_s:
-            lost |= self._ended()
+            loss_reasons |= self._ended()
             message = self.wire.receive(BEAT_S / 10)
             if message is None:
                 continue
             header, _ = message
             if header["what"] == "hello":
+                # This process has just started, so any earlier process of its node has died.
                 self.post(header["fields"]["address"], "stop")
-                lost[header["sender"]] = "died"
-        lost |= dict.fromkeys(self._futures, f"did not respond to the stop signal within {SILENT_S:g} s")
-        for node in sorted(lost.keys() & self.peers.keys()):
-            self._handle_loss(node, lost[node])
+                loss_reasons[header["sender"]] = "died"
+        loss_reasons |= dict.fromkeys(
+            self._futures, f"did not respond to the stop signal within {SILENT_S:g} s"
+        )
+        for node in sorted(loss_reasons.keys() & self.peers.keys()):
+            self._handle_loss(node, loss_reasons[node])
+
+    def _warn_of_frozen_processes(self) -> None:
         for node, silent_s in self._watchdog.frozen().items():
             warnings.warn(
                 f"live: {self._name(node)} did not respond for {silent_s:.1f} s of a run of "
@@ -188,7 +198,7 @@ class Coordinator(Process):
             self._last_message_s.pop(node, None)
             self._watchdog.ended(node)
             if outcome.value is not None:
-                self._final[node] = outcome.value
+                self._final_states[node] = outcome.value
         return lost
 
     def _unresponsive(self, now_s: float) -> dict[int, str]:
@@ -224,7 +234,8 @@ class Coordinator(Process):
             fraction = self.clock.now_ns() / 1e9 / stop.time_s
         else:
             # The communication of the last round is over when the first gradient of the next one is reported.
-            fraction = self.gradients / (stop.gradients + self.job.completes_rounds)
+            extra_gradients = 1 if self.job.completes_rounds else 0
+            fraction = self.gradients / (stop.gradients + extra_gradients)
         self.caller.progress(min(fraction, 1.0))
         if fraction >= 1:
             raise Over
@@ -275,6 +286,7 @@ class Coordinator(Process):
         self._last_message_s.pop(node, None)
         self._exiting.discard(node)
         self._watchdog.died(node)
+        # If the process wakes up again, it must not add to its log.
         seal(path_of(self.job.folder, node, peer.life))
         lines = read_lines(self.job.folder, node)
         if lines:
@@ -333,8 +345,8 @@ class Coordinator(Process):
         ends = {node, peer}
         if peer not in self.peers or ends & self._evicted:
             return
-        self._cut_links.update(ends)
-        evicted = max(ends - {self.job.n}, key=lambda end: (self._cut_links[end], end))
+        self._broken_link_counts.update(ends)
+        evicted = max(ends - {self.job.n}, key=lambda end: (self._broken_link_counts[end], end))
         (other,) = ends - {evicted}
         self._evicted.add(evicted)
         self.send_to(evicted, "evict", reason=f"lost its connection to {self._name(other)}")

@@ -3,6 +3,9 @@
 Tensors go directly from worker to worker. The coordinator tracks the step that each worker has reached, and
 decides which messages count after a fault, so that both ends of a link agree. A worker that has begun a mixing
 step finishes it even in an outage.
+
+A *round* consists of local gradient steps and then ``requirements.mixings`` mixing steps, called *steps*
+here. They are numbered across rounds. An *order* is a command of the coordinator to a worker.
 """
 
 from __future__ import annotations
@@ -145,21 +148,21 @@ class GossipLeader(Host, Coordinator):
         self._is_pairwise = self.requirements.patterns[0] in ("exchange", "pairs")
         self._local_steps = self.protocol.local_steps or self.requirements.local_steps
         self._has_outages = any(job.outages_ns())
-        self._positions: dict[int, _Position] = {}
-        self._steps: dict[int, _Step] = {}
-        self._oldest_step = 0
-        self._next_round_step = 0
-        self._skipped_steps = 0
-        self._orders = [0] * job.n
-        self._unseen = set(range(job.n))
-        self._recovery: dict[int, str] = {}
-        self._restoring: set[int] = set()
-        self._restore_from_step = [0] * job.n
+        self._positions: dict[int, _Position] = {}  # the step and phase of each worker that takes part
+        self._steps: dict[int, _Step] = {}  # the steps in progress, by number
+        self._oldest_step = 0  # the first step that some worker has yet to finish
+        self._next_round_step = 0  # the first step of the first round that no worker has begun
+        self._skipped_steps = 0  # finished steps for which no mix event was logged
+        self._latest_order = [0] * job.n  # by worker; replies to earlier orders are ignored
+        self._unreported = set(range(job.n))  # workers that have not yet reported being up or down
+        self._recovery: dict[int, str] = {}  # "keep", "reset" or "copy" for each worker that went down
+        self._restoring: set[int] = set()  # workers that are restoring their state
+        self._restore_from_step = [0] * job.n  # a worker may copy a state once all have reached this step
         random_pairs(job.seed, job.n, 0)  # This compiles the function before the clock starts.
 
     def _order(self, worker: int, what: str, **fields: Any) -> None:
-        self._orders[worker] += 1
-        self.send_to(worker, "order", order=self._orders[worker], what=what, **fields)
+        self._latest_order[worker] += 1
+        self.send_to(worker, "order", order=self._latest_order[worker], what=what, **fields)
 
     # -- messages from the workers ---------------------------------------------------------------------------
 
@@ -169,7 +172,7 @@ class GossipLeader(Host, Coordinator):
 
     def on_report(self, worker: int, order: int, value: Any) -> None:
         """Note that a worker has restored its state, computed its gradients or transmitted its messages."""
-        if order != self._orders[worker]:
+        if order != self._latest_order[worker]:
             return
         position = self._positions.get(worker)
         if position is None:
@@ -193,12 +196,12 @@ class GossipLeader(Host, Coordinator):
     def on_up(self, worker: int) -> None:
         """Note that a worker is up, so that it joins a later round."""
         self.up.add(worker)
-        self._unseen.discard(worker)
+        self._unreported.discard(worker)
 
     def on_down(self, worker: int) -> None:
         """Note that a worker is down, so that it leaves as soon as it is not in a mixing step."""
         super().on_down(worker)
-        self._unseen.discard(worker)
+        self._unreported.discard(worker)
         environment = self.job.environment
         self._recovery.setdefault(worker, "copy" if environment.shares_state else environment.on_return)
 
@@ -236,7 +239,7 @@ class GossipLeader(Host, Coordinator):
     def settle(self) -> None:
         """Let every worker proceed as far as the latest message allows."""
         super().settle()
-        while not self._unseen:
+        while not self._unreported:
             self._close_steps()
             self._restore_returned()
             if not self._positions:
@@ -248,16 +251,18 @@ class GossipLeader(Host, Coordinator):
     def _advance(self, worker: int) -> bool:
         """Move a worker to its next phase if it need not wait, and return whether it moved."""
         position = self._positions[worker]
-        if worker in self._recovery and position.phase < _Phase.SENDING:
+        went_down = worker in self._recovery
+        if went_down and position.phase < _Phase.SENDING:
             self._leave(worker, position.step)
             return True
         if position.phase == _Phase.RECEIVING:
             return self._finish_step(worker, position.step)
         if position.phase in (_Phase.COMPUTING, _Phase.SENDING):
-            return False
+            return False  # The worker's report ends these phases.
         if self.protocol.barrier and min(self._positions.values()) < position:
             return False
-        if position.phase == _Phase.IDLE and position.step % self.requirements.mixings == 0:
+        is_first_of_round = position.step % self.requirements.mixings == 0
+        if position.phase == _Phase.IDLE and is_first_of_round:
             if position.step == self._next_round_step:
                 self._open_round()
             position.phase = _Phase.COMPUTING
@@ -267,6 +272,7 @@ class GossipLeader(Host, Coordinator):
         return True
 
     def _new_step(self, number: int) -> _Step:
+        """Create a step with the directed links of its mixing matrix, or of its pairs of workers."""
         schedule = self._schedule
         if not self._is_pairwise:
             mixing = Mixing.of(schedule, number % schedule.period)
@@ -278,19 +284,15 @@ class GossipLeader(Host, Coordinator):
         links = []
         for low, high in pairs.tolist():
             links += [(low, high), (high, low)]
-        return _Step(links, None)
+        return _Step(links, mixing=None)
 
     def _begin_step(self, worker: int, position: _Position) -> None:
+        """Order a worker to send its messages, or start its exchange if its partner is already waiting."""
         number = position.step
         if number not in self._steps:
             self._steps[number] = self._new_step(number)
         step = self._steps[number]
-        # The end of a link that reaches the step first decides whether the link is used.
-        coming = {other for other, place in self._positions.items() if place.step <= number} - step.reached
-        for link in step.links:
-            if worker in link and coming.issuperset(link) and not self.apart(*link):
-                step.awaited.add(link)
-                step.usable.add(link)
+        self._choose_links(worker, number)
         step.reached.add(worker)
         step.began_ns = self.cause_ns
         targets = step.targets_of(worker)
@@ -303,12 +305,25 @@ class GossipLeader(Host, Coordinator):
             position.phase = _Phase.SENDING
             self._order(worker, "gossip", step=number, count=number - self._skipped_steps, targets=targets)
 
+    def _choose_links(self, worker: int, number: int) -> None:
+        """Decide which links a step uses, among those of which ``worker`` is the first end to reach it.
+
+        A link is used if its other end will reach the step too, and no network partition separates the ends.
+        """
+        step = self._steps[number]
+        not_past = {other for other, position in self._positions.items() if position.step <= number}
+        coming = not_past - step.reached
+        for link in step.links:
+            if worker in link and coming.issuperset(link) and not self.apart(*link):
+                step.awaited.add(link)
+                step.usable.add(link)
+
     @property
     def _exchanges(self) -> ExchangeCoordinator:
         return cast(ExchangeCoordinator, self.ctx.node)
 
     def _finish_step(self, worker: int, number: int) -> bool:
-        """End a worker's step if it has all the messages that it needs, and return whether it has."""
+        """Let a worker mix and move on if it has all its messages, and return whether it has."""
         step = self._steps[number]
         if any(target == worker for _, target in step.awaited):
             return False
@@ -320,7 +335,9 @@ class GossipLeader(Host, Coordinator):
             if may_keep_shares and not step.reached.issuperset(step.targets_of(worker)):
                 return False
             arrived = np.array([link in step.usable for link in step.links], bool)
-            receiver, sender, weight = step.mixing.table(arrived, np.ones(self.job.n, bool))
+            all_workers = np.ones(self.job.n, bool)
+            receiver, sender, weight = step.mixing.table(arrived, all_workers)
+            # The worker's row of the mixing matrix lists its senders and their weights.
             step.rows[worker] = (sender[receiver == worker].tolist(), weight[receiver == worker].tolist())
             self.send_to(worker, "mix", step=number, row=step.rows[worker])
         self._positions[worker] = _Position(number + 1)

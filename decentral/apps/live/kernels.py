@@ -3,6 +3,9 @@
 The processes of the run and the replay that verifies it execute the same kernels. The kernels are serialized with ``jax.export``,
 so an algorithm that is defined in a notebook needs no module and no pickle. What JAX cannot trace, such as a PyTorch model,
 is pickled and runs between the compiled parts of a kernel.
+
+An *op* is an event type. Each of its operands belongs to a *bank*, which is a kind of state or buffer, such
+as ``worker`` or ``message``. ``elements`` maps each bank to the shapes of one entry.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ def _combine(worker: Actor, theirs, mine):
 
 
 # The evaluate kernel computes a gradient in another thread, so the commit receives the gradient and not the query point.
-_PARTS = {
+_LIVE_INSTRUCTIONS = {
     DECODE.name: _decode,
     COMBINE.name: _combine,
     GRADIENT_COMMIT.name: apply_live_gradient,
@@ -70,10 +73,12 @@ def parts_of(op: Op) -> tuple[Op, ...]:
 
 def export(program: Program, context: ExecutionContext, elements: Mapping[str, PyTree]) -> Code:
     """Serialize the kernels of a program. ``elements`` has the shapes of an entry of each bank."""
+    # Without its gradient function, the context holds only data, random keys and hyperparameters.
     arrays = unwrap_keys(context._replace(gradient=None))
     constants = [np.asarray(leaf) for leaf in jax.tree.leaves(arrays)]
     ops = {EVALUATE, *itertools.chain(*map(parts_of, program.ops))}
     if DECODE in ops:
+        # Live collectives store decoded messages, so they need the shapes of one more bank.
         decode = program.algorithm_of(context._replace(gradient=None), 0).decode
         dtype = program.problem.dtype
         decoded = jax.eval_shape(
@@ -83,6 +88,7 @@ def export(program: Program, context: ExecutionContext, elements: Mapping[str, P
 
     kernels = {op.name: _traced(op, program, context, constants, elements) for op in ops}
     try:
+        # A kernel is cut at each call that JAX cannot trace. The called functions are pickled.
         calls = pack({name: [cut.callee for cut in kernel.cuts] for name, kernel in kernels.items()})
     except Conflict as error:
         raise Conflict(
@@ -91,12 +97,12 @@ def export(program: Program, context: ExecutionContext, elements: Mapping[str, P
             "Create open files, locks and connections inside the methods that use them.",
         ) from error
     return Code(
-        {name: _serialized(kernel) for name, kernel in kernels.items()},
-        calls,
-        constants,
-        state_leaves(elements["gradient"]),
-        np.dtype(program.problem.dtype),
-        bool(jax.config.read("jax_enable_x64")),
+        functions={name: _serialized(kernel) for name, kernel in kernels.items()},
+        calls=calls,
+        constants=constants,
+        model_state=state_leaves(elements["gradient"]),
+        dtype=np.dtype(program.problem.dtype),
+        x64=bool(jax.config.read("jax_enable_x64")),
     )
 
 
@@ -110,15 +116,17 @@ def _traced(
         return wrap_keys(jax.tree.structure(like).unflatten(leaves), like)
 
     def kernel(constants, worker, elapsed, count, values):
+        """Map the leaves of each operand that the op reads to the leaves of each that it writes."""
         traced_context = unflattened(constants, template)._replace(gradient=context.gradient)
         unread = iter(values)
         arguments = []
         for operand in op.operands:
             argument = unflattened(next(unread), elements[operand.bank]) if operand.reads else None
             if operand.bank in program.persistent:
+                # Instructions take workers and servers as actors, which bundle state and algorithm.
                 argument = program.actor(traced_context, argument, worker, elapsed, count)
             arguments.append(argument)
-        instruction = (INSTRUCTIONS | _PARTS)[op.name]
+        instruction = (INSTRUCTIONS | _LIVE_INSTRUCTIONS)[op.name]
         written = []
         for operand, result in zip(op.operands, instruction(*arguments), strict=True):
             if operand.writes:
@@ -131,6 +139,7 @@ def _traced(
         for operand in op.operands
         if operand.reads
     ]
+    # These stand for the worker, the time since its last write, and its earlier events of this op.
     scalars = np.int32(0), np.zeros((), program.problem.dtype), np.uint32(0)
     return Kernel(kernel, constants, *scalars, read_shapes, cut=True)
 
@@ -181,6 +190,10 @@ class Kernels:
         return self._run(op.name, worker, elapsed, count, list(values))
 
     def _run(self, name: str, worker: int, elapsed: float, count: int, values: list) -> list[Tensors]:
+        """Run a kernel's compiled parts and the external calls between them, and return what it writes.
+
+        Each part selects its inputs by index from a list of arrays, to which earlier parts and calls append.
+        """
         function = self._code.functions[name]
         scalars = np.int32(worker), np.asarray(elapsed, self._code.dtype), np.uint32(count)
         arrays = [*self._constants, *scalars, *itertools.chain(*values)]
@@ -191,10 +204,12 @@ class Kernels:
         with jax.enable_x64(self._code.x64):
             for part, call in zip(function.parts[:-1], self._calls[name], strict=True):
                 results = compute(part)
+                for_later_parts = results[: part.carried]
+                call_arguments = results[part.carried :]
                 with _EXTERNAL_CALLS:
-                    arrays += results[: part.carried] + call(results[part.carried :])
+                    arrays += for_later_parts + call(call_arguments)
             results = compute(function.parts[-1])
-        return [[np.asarray(results[k]) for k in result] for result in function.results]
+        return [[np.asarray(results[k]) for k in indices] for indices in function.results]
 
     def with_model_state(self, value: Tensors, gradient: Tensors) -> Tensors:
         """Return a point or a gradient with the model state that the forward pass of ``gradient`` has left."""

@@ -1,4 +1,9 @@
-"""The coordinators that direct the workers of :mod:`decentral.apps.live.rounds`."""
+"""The coordinators that direct the workers of :mod:`decentral.apps.live.rounds`.
+
+An *order* is a command to a worker, and ``ask`` sends orders and returns the replies by worker. A collective
+has two phases: in ``prepare`` the workers exchange their data, and in ``commit`` they apply the result. Its
+*table* lists receivers, senders and weights. ``cause_ns`` is the current emulated time.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +73,7 @@ class Leader(Coordinator):
         raise NotImplementedError
 
     def _restore(self) -> None:
+        """Restore the members that were down. One that fails to copy a common state leaves the round."""
         if not self.common_state:
             returning = self.members & self.returned.keys()
             orders = {worker: {"how": self.returned[worker], "sources": None} for worker in returning}
@@ -189,31 +195,36 @@ class RoundsLeader(Leader):
         self._average(began_ns + (self.cause_ns - began_ns) * self.queue.steps_before_sending // steps)
 
     def _average(self, sent_ns: int) -> None:
+        """Average the members' messages by an all-reduce or an all-gather, as if sent at ``sent_ns``."""
         began_ns = self.cause_ns
-        gathered = self.requirements.gathered
+        is_all_gather = self.requirements.gathered
 
         def table(members: list[int]) -> tuple:
             return members, members, [1 / len(members)] * len(members)
 
         def order(worker: int, members: list[int]) -> dict:
-            if gathered:
+            if is_all_gather:
                 others = [other for other in members if other != worker]
                 return {"count": self.collectives, "others": others}
             weight = self.caller.weigh(table(members))[members.index(worker)]
             return {"count": self.collectives, "members": members, "weight": weight}
 
-        members = self.prepare("gather" if gathered else "average", order)
+        members = self.prepare("gather" if is_all_gather else "average", order)
         if not members:
             return
+        # A process that is replaced during the wait below must not receive the commit.
         peers = dict(self.peers)
-        row = (members, self.caller.weigh(table(members))) if gathered else None
+        # After an all-gather, each worker computes the weighted sum itself.
+        senders_and_weights = (members, self.caller.weigh(table(members))) if is_all_gather else None
+        # Wait for the emulated collective that is due. With delayed averaging it is that of an earlier round,
+        # and the first rounds have none.
         start_ns = self.queue.advance(sent_ns)
         if start_ns is not None:
             start_ns = self.shared.partitions.healed_ns(start_ns, *members)
             self.queue.idle_from_ns = start_ns + self.collective.ns_among(np.array(members))
             self.wait_for_collective(self.collective, members, start_ns, hidden_ns=0, after_s=0.0)
-        fields = {worker: {"row": row} for worker in members}
-        self.commit(GATHER if gathered else AVERAGE, table(members), began_ns, fields, peers)
+        fields = {worker: {"row": senders_and_weights} for worker in members}
+        self.commit(GATHER if is_all_gather else AVERAGE, table(members), began_ns, fields, peers)
 
 
 class AllReduceLeader(Leader):
@@ -237,13 +248,16 @@ class AllReduceLeader(Leader):
         """Compute, average and apply gradients. With ``protocol.first``, late ones are discarded."""
         round_began_ns = self.cause_ns
         quorum = self.protocol.first or self.job.n
+        # A worker's number of used gradients selects its next mini-batches.
         orders = {worker: {"steps": self.steps[worker], "used": self.used[worker]} for worker in self.members}
-        took_ns = self.ask("compute", orders, lambda: len(self.reports) >= quorum)
-        began_ns = self.cause_ns
+        # Each worker that finishes in time reports a list with the duration of each of its gradients.
+        took_ns = self.ask("compute", orders, enough=lambda: len(self.reports) >= quorum)
+        computed_ns = self.cause_ns
         for worker in self.members - took_ns.keys():
-            self.log(self.stamp(), WORK.name, worker, took_ns=began_ns - round_began_ns)
+            self.log(self.stamp(), WORK.name, worker, took_ns=computed_ns - round_began_ns)
 
         def gradient_senders(members: list[int]) -> list[int]:
+            """List each member once for each gradient that it contributes."""
             return [worker for worker in members for _ in took_ns.get(worker, ())]
 
         def order(worker: int, members: list[int]) -> dict:
@@ -254,15 +268,19 @@ class AllReduceLeader(Leader):
         senders = gradient_senders(members)
         if not senders:
             return
+        # A process that is replaced during the wait below must not receive the commit.
         peers = dict(self.peers)
+        # The all-reduce overlaps with a part of the last gradient of the slowest worker.
         slowest_worker_ns = max(took_ns.values(), key=sum)
         hidden_ns = self.protocol.overlap_in(self.job.environment) * slowest_worker_ns[-1]
-        self.wait_for_collective(self.collective, senders, began_ns, hidden_ns, self.protocol.optimizer_s)
+        self.wait_for_collective(self.collective, senders, computed_ns, hidden_ns, self.protocol.optimizer_s)
 
-        count = len(senders)
+        n_gradients = len(senders)
         durations_s = [duration_ns / 1e9 for worker in members for duration_ns in took_ns.get(worker, ())]
-        table = [-1] * count, senders, [1 / count] * count, durations_s
+        receivers = [-1] * n_gradients  # The gradients go to the global model, and not to a worker.
+        weights = [1 / n_gradients] * n_gradients
+        table = receivers, senders, weights, durations_s
         fields = {worker: {"count": self.collectives} for worker in members}
-        self.commit(STEP, table, began_ns, fields, peers)
+        self.commit(STEP, table, computed_ns, fields, peers)
         self.used.update(senders)
-        self.gradients += count
+        self.gradients += n_gradients

@@ -80,7 +80,10 @@ class EmulatedLinks:
         at_departure: bool,
         on_transmitted: Callable[[], None] | None,
     ) -> None:
-        """Send a message that shares bandwidth, and tell the receiver when its transmission ends."""
+        """Send a message that shares bandwidth, and tell the receiver when its transmission ends.
+
+        The callbacks are those of :meth:`send`. ``link.row`` is the link's index in the table of all links.
+        """
         process = self._process
         now_ns = process.cause_ns
         name = process.new_slot()

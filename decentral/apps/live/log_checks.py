@@ -1,4 +1,8 @@
-"""Checks that the logged states of a live run are well formed and complete."""
+"""Checks that the logged states of a live run are well formed and complete.
+
+``Kept`` has one row of checksums per logged *state*, which is identified by the event that wrote it and its
+*node* (a worker, or n for the server). With ``replicated``, each worker holds a copy of one global model.
+"""
 
 from __future__ import annotations
 
@@ -48,14 +52,19 @@ def first_malformed(kept: Kept, trace: Trace) -> str | None:
 
 
 def first_missing(kept: Kept, trace: Trace, replicated: bool) -> LogFault | None:
-    """Return the first state that is missing, or that its event does not write."""
-    is_optional = required_states(trace, replicated)
+    """Return the first state that is missing, or that its event does not write.
+
+    A state may be missing only if its worker died or stopped before it applied a collective. The final states
+    are checked last.
+    """
+    is_optional = required_states(trace, replicated)  # has a key for every state that the trace writes
     logged = set(zip(kept.event.tolist(), kept.node.tolist(), strict=True))
     unapplied = set(map(tuple, kept.unapplied.tolist()))
     writing_events = {event for event, _ in is_optional}
     logged_events = {event for event, _ in logged}
     interruptions = Counter[int]()
-    for state in sorted(is_optional.keys() ^ logged):
+    missing_or_extra = is_optional.keys() ^ logged
+    for state in sorted(missing_or_extra):
         event, node = state
         if state in logged:
             # In all-reduce, a worker whose gradient came too late still applies the step.

@@ -1,4 +1,10 @@
-"""The conversion of the logs of a live run's processes into one trace."""
+"""The conversion of the logs of a live run's processes into one trace.
+
+A *line* is a log entry of a *node* (a process). It has ``checksums`` if it changed the node's state. A *slot*
+is the buffer of a gradient or message, which one event opens and another closes. A collective has one line
+with its ``table`` of receivers, senders and weights, and workers log an ``APPLIED`` line when they apply it.
+A ``GONE`` line records the death of a process.
+"""
 
 from __future__ import annotations
 
@@ -47,12 +53,15 @@ class _NumberedLog:
 
 
 def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[Trace, Kept]:
-    """Return a run's trace and logged states. The logical clocks put every event after its causes."""
+    """Return a run's trace and logged states. The logical clocks put every event after its causes.
+
+    ``final`` has the final state of each surviving node. An incomplete log or a stall causes a warning.
+    """
     lines = list(_matched(read_lines(job.folder)))
-    lines = in_order([*lines, *_orphans(lines, ops)])
+    lines = in_order([*lines, *_discards_after_deaths(lines, ops)])
     if MIX in ops:
-        lines, ahead = _ordered_by_step(lines, job.n)
-        final = {node: state for node, state in final.items() if node not in ahead}
+        lines, ahead_of_trace = _ordered_by_step(lines, job.n)
+        final = {node: state for node, state in final.items() if node not in ahead_of_trace}
     log = _numbered(lines)
     horizon_s = job.stop.time_s if isinstance(job.stop, StopAtTime) else None
     if log.cut_at_ns is not None:
@@ -65,20 +74,26 @@ def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[T
         horizon_s = None
     trace = _trace_of(log, job, ops, horizon_s)
     if not isinstance(job.stop, StopAtTime):
-        trace = trace.up_to(job.stop.gradients, completes_round=job.completes_rounds)[1]
+        _, trace = trace.up_to(job.stop.gradients, completes_round=job.completes_rounds)
+    _warn_if_stalled(trace)
+    replicated = isinstance(job.protocol, AllReduce)
+    return trace, _kept(sorted(log.states), final, trace, replicated)
+
+
+def _warn_if_stalled(trace: Trace) -> None:
     last_gradient_s = trace.time_s[trace.applied[0]].max(initial=0.0)
     if trace.horizon_s - last_gradient_s > max(last_gradient_s, STUCK_S):
         warnings.warn(
             f"live: no gradient was applied after {last_gradient_s:.3g} s, but the run lasted {trace.horizon_s:g} s.",
-            stacklevel=2,
+            stacklevel=3,
         )
-    return trace, _kept(sorted(log.states), final, trace, isinstance(job.protocol, AllReduce))
 
 
 def _numbered(lines: list[Line]) -> _NumberedLog:
+    """Split lines into events, tables and logged states, and replace slot names by numbers."""
     log = _NumberedLog()
     slot_numbers: dict[str, int] = {}
-    collective_at_ns: dict[int, int] = {}
+    collective_by_time: dict[int, int] = {}
 
     def number_of(operand: int | str) -> int:
         return slot_numbers.setdefault(operand, len(slot_numbers)) if isinstance(operand, str) else operand
@@ -90,13 +105,15 @@ def _numbered(lines: list[Line]) -> _NumberedLog:
                 break
             operands = [number_of(operand) for operand in line["operands"]]
             if "table" in line:
-                collective_at_ns[line["time_ns"]] = len(log.events)
+                collective_by_time[line["time_ns"]] = len(log.events)
                 operands.append(len(log.tables))
                 log.tables.append(line["table"])
+            # Every event gets four operands, of which the unused ones are -1.
             padded = [*operands, -1, -1, -1][:4]
             log.events.append(line | {"operands": padded})
         if "checksums" in line:
-            event = collective_at_ns[line["time_ns"]] if line["op"] == APPLIED else len(log.events) - 1
+            # An APPLIED line is not an event. It has the time stamp of its collective.
+            event = collective_by_time[line["time_ns"]] if line["op"] == APPLIED else len(log.events) - 1
             log.states.append(_LoggedState(event, line["node"], line["checksums"]))
     return log
 
@@ -145,41 +162,48 @@ def _ordered_by_step(lines: list[Line], n: int) -> tuple[list[Line], set[int]]:
     A step is recorded when its last worker finishes it. The events of workers that have gone on follow it, with a
     ``lag_ns``. If the step was never completed, these events are left out, and their workers are returned too.
     """
-    end_ns = _step_ends_ns(lines)
+    step_end_ns = _step_ends_ns(lines)
+    # The earliest time of each worker's next event. It is infinite after a step that was never completed.
     earliest_ns: list[float] = [0] * n
-    stateless: set[int] = set()
+    lost_workers: set[int] = set()
     ordered = []
     for line in lines:
         if "step" in line:
-            time_ns = end_ns.get(line["step"], math.inf)
+            # The lines of a mixing step move to its end.
+            time_ns = step_end_ns.get(line["step"], math.inf)
             if line["op"] == APPLIED:
                 appliers = {line["node"]}
             else:
                 # A lost worker counts as having applied a step in which the others used its message.
-                appliers = stateless & set(line["table"][0])
+                receivers, *_ = line["table"]
+                appliers = lost_workers & set(receivers)
             for worker in appliers:
                 earliest_ns[worker] = max(earliest_ns[worker], time_ns + 1)
             lag_ns = 0
         else:
+            # Any other line is delayed until after the last step that its worker has applied.
             worker = line["operands"][0]
             if line["op"] == GONE:
-                stateless.add(worker)
+                lost_workers.add(worker)
             elif "checksums" in line:
-                stateless.discard(worker)
+                lost_workers.discard(worker)
             if line["op"] == COPY.name:
+                # A copy must follow the last steps of both workers.
                 source = line["operands"][1]
                 earliest_ns[worker] = earliest_ns[source] = max(earliest_ns[worker], earliest_ns[source])
             time_ns = max(line["time_ns"], earliest_ns[worker])
             lag_ns = time_ns - line["time_ns"]
         if time_ns < math.inf:
             ordered.append(line | {"time_ns": time_ns, "lag_ns": lag_ns})
-    return in_order(ordered), {worker for worker in range(n) if earliest_ns[worker] == math.inf}
+    ahead_of_trace = {worker for worker in range(n) if earliest_ns[worker] == math.inf}
+    return in_order(ordered), ahead_of_trace
 
 
 def _kept(states: list[_LoggedState], final: Mapping[int, Tensors], trace: Trace, replicated: bool) -> Kept:
     """Collect the logged states, without those that were written after the end of the trace."""
     n_events = len(trace)
     last_event = {state.node: state.event for state in states}
+    # A final state counts only if the node's last write is within the trace.
     final = {node: state for node, state in final.items() if last_event.get(node, n_events) < n_events}
     states = [state for state in states if state.event < n_events]
 
@@ -189,6 +213,7 @@ def _kept(states: list[_LoggedState], final: Mapping[int, Tensors], trace: Trace
         checksums[row, : len(state.checksums)] = state.checksums
     nodes = np.array([state.node for state in states], np.int64)
     logged = {(state.event, state.node) for state in states}
+    # The trace writes these states, but no process logged them.
     unapplied = sorted(required_states(trace, replicated).keys() - logged)
     return Kept(
         event=np.array([state.event for state in states], np.int64),
@@ -213,11 +238,12 @@ def _matched(lines: list[Line]) -> Iterator[Line]:
             offered.discard(line["operands"][1])
 
 
-def _orphans(lines: list[Line], ops: Sequence[Op]) -> Iterator[Line]:
+def _discards_after_deaths(lines: list[Line], ops: Sequence[Op]) -> Iterator[Line]:
     """Yield entries that discard the unfinished gradients and incoming messages of dead processes."""
     deaths = [(line["operands"][0], line["time_ns"]) for line in lines if line["op"] == GONE]
     if not deaths:
         return
+    # Map each bank (kind of slot) to the op that discards it, whose operands are (worker, slot).
     discard_op_of = {op.operands[1].bank: op.name for op in ops if op.discards}
     open_slots = {}
     last_used_ns = {}
@@ -227,6 +253,7 @@ def _orphans(lines: list[Line], ops: Sequence[Op]) -> Iterator[Line]:
         for operand, slot in zip(OPS[line["op"]].operands, line["operands"], strict=False):
             last_used_ns[slot] = line["time_ns"]
             if operand.opens and operand.bank in discard_op_of:
+                # A message belongs to its receiver, and any other slot to the worker of the event.
                 owner = line.get("to", line["operands"][0])
                 open_slots[slot] = discard_op_of[operand.bank], owner, line["time_ns"]
             elif operand.closes:

@@ -103,19 +103,19 @@ class Process:
 
     def __init__(self, job: Job, number: int, wire: Wire) -> None:
         self.job = job
-        self.number = number
+        self.number = number  # the rank of this process
         self.wire = wire
         self.protocol = job.protocol
         self.requirements = job.environment.requirements
-        self.life = secrets.token_hex(4)
+        self.life = secrets.token_hex(4)  # tells this process from others that have had its rank
         self.clock = Clock()
         self.cause_ns = 0
         self.peers: dict[int, Peer] = {}
         self.finished = queue.SimpleQueue[Callable[[], object]]()
-        self.file = path_of(job.folder, number, self.life).open("x", buffering=1)
-        self._timers: list[tuple[int, int, Callable[[], object]]] = []
-        self._counter = itertools.count()
-        self._beat_s = 0.0
+        self.file = path_of(job.folder, number, self.life).open("x", buffering=1)  # the event log
+        self._timers: list[tuple[int, int, Callable[[], object]]] = []  # a heap of (time_ns, counter, call)
+        self._counter = itertools.count()  # numbers the slots, and breaks ties between timers
+        self._next_beat_s = 0.0
 
     @property
     def node_protocol(self) -> NodeProtocol:
@@ -174,9 +174,10 @@ class Process:
     def serve(self, until: Callable[[], object] = lambda: False) -> None:
         """Run timers and handle messages until ``until()`` is true or ``Over`` is raised."""
         while not until():
-            if time.monotonic() >= self._beat_s:
-                self._beat_s = time.monotonic() + BEAT_S
+            if time.monotonic() >= self._next_beat_s:
+                self._next_beat_s = time.monotonic() + BEAT_S
                 self.beat()
+            # The timers form a heap of tuples that start with the time.
             due_ns = self._timers[0][0] if self._timers else self.job.horizon_ns
             # Read the inbox first. Otherwise a process that keeps computing would never handle its messages.
             wait_s = min((due_ns - self.stamp()) / 1e9, BEAT_S) if self.finished.empty() else 0.0
@@ -186,6 +187,7 @@ class Process:
             elif not self.finished.empty():
                 callback = self.finished.get()
                 callback()
+            # Let subclasses act on what has just changed.
             self.settle()
             if self._timers:
                 self._run_timer_if_due()

@@ -2,6 +2,9 @@
 
 Each event needs the time since its worker's state last changed, and the counters of the random streams. Both are derived from the
 trace, as in the sequential executor.
+
+``elements`` holds the tensors of all states and buffers by *place*, such as ``("worker", 3)``. ``kernels(op,
+worker, count, *inputs)`` returns what an op writes, and ``count`` selects its random draws.
 """
 
 from __future__ import annotations
@@ -42,18 +45,23 @@ def place_of(node: int, elements: Elements) -> tuple[str, int]:
 def first_difference(
     code: Code, initial: Elements, trace: Trace, kept: Kept
 ) -> tuple[Difference | None, Elements]:
-    """Replay one seed up to its first mismatch, if any, and return that and the states there."""
+    """Replay one seed up to its first mismatch, if any, and return that and the states there.
+
+    Each row of ``kept`` has the checksums of a node's state after an event. A node's final state is also
+    compared byte for byte.
+    """
     replay = _Replay(code, initial, trace)
     next_event = 0
     last_row = {node: row for row, node in enumerate(kept.node.tolist())}
     for row, (event, node) in enumerate(zip(kept.event.tolist(), kept.node.tolist(), strict=True)):
         next_event = replay.advance(next_event, event + 1)
         state = replay.elements[place_of(node, initial)]
-        tensor = _first_unequal(checksums(state), kept.checksums[row, : len(state)].tolist())
-        if tensor is None and row == last_row[node] and node in kept.final:
-            tensor = _first_unequal(_contents(state), _contents(kept.final[node]))
-        if tensor is not None:
-            return Difference(event, node, min(tensor, len(state) - 1)), replay.elements
+        unequal_tensor = _first_unequal(checksums(state), kept.checksums[row, : len(state)].tolist())
+        if unequal_tensor is None and row == last_row[node] and node in kept.final:
+            unequal_tensor = _first_unequal(_contents(state), _contents(kept.final[node]))
+        if unequal_tensor is not None:
+            # The index is past the end if the logged final state has too many tensors.
+            return Difference(event, node, min(unequal_tensor, len(state) - 1)), replay.elements
     replay.advance(next_event, len(trace))
     return None, replay.elements
 
@@ -68,6 +76,8 @@ def _contents(state: Tensors) -> list[tuple[tuple[int, ...], bytes]]:
 
 
 class _Replay:
+    """The states and buffers of one seed, which the live run's own kernels advance event by event."""
+
     def __init__(self, code: Code, initial: Elements, trace: Trace) -> None:
         self.kernels = Kernels(code)
         self.initial = initial
@@ -87,20 +97,27 @@ class _Replay:
         return last
 
     def _single(self, event: int, op: Op) -> None:
-        elapsed, count = self.clock.tick(event)
+        """Execute an event that is not a collective. Its first operand is its worker."""
+        elapsed_by_operand, count_by_operand = self.clock.tick(event)
         indices = self.clock.operands[event].tolist()
         places = [(operand.bank, index) for operand, index in zip(op.operands, indices, strict=False)]
         if op == RESET:
             self.elements[places[0]] = self.initial[places[0]]
-        elif parts_of(op):
-            read = [position for position, operand in enumerate(op.operands) if operand.reads]
-            worker = places[0][1]
-            values = [self.elements[places[position]] for position in read]
-            if op == GRADIENT_COMMIT:
-                (values[1],) = self.kernels(EVALUATE, worker, count[0], values[1])
-            written = [place for place, operand in zip(places, op.operands, strict=True) if operand.writes]
-            results = self.kernels(op, worker, count[0], *values, elapsed=elapsed[read[0]])
-            self.elements.update(zip(written, results, strict=True))
+            return
+        if not parts_of(op):  # There is nothing to compute.
+            return
+        worker = indices[0]
+        count = count_by_operand[0]
+        read_positions = [position for position, operand in enumerate(op.operands) if operand.reads]
+        inputs = [self.elements[places[position]] for position in read_positions]
+        if op == GRADIENT_COMMIT:
+            # The buffer holds the query point, but a live commit takes the gradient at that point.
+            state, point = inputs
+            (gradient,) = self.kernels(EVALUATE, worker, count, point)
+            inputs = [state, gradient]
+        written = [place for place, operand in zip(places, op.operands, strict=True) if operand.writes]
+        results = self.kernels(op, worker, count, *inputs, elapsed=elapsed_by_operand[read_positions[0]])
+        self.elements.update(zip(written, results, strict=True))
 
     def _reduce(self, event: int) -> None:
         """Apply the mean of the senders' gradients to the global model."""
@@ -110,6 +127,7 @@ class _Replay:
         gradients = []
         last_gradient: dict[int, Tensors] = {}
         for sender, step in zip(group.sender, group.steps, strict=True):
+            # Model state, such as BatchNorm statistics, carries over from the sender's previous gradient.
             start = self.kernels.with_model_state(point, last_gradient.get(sender, point))
             (gradient,) = self.kernels(EVALUATE, sender, step, start)
             last_gradient[sender] = gradient
@@ -120,6 +138,7 @@ class _Replay:
     def _mix(self, event: int, op: Op) -> None:
         """Let each member of a mixing step or an average combine the members' messages."""
         group = self.clock.tick_group(event)
+        # The last operand selects the event's table of receivers, senders and weights.
         table = self.trace.groups.taken(self.trace.operands[event, [len(op.operands) - 1]])
         states = {}
         messages = {}
@@ -127,6 +146,7 @@ class _Replay:
             states[worker], encoded = self.kernels(SEND, worker, group.count, self.elements["worker", worker])
             (messages[worker],) = self.kernels(DECODE, worker, 0, encoded)
         for worker, state in states.items():
+            # In a mixing step each worker has its own entries. In an average, all use the whole table.
             entries = table.receiver == worker if op == MIX else slice(None)
             senders = table.sender[entries].tolist()
             weights = table.weight[entries].tolist()

@@ -58,7 +58,8 @@ def check_protocol(protocol: Protocol) -> None:
             continue
         for name in names:
             value = getattr(protocol, name)
-            if value != getattr(kind, name):
+            default = getattr(kind, name)
+            if value != default:
                 raise Conflict(
                     f"protocol.{name}",
                     f"{kind.__name__} supports {name} = {value!r} only in the simulator. Remove this setting for a live run.",
@@ -86,8 +87,9 @@ def _live_ops(simulated: tuple[ops.Op, ...]) -> tuple[ops.Op, ...]:
 
 
 def roles_of(protocol: Protocol, environment: Environment) -> Roles:
-    """Return the roles of a protocol that :func:`check_protocol` has accepted."""
+    """Return the event types and process classes of a protocol that can run live."""
     if isinstance(protocol, NodeProtocol):
+        # Workers have the ranks 0 to n - 1, and servers follow.
         ranks = protocol.nodes(environment, 0).keys()
         n = environment.topology.n
         if max(ranks) > n:
@@ -100,6 +102,7 @@ def roles_of(protocol: Protocol, environment: Environment) -> Roles:
         return Roles(_live_ops(protocol.ops(environment)), host.WorkerHost, coordinator, server)
     if isinstance(protocol, AllReduce):
         return Roles((ops.STEP, ops.WORK, *_MEMBERSHIP_OPS), rounds.AllReduceWorker, leaders.AllReduceLeader)
+    # The protocol is Rounds, whose processes depend on how the algorithm communicates.
     pattern = environment.requirements.patterns[0]
     if pattern == "average":
         average = ops.GATHER if environment.requirements.gathered else ops.AVERAGE

@@ -1,4 +1,8 @@
-"""Comparisons of a live run's summary, metrics and final states with a replay, up to rounding."""
+"""Comparisons of a live run's summary, metrics and final states with a replay, up to rounding.
+
+A *replica* is the index of a seed. The *exact* replay runs the processes' own kernels, and the *fast* one is
+an ordinary simulation of the same events.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,8 @@ def summary_differences(
     """Describe the entries below ``path`` that differ by more than the relative ``tolerance``."""
     if isinstance(stored, dict) and isinstance(replayed, dict):
         for key in replayed | stored:
-            if len(path) == 2 and key in MACHINE_ENTRIES:
+            is_algorithm_summary = len(path) == 2
+            if is_algorithm_summary and key in MACHINE_ENTRIES:
                 continue
             if key in stored and key in replayed:
                 yield from summary_differences(stored[key], replayed[key], tolerance, (*path, key))
@@ -70,6 +75,7 @@ def metric_difference(
 
 def relative_error(fast: Elements, exact: Elements, replica: int, n_workers: int) -> float:
     """Return ``max|fast - exact| / max|exact|`` for one replica. ``fast`` holds all replicas."""
+    # States are keyed by (bank, index). In the fast replay, the indices run on across the replicas.
     offsets = {"worker": replica * n_workers, "server": replica}
     fast_parts = []
     exact_parts = []
@@ -77,7 +83,8 @@ def relative_error(fast: Elements, exact: Elements, replica: int, n_workers: int
         if bank not in offsets or (bank, index + offsets[bank]) not in fast:
             continue
         for fast_tensor, exact_tensor in zip(fast[bank, index + offsets[bank]], exact_state, strict=True):
-            if fast_tensor.dtype.kind not in "iub":
+            is_integer = fast_tensor.dtype.kind in "iub"
+            if not is_integer:
                 fast_parts.append(fast_tensor.astype(float).ravel())
                 exact_parts.append(exact_tensor.astype(float).ravel())
     fast_values = np.concatenate(fast_parts)

@@ -125,18 +125,21 @@ class Member(Worker):
         """
 
         def reduced(parts: list[Tensors]) -> None:
+            """Add up this member's slice of all contributions, and send the sum to every member."""
             partial_sum = total(parts)
             for member in members:
                 self.share(member, "sum", partial_sum)
             self.expect("sum", members, gathered)
 
         def gathered(parts: list[Tensors]) -> None:
+            """Join the members' summed slices into whole tensors."""
             self.sum = [
                 np.concatenate(pieces).reshape(x.shape) for x, *pieces in zip(like, *parts, strict=True)
             ]
             self.report()
 
         if contribution is not None:
+            # The k-th member gets the k-th slice of every tensor.
             slices = [np.array_split(tensor.ravel(), len(members)) for tensor in contribution]
             for member, *pieces in zip(members, *slices, strict=True):
                 self.share(member, "term", pieces)
@@ -231,6 +234,7 @@ class AllReduceWorker(Member):
         ``used`` is the number of gradients that this worker has contributed to earlier all-reduces. It determines which
         mini-batches are drawn next.
         """
+        # Read the parameters from the state. The worker and the event count are given as 0.
         (self.point,) = self.kernels(PULL, 0, 0, self.state)
         self.step_gradients = []
         durations_ns = []
@@ -243,6 +247,7 @@ class AllReduceWorker(Member):
 
         def computed(gradient: Tensors, took_ns: int) -> None:
             self.step_gradients.append(gradient)
+            # Model state, such as BatchNorm statistics, carries over to the next gradient.
             self.point = self.kernels.with_model_state(self.point, gradient)
             durations_ns.append(took_ns)
             proceed()

@@ -38,6 +38,7 @@ def saved_difference(loaded: Result, replayed: Result) -> str | None:
 
 
 def _model_differences(loaded: Result, replayed: Result, file: Path, eps: float) -> Iterator[str]:
+    """Describe how the saved final models in ``file`` differ from those of the replay."""
     assert replayed.session is not None
     if replayed.session.setup.record.final == "none":
         if file.exists():

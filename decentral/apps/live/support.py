@@ -47,6 +47,7 @@ def _check_outages(run: Setup) -> None:
 
 
 def _check_settings(run: Setup) -> None:
+    """Reject the settings of the algorithm and the record that a live run cannot honor."""
     name = run.name
     algorithm = run.algorithms[0]
     reason = (

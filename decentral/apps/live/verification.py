@@ -1,4 +1,9 @@
-"""Verification of a live run: its states and its results are compared with a replay of its trace."""
+"""Verification of a live run: its states and its results are compared with a replay of its trace.
+
+A *claim* is what a run reported for one algorithm: its trace, its metrics and its logged states (``kept``).
+The *exact* replay runs the processes' own kernels and must give the same bits. The *fast* replay is an
+ordinary simulation, which gives the metrics. A *replica* is the index of a seed.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +24,10 @@ import numpy as np
 
 from decentral import files, ranks
 from decentral.apps.live.api import require_live_extra
+from decentral.apps.live.job import Code
 from decentral.apps.live.log import Kept
 from decentral.apps.live.log_checks import describe_state, first_malformed, first_missing
-from decentral.apps.live.replay import Elements, place_of
+from decentral.apps.live.replay import Difference, Elements, place_of
 from decentral.apps.live.rounding import (
     MACHINE_ENTRIES,
     metric_difference,
@@ -184,6 +190,7 @@ def verify(run: Result | str | os.PathLike, *, launcher: str | Launcher = "spawn
 
 
 def _verify_result(run: Result, launcher: str | Launcher) -> Verification:
+    """Verify a live run that is held in memory."""
     session = run.session
     if session is None or session.kept is None or session.trace is None:
         advice = "This result was simulated, and only live runs can be verified."
@@ -191,7 +198,11 @@ def _verify_result(run: Result, launcher: str | Launcher) -> Verification:
     unlogged_seeds = [seed for seed in run.seeds if seed not in session.kept]
     if unlogged_seeds:
         difference = "because no states were logged for this seed"
-        return Verification(tuple(Checked(run.name, seed, 0, 0, difference) for seed in unlogged_seeds))
+        return Verification(
+            tuple(
+                Checked(run.name, seed, events=0, states=0, difference=difference) for seed in unlogged_seeds
+            )
+        )
     setup = dataclasses.replace(session.setup, name=run.name, events=session.trace)
     claim = _Claim(setup, [session.kept[seed] for seed in run.seeds], run.metrics)
     with _replay_launcher(launcher, Path()) as opened_launcher:
@@ -200,6 +211,7 @@ def _verify_result(run: Result, launcher: str | Launcher) -> Verification:
 
 
 def _verify_folder(folder: RunFolder, launcher: str | Launcher) -> Verification:
+    """Verify a saved live run, in the floating-point mode in which it ran."""
     if "live" not in folder.manifest:
         reason = "was simulated. Only a live run can be verified; create one with decentral live SPEC."
         raise Conflict("DIR", f"The run in {folder.path} {reason}", str(folder.path))
@@ -243,21 +255,22 @@ def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) ->
             metrics = folder.metrics
     claims = [_read_claim(folder, setup, metrics.get(setup.name, {})) for setup in setups]
     results = {}
-    diverged = False
+    replay_diverged = False
     for claim in claims:
         verdicts, result = _check(launcher, claim, hashes[claim.setup.name])
         runs += verdicts
         results[claim.setup.name] = result
-        diverged = folder.diverged and result is None
-        if diverged:
+        replay_diverged = folder.diverged and result is None
+        if replay_diverged:
             break  # The algorithms after the one that diverged have no metrics.
     if any(run.difference is not None for run in runs):
         return
+    # All states and metrics agree, so the rest of the folder is checked next.
     extra = [name for name in metrics if name not in results]
     if extra:
         raise _Mismatch(f"metrics.npz has metrics of {extra[0]}, which this run did not record.")
     if folder.diverged:
-        if not diverged or (folder.path / "summary.json").exists():
+        if not replay_diverged or (folder.path / "summary.json").exists():
             raise _Mismatch(
                 "manifest.json reports a divergence, but the replay or summary.json contradicts it."
             )
@@ -299,7 +312,7 @@ def _check_summary(folder: RunFolder, spec: Spec, setups: list[Setup], results: 
             )
     summary = folders.in_json(summary_of(manifest, with_target(results, spec.record_object())))
     tolerance = math.sqrt(np.finfo(setups[0].problems[0].dtype).eps)
-    difference = next(summary_differences(stored, summary, tolerance, ()), None)
+    difference = next(summary_differences(stored, summary, tolerance, path=()), None)
     if difference:
         raise _Mismatch(difference)
 
@@ -316,6 +329,7 @@ def _reading(file: Path) -> Iterator[None]:
 
 
 def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarray]) -> _Claim:
+    """Read one algorithm's trace and logged states, and check that they belong to its setup."""
     name = setup.name
     seeds = list(setup.seeds)
     n = setup.problems[0].n_workers
@@ -362,6 +376,7 @@ def _check(
     for replica, kept in enumerate(claim.kept):
         trace = claim.setup.trace.replica(replica)
         difference, final_states = _compare_states(launcher, claim, trace, replica)
+        # The manifest lists one trace hash per seed. The slice is empty if that list is too short.
         if difference is None and hashes is not None and [trace.hash] != hashes[replica : replica + 1]:
             difference = "in its trace, which does not have the hash in the manifest, although all logged states are equal"
         verdict = Checked(
@@ -371,27 +386,38 @@ def _check(
             states=kept.event.size,
             difference=difference,
             finals=len(kept.final),
-            unapplied=kept.unapplied.size // 2,
+            unapplied=kept.unapplied.size // 2,  # pairs of (event, worker)
         )
         verdicts.append(verdict)
         exact_states.append(final_states)
     if any(verdict.difference is not None for verdict in verdicts):
         return verdicts, None
+    return _check_metrics(claim, verdicts, exact_states)
 
-    fast, records = _fast_replay(claim)
-    metrics = {key: values[:, :records] for key, values in RunOutcome(fast).metrics().items() if records != 0}
+
+def _check_metrics(
+    claim: _Claim, state_verdicts: list[Checked], exact_states: list[Elements]
+) -> tuple[list[Checked], Result | None]:
+    """Add the fast replay's findings to each seed's verdict. Also return its result, unless it diverged."""
+    verdicts = list(state_verdicts)
+    # A run that diverged stored only its first n_points evaluations. Otherwise n_points is None.
+    fast, n_points = _fast_replay(claim)
+    metrics = {
+        key: values[:, :n_points] for key, values in RunOutcome(fast).metrics().items() if n_points != 0
+    }
     fast_states = states_of(fast)
     for replica, verdict in enumerate(verdicts):
         rounding = relative_error(fast_states, exact_states[replica], replica, claim.setup.trace.n_workers)
         difference = metric_difference(claim.metrics, metrics, replica, fast.dtype)
         verdicts[replica] = verdict._replace(difference=difference, rounding=rounding)
+        # The negation also catches NaN.
         if not rounding < FAR:
             warnings.warn(
                 f"{claim.setup.name}, seed {verdict.seed}: the fast replay ends with a relative error of {rounding:.1g}. "
                 "Rounding errors grow in this run, so its metrics only approximate those of the processes.",
-                stacklevel=2,
+                stacklevel=3,
             )
-    if records is not None:
+    if n_points is not None:
         return verdicts, None
     # The summary is derived from the stored metrics, since a time to target can jump with the last bit of a loss.
     return verdicts, dataclasses.replace(RunOutcome(fast).result(), metrics=dict(claim.metrics))
@@ -409,6 +435,17 @@ def _fast_replay(claim: _Claim) -> tuple[Simulation, int | None]:
             was_evaluated = fast.pieces[fast.position - 1][-1] >= 0
             records = len(fast.recorded) - was_evaluated
     return fast, records
+
+
+def _exact_replay(
+    launcher: Launcher, name: str, seed: int, code: Code, initial: Elements, trace: Trace, kept: Kept
+) -> tuple[Difference | None, Elements]:
+    """Run ``first_difference`` through the launcher. ``name`` and ``seed`` identify the run in errors."""
+    tasks = {name: (code, initial, trace, kept)}
+    ((_, outcome),) = run_tasks(launcher, 1, "decentral.apps.live.replay:first_difference", tasks)
+    if outcome.error is not None:
+        raise RunFailed(f"{name}, seed {seed}: the logged events cannot be replayed: {outcome.error}")
+    return outcome.value
 
 
 def _compare_states(
@@ -433,20 +470,14 @@ def _compare_states(
         trace.ops, problem, claim.setup.algorithms[replica], claim.setup.environments[replica], seed
     )
     if missing is not None:
+        # Replay anyway to look for an earlier difference, unless the log names a node without a state.
         logged_nodes = np.unique(kept.node).tolist()
         if any(place_of(node, initial) not in initial for node in logged_nodes):
             return missing.description, {}
         kept = kept._replace(final={})  # A final state would be compared at the wrong event.
     weighted_trace = with_objective_weights(trace, worker_weights([problem], trace.n_workers))
-    task = code, initial, weighted_trace, kept
-    ((_, outcome),) = run_tasks(
-        launcher, 1, "decentral.apps.live.replay:first_difference", {claim.setup.name: task}
-    )
-    if outcome.error is not None:
-        raise RunFailed(
-            f"{claim.setup.name}, seed {seed}: the logged events cannot be replayed: {outcome.error}"
-        )
-    difference, states = outcome.value
+    difference, states = _exact_replay(launcher, claim.setup.name, seed, code, initial, weighted_trace, kept)
+    # Of a missing state and an unequal one, the earlier is reported.
     if missing is not None and (difference is None or missing.event < difference.event):
         return missing.description, states
     if difference is None:

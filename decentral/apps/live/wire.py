@@ -56,15 +56,15 @@ class Wire:
         import zmq
         from zmq.auth.thread import ThreadAuthenticator
 
-        self._secret = key
-        self._public = zmq.curve_public(key)
+        self._secret_key = key
+        self._public_key = zmq.curve_public(key)
         self._context = zmq.Context()
-        self._guard = ThreadAuthenticator(self._context)
-        self._guard.start()
-        self._guard.configure_curve_callback("*", self)
-        self._woken, self._waker = socket.socketpair()
-        self._outboxes: dict[str, zmq.Socket] = {}
-        self._probes: dict[str, socket.socket] = {}
+        self._authenticator = ThreadAuthenticator(self._context)
+        self._authenticator.start()
+        self._authenticator.configure_curve_callback("*", self)  # callback() checks each sender's key
+        self._wake_receiver, self._wake_sender = socket.socketpair()  # lets threads interrupt receive()
+        self._outboxes: dict[str, zmq.Socket] = {}  # by address
+        self._probes: dict[str, socket.socket] = {}  # connection attempts that test whether a peer lives
         self._inbox = self._socket(zmq.PULL)
         self._inbox.curve_server = True
         host, _, port = listen.partition(":")
@@ -83,12 +83,12 @@ class Wire:
 
     def callback(self, domain: str, key: bytes) -> bool:
         """Authenticate a peer by its public key. ZeroMQ calls this method."""
-        return key == self._public
+        return key == self._public_key
 
     def _socket(self, kind: int) -> zmq.Socket:
         endpoint = self._context.socket(kind)
-        endpoint.curve_secretkey = self._secret
-        endpoint.curve_publickey = self._public
+        endpoint.curve_secretkey = self._secret_key
+        endpoint.curve_publickey = self._public_key
         endpoint.hwm = 0  # With a bounded queue, two processes that send to each other could deadlock.
         # ZeroMQ buffers a whole frame before it checks the key, so these limits bound the memory that an intruder can use.
         endpoint.maxmsgsize = FRAME_BYTES + FRAME_OVERHEAD_BYTES
@@ -101,7 +101,7 @@ class Wire:
 
         if address not in self._outboxes:
             outbox = self._outboxes[address] = self._socket(zmq.PUSH)
-            outbox.curve_serverkey = self._public
+            outbox.curve_serverkey = self._public_key
             outbox.connect(f"tcp://{address}")
         return self._outboxes[address]
 
@@ -137,9 +137,9 @@ class Wire:
 
         if not self._inbox.get(zmq.EVENTS):
             # ZeroMQ's own poll counts in whole milliseconds.
-            readable, _, _ = select.select([self._inbox, self._woken], [], [], max(timeout_s, 0))
-            if self._woken in readable:
-                self._woken.recv(4096)
+            readable, _, _ = select.select([self._inbox, self._wake_receiver], [], [], max(timeout_s, 0))
+            if self._wake_receiver in readable:
+                self._wake_receiver.recv(4096)
             if not self._inbox.get(zmq.EVENTS):
                 return None
         data = b"".join(self._inbox.recv_multipart())
@@ -154,13 +154,13 @@ class Wire:
     def wake(self) -> None:
         """Make a waiting :meth:`receive` return. Other threads may call this method."""
         with contextlib.suppress(OSError):  # The socket may already be closed.
-            self._waker.send(b".")
+            self._wake_sender.send(b".")
 
     def close(self) -> None:
         """Close all sockets."""
-        self._guard.stop()
+        self._authenticator.stop()
         self._context.destroy(LINGER_MS)
         for probe in self._probes.values():
             probe.close()
-        self._woken.close()
-        self._waker.close()
+        self._wake_receiver.close()
+        self._wake_sender.close()

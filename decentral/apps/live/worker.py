@@ -49,14 +49,15 @@ class Holder(Process):
         self.written_ns = 0
         self.counts = Counter[tuple[str, int]]()
         self.gradients = 0
-        self.peers[COORDINATOR] = Peer(job.address, "")
+        self.peers[COORDINATOR] = Peer(job.address, life="")
         self.transport = self.shared.transport
         self.links = EmulatedLinks(self, self.transport)
-        self._early: list[tuple[dict[str, Any], Tensors]] = []
-        self._lease_end_s = 0.0
+        self._early_messages: list[tuple[dict[str, Any], Tensors]] = []  # from senders not yet announced
+        self._lease_end_s = 0.0  # the process quits unless it hears from the coordinator by then
         self._next_ping_s = 0.0
-        self._recent_receivers: set[int] = set()
-        self._unanswered_since_s: dict[int, float] = {}
+        self._recent_receivers: set[int] = set()  # the peers to ping next
+        self._unanswered_since_s: dict[int, float] = {}  # the oldest unanswered ping to each peer
+        # Compare the hosts of this process and the coordinator, whose addresses are HOST:PORT.
         self._is_remote = wire.address.partition(":")[0] != job.address.partition(":")[0]
         four_uniforms(0, 0, 0, 0, 0)  # This compiles the generator before the clock starts.
 
@@ -124,7 +125,7 @@ class Holder(Process):
         elif self.knows(header):
             self._unanswered_since_s.pop(header["sender"], None)
         else:
-            self._early.append((header, tensors))
+            self._early_messages.append((header, tensors))
             return
         super().handle(header, tensors)
 
@@ -157,8 +158,8 @@ class Holder(Process):
         self._handle_early()
 
     def _handle_early(self) -> None:
-        early = self._early
-        self._early = []
+        early = self._early_messages
+        self._early_messages = []
         for message in early:
             self.handle(*message)
 
@@ -197,8 +198,10 @@ class Holder(Process):
         written = self.kernels(op, worker, count, self.state, *values, elapsed=self.elapsed(time_ns))
         self.counts[op.name, worker] += 1
         self.gradients += op.gradients
-        if any(operand.writes and operand.bank in ("worker", "server") for operand in op.operands):
-            self.write(written.pop(0), time_ns, op.name, *operands, **more)
+        writes_state = any(operand.writes and operand.bank in ("worker", "server") for operand in op.operands)
+        if writes_state:
+            new_state = written.pop(0)
+            self.write(new_state, time_ns, op.name, *operands, **more)
         elif recorded:
             self.log(time_ns, op.name, *operands, **more)
         return written
@@ -236,12 +239,12 @@ class Worker(Holder):
         super().__init__(job, number, wire, state)
         self.up = False
         self.in_outage = False
-        self.stateless = False
+        self.stateless = False  # whether the state must be copied or reset before it is used
         self.gradient: str | None = None
         self._thread = ThreadPoolExecutor(1)
-        self._future = Future()
+        self._future = Future()  # the latest gradient computation
         durations_ns = ComputeTimes(job.cluster, job.n, job.seed).durations_ns(number)
-        if job.paced:
+        if job.paced:  # Compute times are emulated.
             # The first draw compiles the generator, so it is made before the clock starts.
             self._durations_ns = itertools.chain([next(durations_ns)], durations_ns)
         else:
@@ -249,7 +252,7 @@ class Worker(Holder):
         self._outages_ns = job.outages_ns()[number]
         self._downloads = StateDownloads(job.environment, job.seed)
         self.neighbors = self._downloads.neighbors_of(number).tolist()  # the sources of a copied state
-        self._sources: list[int] = []
+        self._sources: list[int] = []  # the workers left to ask for their state, while restoring
         self._after_restore: Callable[[bool], None] = lambda copied: None
 
     def run(self, attempt: int) -> Tensors | None:
@@ -275,13 +278,15 @@ class Worker(Holder):
         self.gradient = slot
 
         def computed(future: Future) -> None:
+            """Hand the result from the background thread to the event loop, which waits until it is due."""
             self.finished.put(lambda: self.at(due_ns, done, future))
             self.wire.wake()
 
         def done(future: Future) -> None:
             if self.gradient == slot:
                 self.gradient = None
-                then(future.result()[0], self.cause_ns - began_ns)
+                gradient = future.result()[0]
+                then(gradient, self.cause_ns - began_ns)
 
         self._future = self._thread.submit(self.kernels, EVALUATE, self.number, count, point)
         self._future.add_done_callback(computed)
@@ -407,9 +412,10 @@ class Worker(Holder):
     def _receive_state(
         self, source: int, request: str, written_ns: int, time_ns: int, tensors: Tensors | None
     ) -> None:
-        """Adopt a requested state, or ask the next source if this one had none.
+        """Adopt the state that ``source`` sent at ``time_ns``, or ask the next source if it had none.
 
-        ``written_ns`` is this worker's at the time of the request. If it has changed since, the request is repeated.
+        ``written_ns`` is the time of this worker's last write before the request. If it has written its state
+        again since, the request is repeated. Replies to older requests are ignored.
         """
         if not self._sources or request != self._pending_request:
             return

@@ -174,12 +174,14 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
 
 
 def _execute(writer: RunWriter, spec: MetaSpec, training: MetaTraining, progress: bool) -> MetaTrained:
+    """Train to the end and write the results. After an error or Ctrl-C, save the progress first."""
     path = writer.path
     # A MetaTraining has the methods that Checkpoints needs from a simulation.
     checkpoints: Any = Checkpoints(path / "checkpoint")
     try:
         _run(training, progress, checkpoints.after_step)
     except BaseException:
+        # Make a checkpoint due at once.
         checkpoints.due_s = 0.0
         with contextlib.suppress(OSError):  # On a full disk, the original error is the one to report.
             checkpoints.after_step(training)

@@ -89,20 +89,21 @@ def load_meta_spec(
         if key in tables:
             advice = "a meta-training has this table only inside a [[task]]. To run an ordinary spec, use decentral run."
             raise InvalidInputs(where, [f"{key}: {advice}"])
-    problems: list[str] = []
-    pes = grammar.build("pes", tables.pop("pes", {}), PES, problems, called="pes.{}".format)
+    errors: list[str] = []
+    # grammar.build creates an object from a table, and appends to the errors instead of raising.
+    pes = grammar.build("pes", tables.pop("pes", {}), PES, errors, called="pes.{}".format)
     tasks: Any = tables.pop("task", [])
     if isinstance(tasks, Mapping):
         tasks = [tasks]
     if not isinstance(tasks, list) or not tasks:
         advice = 'Add a [[task]] table with problem = { kind = ... } and optimizer = { kind = "learned" }'
-        problems.append(f"task: the spec has no task. {advice}.")
+        errors.append(f"task: the spec has no task. {advice}.")
         tasks = []
     for number, table in enumerate(tasks):
-        problems += [f"task.{number}.{problem}" for problem in _task_problems(table)]
-    spec = grammar.build("", tables, MetaSpec, problems, pes=pes or PES(), task=tuple(tasks))
-    if problems:
-        raise InvalidInputs(where, dict.fromkeys(problems))
+        errors += [f"task.{number}.{error}" for error in _task_problems(table)]
+    spec = grammar.build("", tables, MetaSpec, errors, pes=pes or PES(), task=tuple(tasks))
+    if errors:
+        raise InvalidInputs(where, dict.fromkeys(errors))
     return spec
 
 
@@ -114,7 +115,11 @@ def _task_problems(table: object) -> list[str]:
 
 
 def _run_of(table: Any, seed: int) -> Spec:
-    """Validate a ``[[task]]`` table by converting it to the spec of an ordinary run."""
+    """Validate a ``[[task]]`` table by converting it to the spec of an ordinary run.
+
+    A task of the kind ``"trace"`` describes a distributed run. One of the kind ``"problem"`` has only a
+    problem and an optimizer, and becomes a run of one worker.
+    """
     if not isinstance(table, Mapping):
         raise InvalidInput(
             "kind", table, "a [[task]] table", "Each task must be a TOML table, not a single value."
@@ -125,9 +130,9 @@ def _run_of(table: Any, seed: int) -> Spec:
     if check_choice("kind", table.get("kind", "problem"), ("problem", "trace")) == "trace":
         check_integer("steps", table.get("steps"))
         known = "topology", "problem", "algorithm", "protocol", "cluster", "stop", "seed", "seeds"
-        check_keys("task", tables, known, ("protocol", "cluster", "seed", "seeds"))
+        check_keys("task", tables, known, optional=("protocol", "cluster", "seed", "seeds"))
     else:
-        check_keys("task", tables, ("problem", "optimizer", "seed", "seeds"), ("seed", "seeds"))
+        check_keys("task", tables, ("problem", "optimizer", "seed", "seeds"), optional=("seed", "seeds"))
         optimizer = tables.pop("optimizer")
         if not isinstance(optimizer, Mapping) or optimizer.get("kind") != "learned":
             raise InvalidInput(
@@ -138,20 +143,20 @@ def _run_of(table: Any, seed: int) -> Spec:
             )
         tables["algorithm"] = {"kind": "sgd", "name": "alone", "optimizer": optimizer}
         tables |= {"topology": {"kind": "complete", "n": 1}, "stop": {"kind": "gradients", "gradients": 1}}
-    spec = validate({"seed": seed} | _with_placeholder(tables) | {"name": "task"}, "task")
+    spec = validate({"seed": seed} | _with_placeholder_weights(tables) | {"name": "task"}, "task")
     if len(spec.algorithm) > 1:
         advice = "Write a separate [[task]] table for each algorithm."
         raise InvalidInput("algorithm", spec.algorithm_names(), "one algorithm", advice)
     return spec
 
 
-def _with_placeholder(table: Any) -> Any:
+def _with_placeholder_weights(table: Any) -> Any:
     """Give every learned optimizer in a table placeholder weights, which an ordinary spec requires."""
     if isinstance(table, list | tuple):
-        return [_with_placeholder(item) for item in table]
+        return [_with_placeholder_weights(item) for item in table]
     if not isinstance(table, Mapping):
         return table
-    inner = {name: _with_placeholder(item) for name, item in table.items()}
+    inner = {name: _with_placeholder_weights(item) for name, item in table.items()}
     if inner.get("kind") != "learned":
         return inner
     if "meta_parameters" in inner:

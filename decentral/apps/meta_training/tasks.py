@@ -165,10 +165,10 @@ class TraceTask:
             The new state, and the mean mini-batch loss of the workers' models after these events.
         """
         algorithm = self._algorithm(meta)
-        moment, step = state
+        run_state, step = state
         chunk = jax.tree.map(lambda column: column[step], self.chunks)
-        moment = self.unroll.advance(algorithm, moment, chunk)
-        models = self.unroll.models(algorithm, moment, chunk)
+        run_state = self.unroll.advance(algorithm, run_state, chunk)
+        models = self.unroll.models(algorithm, run_state, chunk)
         simulation = self.unroll.simulation
         problem = simulation.problems[0]
         context = simulation.context
@@ -176,6 +176,7 @@ class TraceTask:
         weights = problem.worker_weights(context.shards)
 
         def evaluate(params, key, replica):
+            """Return a model's loss on a mini-batch of a random worker of its seed (``replica``)."""
             key = jax.random.fold_in(jax.random.fold_in(key, int(Draw.META_LOSS)), step)
             worker_key, batch_key = jax.random.split(key)
             worker = replica * workers + jax.random.randint(worker_key, (), 0, workers, jnp.int32)
@@ -184,10 +185,11 @@ class TraceTask:
             loss, _ = problem.value_and_gradient(params, context.shards, shard, batch_key, count)
             return loss if weights is None else loss * weights[shard].astype(loss.dtype)
 
+        # Select one worker per model: every worker, or the first of each seed if they share a model.
         model_owners = slice(None, None, workers // simulation.models)
-        losses = jax.vmap(evaluate)(models, moment.keys[model_owners], context.replica_of[model_owners])
+        losses = jax.vmap(evaluate)(models, run_state.keys[model_owners], context.replica_of[model_owners])
         is_up = None if chunk.members is None else chunk.members.ravel()
-        return (moment, step + 1), losses.mean(where=is_up)
+        return (run_state, step + 1), losses.mean(where=is_up)
 
     def _algorithm(self, meta: MetaParameters) -> Algorithm:
         """Return the run's algorithm with the given meta-parameters in all its learned optimizers."""
@@ -268,8 +270,8 @@ def trace_task(
             "Each step of the task needs at least one event of the run. Use fewer steps, or lengthen the run with stop.",
         )
     # Chunks of equal duration would have different numbers of events and would need padding.
-    cuts = np.linspace(0, events, steps + 1).round().astype(int)[1:]
-    record = Record(events=tuple(cuts.tolist()), evaluate=False)
+    chunk_ends = np.linspace(0, events, steps + 1).round().astype(int)[1:]
+    record = Record(events=tuple(chunk_ends.tolist()), evaluate=False)
     unroll = Unroll(Simulation(dataclasses.replace(setup, record=record)))
     return TraceTask(name or f"{problem.name}, {setup.name}", unroll, unroll.chunks)
 

@@ -1,4 +1,9 @@
-"""The numerical part of meta-training. :class:`PES` defines episodes, pairs and outer steps."""
+"""The numerical part of meta-training with persistent evolution strategies (:class:`PES`).
+
+``meta`` holds the weights of the learned optimizer. An *episode* is a training run with that optimizer. It
+runs as a *pair* of copies, which add and subtract a random perturbation of ``meta``. An *outer step* advances
+all episodes by a *window* of ``truncation`` inner steps, and then updates ``meta``.
+"""
 
 from __future__ import annotations
 
@@ -215,12 +220,14 @@ class MetaTraining:
     ) -> None:
         _check_tasks(tasks, pes)
         if isinstance(meta, MetaParameters):
+            # Record the parametrization for which the weights are trained, if all tasks have the same.
             used = {getattr(task, "parametrization", None) for task in tasks}
             meta = dataclasses.replace(meta, parametrization=used.pop() if len(used) == 1 else None)
         devices = _device_count(devices, pes.pairs)
         self.names = tuple(task.name for task in tasks)
         self.pes = pes
         self.devices = devices
+        # The pairs of episodes are divided among the devices. Everything else is copied to each device.
         mesh = Mesh(np.array(jax.devices()[:devices]), ("pairs",))
         replicated = PartitionSpec()
         sharded = PartitionSpec("pairs")
@@ -231,16 +238,16 @@ class MetaTraining:
         self._windows_on_devices = jax.shard_map(
             self._windows,
             mesh=mesh,
-            in_specs=(replicated, replicated, replicated, sharded),
-            out_specs=(replicated, replicated, sharded),
+            in_specs=(replicated, replicated, replicated, sharded),  # tasks, meta, step, episodes
+            out_specs=(replicated, replicated, sharded),  # meta-gradient, losses, episodes
             check_vma=False,
         )
         self._step = jax.jit(self._stepped, out_shardings=(self._shardings, everywhere, everywhere))
         self.state = self._placed(self._begin(meta, seed))
-        self.losses = np.zeros((0, len(tasks)), np.float32)
+        self.losses = np.zeros((0, len(tasks)), np.float32)  # shape (outer steps, tasks)
         self.gradient_norm = np.zeros(0, np.float32)
         self.wall_s = {"compile": 0.0, "train": 0.0}
-        self._stage = "compile"
+        self._stage = "compile"  # the entry of wall_s to which the next step counts
 
     @property
     def done(self) -> bool:
@@ -286,7 +293,8 @@ class MetaTraining:
                     f"The state array {index} has shape {restored[index].shape} and type {restored[index].dtype}, "
                     f"but {like.shape} and {like.dtype} are expected."
                 )
-            if like is not leaf:
+            is_random_key = like is not leaf  # Keys are stored as their raw data.
+            if is_random_key:
                 restored[index] = jax.random.wrap_key_data(restored[index])
         self.state = self._placed(jax.tree.unflatten(structure, restored))
         self.losses = arrays["losses"]
@@ -296,16 +304,28 @@ class MetaTraining:
         """Return the initial state. Its episodes have length 0, so the first step replaces them."""
         pairs = self.pes.pairs
         episodes = []
-        for number, task in enumerate(self._tasks):
-            start = jax.eval_shape(task.start, meta, jax.random.key(0))
-            ends = jax.tree.map(partial(_blank, (pairs, 2)), start)
-            accumulated = jax.tree.map(partial(_blank, (pairs,)), meta)
-            pair_indices = number * pairs + jnp.arange(pairs)
+        for task_index, task in enumerate(self._tasks):
+            state_shapes = jax.eval_shape(task.start, meta, jax.random.key(0))
+            states = jax.tree.map(partial(_blank, (pairs, 2)), state_shapes)
+            perturbation_sums = jax.tree.map(partial(_blank, (pairs,)), meta)
+            pair_indices = task_index * pairs + jnp.arange(pairs)
             keys = jax.vmap(partial(jax.random.fold_in, jax.random.key(seed)))(pair_indices)
             zeros = jnp.zeros(pairs, jnp.int32)
-            episodes.append(Episodes(ends, accumulated, zeros.astype(jnp.uint32), zeros, zeros, keys))
+            episodes.append(
+                Episodes(
+                    states,
+                    perturbation_sums,
+                    number=zeros.astype(jnp.uint32),
+                    age=zeros,
+                    length=zeros,
+                    key=keys,
+                )
+            )
         return MetaState(
-            meta, self.pes.transformation().init(meta), jnp.zeros((), jnp.int32), tuple(episodes)
+            meta,
+            optimizer=self.pes.transformation().init(meta),
+            step=jnp.zeros((), jnp.int32),
+            episodes=tuple(episodes),
         )
 
     def _placed(self, state: MetaState) -> MetaState:
@@ -343,26 +363,33 @@ class MetaTraining:
             lambda weight, shift: jnp.stack([weight + shift, weight - shift], axis=1), meta, perturbation
         )
         # At most one episode ends within a window, so the start of the next one is computed once and not at every step.
-        length, age, start_key = jax.vmap(self._drawn)(episodes.key, episodes.number)
-        next_episode = jax.vmap(jax.vmap(task.start, (0, None)))(perturbed, start_key), age, length
+        length, age, start_key = jax.vmap(self._draw_episode)(episodes.key, episodes.number)
+        # The outer vmap is over the pairs, and the inner one over the two copies, which share their key.
+        start_states = jax.vmap(jax.vmap(task.start, in_axes=(0, None)))(perturbed, start_key)
+        next_episode = start_states, age, length
         advance = jax.vmap(jax.vmap(task.step))
 
         def inner_step(carry: tuple, _: None) -> tuple[tuple, tuple]:
             _, age, length = carry
             has_ended = age >= length
-            ends, age, length = jax.tree.map(partial(by_pair, has_ended), next_episode, carry)
-            ends, losses = advance(perturbed, ends)
-            return (ends, age + 1, length), (losses, has_ended)
+            # The pairs whose episode has ended switch to the next one.
+            states, age, length = jax.tree.map(partial(by_pair, has_ended), next_episode, carry)
+            states, losses = advance(perturbed, states)
+            return (states, age + 1, length), (losses, has_ended)
 
         carry = episodes.ends, episodes.age, episodes.length
-        (ends, age, length), (losses, restarted) = jax.lax.scan(inner_step, carry, None, self.pes.truncation)
-        gradient, accumulated = pes_gradient(
-            losses[..., 0], losses[..., 1], restarted, episodes.accumulated, perturbation, std
+        (states, age, length), (losses, restarted) = jax.lax.scan(
+            inner_step, carry, length=self.pes.truncation
         )
-        number = episodes.number + restarted.any(axis=0)
-        return gradient, jnp.mean(losses), Episodes(ends, accumulated, number, age, length, episodes.key)
+        plus_losses = losses[..., 0]
+        minus_losses = losses[..., 1]
+        gradient, accumulated = pes_gradient(
+            plus_losses, minus_losses, restarted, episodes.accumulated, perturbation, std
+        )
+        n_started = episodes.number + restarted.any(axis=0)
+        return gradient, jnp.mean(losses), Episodes(states, accumulated, n_started, age, length, episodes.key)
 
-    def _drawn(self, key: jax.Array, number: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
+    def _draw_episode(self, key: jax.Array, number: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
         """Draw the log-uniform length, the initial age and the key of a pair's episode ``number``.
 
         Only the first episode has a random age, so that the pairs do not all restart together.

@@ -1,6 +1,8 @@
 """The training methods that the planner chooses from, their specs, and first estimates of their training times.
 
-A *candidate* is a method with one choice of its settings. :mod:`decentral.apps.planner.question` defines the other terms.
+A *candidate* is a method with one choice of its settings. The *target* is the final loss of all-reduce
+training, which is the *baseline*. A *proxy run* trains a small model in place of the user's, and each of its
+steps stands for ``stride`` real ones.
 """
 
 from __future__ import annotations
@@ -194,43 +196,48 @@ class Candidate:
             "algorithm": self._algorithm_table(question.workers, steps),
         }
 
-    def _protocol_table(self, steps: int) -> dict[str, Any]:
+    def _protocol_table(self, proxy_steps: int) -> dict[str, Any]:
+        """Return the spec's ``[protocol]`` table for a run that synchronizes every ``proxy_steps`` steps."""
         protocol: dict[str, Any] = {"kind": self.method.protocol}
         if self.method.protocol == "poisson":
-            protocol["exchanges_per_time_unit"] = 1 / steps
+            protocol["exchanges_per_time_unit"] = 1 / proxy_steps
         elif self.name == "dpsgd":
             mixing = "one_peer_exponential" if self.graph == "exponential" else "matchings"
-            protocol |= {"mixing": mixing, "local_steps": steps, "overlap": self.steps == 1}
+            protocol |= {"mixing": mixing, "local_steps": proxy_steps, "overlap": self.steps == 1}
         elif self.name == "streaming_diloco":
-            protocol["local_steps"] = steps // FRAGMENTS
+            # Each round sends one fragment of the model.
+            protocol["local_steps"] = proxy_steps // FRAGMENTS
         elif self.method.protocol == "rounds":
-            protocol["local_steps"] = steps
+            protocol["local_steps"] = proxy_steps
         return protocol
 
-    def _algorithm_table(self, workers: int, steps: int) -> dict[str, Any]:
+    def _algorithm_table(self, workers: int, proxy_steps: int) -> dict[str, Any]:
+        """Return the spec's ``[algorithm]`` table for a run that synchronizes every ``proxy_steps`` steps."""
         algorithm: dict[str, Any] = {"kind": self.method.kind}
         if self.int8:
             algorithm["compressor"] = "int8"
         if self.method.protocol == "rounds" and self.name != "dpsgd":
-            algorithm["local_steps"] = steps
+            algorithm["local_steps"] = proxy_steps
         if self.name.endswith("diloco"):
             # The best outer learning rate grows with the number of workers
             # (https://arxiv.org/abs/2503.09799, checked against its Finding 4 for the trend, not for the formula).
             algorithm["outer_learning_rate"] = round(min(0.25 * math.sqrt(workers), 0.8), 2)
             # Adam's momentum must decay as much per round as in the real run. Otherwise it adds to the outer momentum, and
             # the loss oscillates.
-            algorithm["optimizer"] = {"b1": round(0.9 ** (self.steps / steps), 3)}
+            algorithm["optimizer"] = {"b1": round(0.9 ** (self.steps / proxy_steps), 3)}
         if self.name == "streaming_diloco":
             # With the paper's keep = 0.5, the proxy model needs twice as many tokens as DiLoCo. The paper finds no difference.
             algorithm["keep"] = 0.0
-            algorithm["delay"] = streaming_delay(steps)
+            algorithm["delay"] = streaming_delay(proxy_steps)
         return algorithm
 
-    def _cluster_table(self, question: Question, stride: float, steps: int) -> dict[str, Any]:
+    def _cluster_table(self, question: Question, stride: float, proxy_steps: int) -> dict[str, Any]:
+        """Return the ``[cluster]`` table, slowed down so that a proxy run lasts as long as the real one."""
         cluster: dict[str, Any] = question.table | {"batch": self.gradient_batch(question)}
         if stride <= 1:
             return cluster
-        link_slowdown = stride * steps / self.steps
+        # One synchronization of the proxy run stands for this many real ones.
+        link_slowdown = stride * proxy_steps / self.steps
         original = question.description
         for key in ("host_s_per_message", "host_s_per_byte"):
             host_s = getattr(original.base.links, key)
@@ -251,26 +258,32 @@ def candidates(workers: int, only: Sequence[str] = (), batches: Sequence[float] 
 
 
 def _candidates_of(entry: str, workers: int, batches: Sequence[float]) -> list[Candidate]:
-    """Expand an entry such as ``"diloco"``, ``"diloco:100"`` or ``"a2cid2:1:ring:plain"``."""
+    """Expand an entry such as ``"diloco"``, ``"diloco:100"`` or ``"a2cid2:1:ring:plain"``.
+
+    Each option after the name fixes one setting. All combinations of the other settings are returned.
+    """
     name, *options = entry.split(":")
     method = METHODS[check_choice("--algorithms", name, METHODS)]
-    steps = method.steps
-    int8 = (False, True) if method.int8 else (False,)
+    step_choices = method.steps
+    int8_choices = (False, True) if method.int8 else (False,)
     is_power_of_two = (workers & (workers - 1)) == 0
     dense_graph = "exponential" if is_power_of_two else "complete"
-    graphs = (dense_graph, "ring") if method.gossips and workers > 3 else ("ring",)
+    graph_choices = (dense_graph, "ring") if method.gossips and workers > 3 else ("ring",)
     step_unit = FRAGMENTS if name == "streaming_diloco" else 1
     for option in options:
         if option.isdecimal() and len(method.steps) > 1 and int(option) % step_unit == 0:
-            steps = (check_integer("--algorithms", int(option), 1, 100_000),)
+            step_choices = (check_integer("--algorithms", int(option), 1, 100_000),)
         elif option in GRAPHS and method.gossips:
-            graphs = (option,)
+            graph_choices = (option,)
         elif option in ("plain", "int8") and method.int8:
-            int8 = (option == "int8",)
+            int8_choices = (option == "int8",)
         else:
             advice = f"The option {option!r} is not valid for this method."
             raise InvalidInput("--algorithms", entry, _describe_options(name), advice)
-    return [Candidate(name, *values, entry) for values in itertools.product(int8, graphs, steps, batches)]
+    return [
+        Candidate(name, *values, entry)
+        for values in itertools.product(int8_choices, graph_choices, step_choices, batches)
+    ]
 
 
 def _describe_options(name: str) -> str:
@@ -314,7 +327,7 @@ def estimate(question: Question, candidate: Candidate) -> CandidateEstimate:
     The time per token comes from simulated events. The number of tokens is predicted from the critical batch size
     (McCandlish et al. 2018), the local steps and the connectivity of the graph.
     """
-    tables = candidate.tables(question, 1.0)
+    tables = candidate.tables(question, stride=1.0)
     algorithm = tables["algorithm"] | {"optimizer": {"kind": "adam"}}
     job = dataclasses.replace(question.description.job, batch=candidate.gradient_batch(question))
     graph = _graph(candidate.graph, question.workers)
@@ -324,17 +337,20 @@ def estimate(question: Question, candidate: Candidate) -> CandidateEstimate:
         )
     except InvalidInput as error:
         return CandidateEstimate(unfit="memory" if isinstance(error, TooLarge) else "layout")
+    # Both batch sizes are multiples of the baseline's: that of one gradient, and that of one update.
     gradient_batch = candidate.gradient_batch(question) / question.table["batch"]
     batch = gradient_batch * round(result.gradients_per_update, 1)
+    # The models drift apart between synchronizations, and further on a graph that mixes slowly.
     drift = candidate.proxy_steps(question.stride) * candidate.batch
     if candidate.method.gossips:
         drift *= math.sqrt(graph.chi_1 * graph.chi_2) if candidate.method.is_accelerated else graph.chi_1
-    critical_share = question.fewest_steps / question.steps
+    critical_share = question.fewest_steps / question.steps  # the baseline's batch / the critical batch
+    # The tokens needed grow as 1 + batch / critical batch, and double when the drift reaches the patience.
+    batch_penalty = (1 + critical_share * batch) / (1 + critical_share)
+    drift_penalty = math.sqrt(1 + 3 * drift / candidate.method.patience)
     return CandidateEstimate(
         pass_s=question.steps / gradient_batch * result.step_s,
-        length=(1 + critical_share * batch)
-        / (1 + critical_share)
-        * math.sqrt(1 + 3 * drift / candidate.method.patience),
+        length=batch_penalty * drift_penalty,
         price=result,
         batch=batch,
         unfit="bandwidth" if result.misses_exchanges else "",

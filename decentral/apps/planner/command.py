@@ -140,7 +140,11 @@ def _write_files(recommendation: Recommendation) -> None:
 
 
 def _ranked(methods: Methods, algorithms: Sequence[str]) -> list[str]:
-    """Return the selected methods that the proxy models can rank, and warn about the others."""
+    """Return the selected methods that the proxy models can rank, and warn about the others.
+
+    An entry of ``algorithms`` is ``NAME`` or ``NAME:OPTIONS``. The result has the algorithm's kind in place
+    of its name. Algorithm settings in the spec also cause a warning, because the search ignores them.
+    """
     tables = algorithm_tables(methods.tables)
     kinds = {table.get("name", table["kind"]): table["kind"] for table in tables}
     ranked = []

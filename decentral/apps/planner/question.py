@@ -186,6 +186,7 @@ def ask(
         question = Question(table | {"workers": workers}, tokens, budget_s)
         return question.but(batch=_worker_batch(question, description, batch))
 
+    # Take the first number of workers with which the model fits, or else the last.
     *preferred_counts, last_count = _worker_counts(description)
     workers = next((count for count in preferred_counts if _fits(question_for(count, tokens))), last_count)
     question = question_for(workers, tokens)
@@ -225,6 +226,8 @@ def _worker_batch(question: Question, description: ClusterSpec, global_batch: in
         return global_batch // workers
     if description.job.batch is not None:
         return description.job.batch
+    # The reference is a fraction of the critical batch size (tokens / fewest steps), rounded to a power of
+    # two per device.
     batch_tokens = REFERENCE_BATCH * question.tokens / question.fewest_steps
     sequences = batch_tokens / (question.model.tokens_per_sample or 1)
     per_device = 2 ** max(round(math.log2(sequences / description.total_devices)), 0)

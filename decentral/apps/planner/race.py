@@ -1,7 +1,8 @@
 """The planner's search by successive halving.
 
 Estimates from simulated events select the first candidates. These are tuned with equal budgets, and the fastest get more seeds.
-:mod:`decentral.apps.planner.question` defines the target and the proxy models.
+A *candidate* is a method with one choice of its settings. A *trial* holds its time to the target loss on a
+*proxy model*, which is one of two small networks (``SMALL``, ``LARGE``) that stand in for the user's model.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ from decentral.errors import RunFailed
 from decentral.progress import bar
 from decentral.runner.launchers import Launcher, run_tasks
 
-FIELDS = (20, 10, 5)
+CANDIDATES_PER_STAGE = (20, 10, 5)
 """The number of candidates in each stage of the planner's search: first tuning, second tuning, and final measurement.
 
 The final measurement uses both proxy models.
 """
-OF_A_METHOD = (4, 3, 2)
+MOST_PER_METHOD = (4, 3, 2)
 """The largest number of candidates of one method in each of the three stages.
 
 The limit keeps the search diverse, because the first estimates rank the settings of one method more reliably than they
@@ -51,6 +52,11 @@ class Finalist:
 
     trials: tuple[Trial, Trial]
     seconds: np.ndarray
+
+    @property
+    def small_trial(self) -> Trial:
+        """The trial on the small proxy model."""
+        return self.trials[0]
 
     @property
     def candidate(self) -> Candidate:
@@ -136,6 +142,7 @@ class Race:
         )
 
     def _run_all(self, stage: str, function: Callable, tasks: dict[Any, tuple]) -> dict:
+        """Call ``function(question, *arguments)`` for each task, and return the results by key, in order."""
         if tasks:
             self.log(f"{stage} ...")
         results = dict.fromkeys(tasks)
@@ -161,21 +168,24 @@ class Race:
 
         If the user has ``named`` the methods, each keeps its best candidate. Without ``halving``, none is eliminated.
         """
-        counts = FIELDS if halving else [len(estimates)] * len(FIELDS)
-        per_method = OF_A_METHOD if halving and not named else counts
+        # Both limits have one entry per stage: first tuning, second tuning and final measurement.
+        stage_sizes = CANDIDATES_PER_STAGE if halving else [len(estimates)] * len(CANDIDATES_PER_STAGE)
+        per_method = MOST_PER_METHOD if halving and not named else stage_sizes
         seconds = {candidate: estimate.seconds for candidate, estimate in estimates.items()}
-        fastest = _fastest(seconds, counts[0], keep_all_methods=True, per_method=per_method[0])
-        field = [
+        fastest = _fastest(seconds, stage_sizes[0], keep_all_methods=True, per_method=per_method[0])
+        survivors = [
             Trial(candidate, SMALL, estimates[candidate].pass_s, estimates[candidate].length)
             for candidate in fastest
         ]
         for stage, title in enumerate(("tuning {} candidates", "tuning the best {} again"), 1):
-            tuned = self._round(title, trials.tune, field)
+            tuned = self._round(title, trials.tune, survivors)
             self.tuned |= tuned
             seconds = {candidate: trial.mean_s for candidate, trial in tuned.items()}
-            fastest = _fastest(seconds, counts[stage], keep_all_methods=named, per_method=per_method[stage])
-            field = [tuned[candidate] for candidate in fastest]
-        return sorted(self._measure(field), key=lambda finalist: finalist.mean_s)
+            fastest = _fastest(
+                seconds, stage_sizes[stage], keep_all_methods=named, per_method=per_method[stage]
+            )
+            survivors = [tuned[candidate] for candidate in fastest]
+        return sorted(self._measure(survivors), key=lambda finalist: finalist.mean_s)
 
     def _measure(self, field: Sequence[Trial]) -> list[Finalist]:
         """Measure tuned candidates with many seeds, on both proxy models."""
@@ -208,7 +218,10 @@ class Race:
         return [self.tuned[candidate] for candidate in fastest]
 
     def what_if(self, finalists: Sequence[Finalist]) -> dict[str, WhatIf]:
-        """Return the training times on three degraded clusters, by the description of the change."""
+        """Return the training times on three degraded clusters, by the description of the change.
+
+        Each result has all finalists, and the eliminated methods that would beat them on that cluster.
+        """
         cluster = self.question.description
         first, *speeds = np.resize(cluster.base.speeds, self.question.workers).tolist()
         changes = {
@@ -218,23 +231,24 @@ class Race:
         }
 
         def slowdowns(stage: str, cases: list[tuple[str, Trial]]) -> dict[tuple[str, Trial], float]:
+            """Return the factor by which the time grows for each pair of a change and a trial."""
             tasks = {
                 (change, trial.candidate): (self.laws[SMALL], trial, changes[change])
                 for change, trial in cases
             }
             return dict(zip(cases, self._run_all(stage, trials.slowdown, tasks).values(), strict=True))
 
-        small_trials = [finalist.trials[0] for finalist in finalists]
+        small_trials = [finalist.small_trial for finalist in finalists]
         cases = [(change, trial) for trial in small_trials for change in changes]
         factors = slowdowns("simulating degraded clusters", cases)
         predictions = {}
         to_beat_s = {}
         for change in changes:
             slowed = [
-                Finalist(finalist.trials, finalist.seconds * factors[change, finalist.trials[0]])
+                Finalist(finalist.trials, finalist.seconds * factors[change, finalist.small_trial])
                 for finalist in finalists
             ]
-            predictions[change] = WhatIf(slowed, {})
+            predictions[change] = WhatIf(slowed, others_s={})
             # The eliminated methods were run only on the small proxy model, so they are compared on that one.
             to_beat_s[change] = min(trial.mean_s * factors[change, trial] for trial in small_trials) / MARGIN
 

@@ -241,6 +241,7 @@ class Recommendation:
         return (comparison_table(rows, first="hours on a degraded cluster") + _paragraphs(*notes)).rstrip()
 
     def _summary(self) -> str:
+        """Return the paragraphs that name the fastest method, its time and its parallel layout."""
         question = self.question
         first = self.ranking[0]
         text = f"Result: {self._verdict(self.ranking)}. "
@@ -257,7 +258,8 @@ class Recommendation:
         not_run -= {candidate.asked for candidate in self._shown}
         if not_run:
             text += f" Not run because memory or bandwidth is insufficient: {', '.join(sorted(not_run))}."
-        layout = on_devices(self._price(first.candidate))[1].layout
+        _, performance = on_devices(self._price(first.candidate))
+        layout = performance.layout
         return _paragraphs(text, f"Parallel layout inside each worker: {layout}.")
 
     def _order_on(self, proxy: int) -> str:
@@ -265,8 +267,10 @@ class Recommendation:
         return ", ".join(str(index + 1) for index in np.argsort(seconds))
 
     def _limitations(self) -> str:
+        """Return the paragraphs on how well the small proxy models represent the real training."""
         question = self.question
         first = self.ranking[0].candidate
+        # A share is the batch size as a fraction of the critical batch size.
         real_share = question.fewest_steps / question.steps
         proxy_share = PROXY_FEWEST_STEPS * question.stride / question.steps
         noise_verdict = "Matched" if 2 / 3 < proxy_share / real_share < 3 / 2 else "Not matched"
@@ -296,6 +300,7 @@ class Recommendation:
         )
 
     def _legend(self, table: str) -> str:
+        """Explain the methods, graphs, columns and marks that appear in the printed ``table``."""
         shown = self._shown
         legend = {candidate.method.title: candidate.method.description for candidate in shown}
         legend |= {

@@ -136,9 +136,10 @@ def _simulate_events(
     tables: dict[str, Any], seeds: range, question: Question | None
 ) -> tuple[Trace, Problem, Annealed, Environment]:
     """Simulate a spec's events without training, and return the inputs of their replay."""
+    # The spec's only algorithm is a wrapper that decays the learning rate of the inner one.
+    inner = tables["algorithm"][0]["inner"]
     # The protocol already sets the local steps. As a setting of the algorithm, each value would trigger a new compilation.
     # An algorithm with a delay must know them, because it stores each message at a fixed step of the round.
-    inner = tables["algorithm"][0]["inner"]
     if "delay" not in inner:
         inner.pop("local_steps", None)
     spec = validate(tables | {"seed": seeds[0], "seeds": len(seeds)})
@@ -169,7 +170,10 @@ def _simulate_events(
 def _simulate(
     tables: dict[str, Any], rates: Sequence[float], seeds: range, question: Question | None = None
 ) -> np.ndarray:
-    """Return the losses, shape ``(rates, seeds, evaluation points)``, capped at the initial loss."""
+    """Train a spec with every learning rate and seed, in batches of ``REPLICAS`` such combinations.
+
+    Return the losses, shape ``(rates, seeds, evaluation points)``, capped at the initial loss.
+    """
     losses = []
     seeds_per_batch = REPLICAS // len(rates)
     for first in range(0, len(seeds), seeds_per_batch):
@@ -186,12 +190,9 @@ def _simulate(
         run = _Run(setup, tolerant=True)
         while not run.done:
             run.step()
-        losses.append(
-            np.stack([metrics["loss"] for metrics in run.recorded], 1).reshape(
-                len(rates), seeds_per_batch, -1
-            )
-        )
-    all_losses = np.concatenate(losses, 1)
+        replica_losses = np.stack([metrics["loss"] for metrics in run.recorded], axis=1)
+        losses.append(replica_losses.reshape(len(rates), seeds_per_batch, -1))
+    all_losses = np.concatenate(losses, axis=1)
     return np.fmin(all_losses, all_losses[..., :1])
 
 

@@ -163,6 +163,7 @@ def _tables(comparison: Comparison, rows: Sequence[dict[str, Any]]) -> list[Cont
 
 
 def _run(run: RunFolder) -> _Report:
+    """Collect the content of a run's report."""
     topology = run.spec.get("topology", {})
     problem = run.spec.get("problem", {})
     graph = f"{topology.get('name') or topology.get('kind')}, {topology.get('n')} workers"
@@ -176,18 +177,20 @@ def _run(run: RunFolder) -> _Report:
     details = [folded(result.name, facts(how_it_ran(result))) for result in results]
     details += [*_tuning(run.tuning), folded("Spec", _text(run.spec_text)), _provenance(run.manifest)]
     return _Report(
-        run.name,
-        str(run.manifest.get("status")),
-        f"{problem.get('kind')} on {graph}" if run.spec else "The run was interrupted before it started.",
-        [*_unfinished(run.path, run.manifest), *_warnings(run)],
-        {
+        name=run.name,
+        status=str(run.manifest.get("status")),
+        lead=f"{problem.get('kind')} on {graph}"
+        if run.spec
+        else "The run was interrupted before it started.",
+        notes=[*_unfinished(run.path, run.manifest), *_warnings(run)],
+        sections={
             "Results": tables,
             "Plots": _plots(curves),
             "Timeline": element("div", None if timelines else no_timeline, id="timeline-plot"),
             "Load per link": link_loads_section(run),
         },
-        details,
-        {"curves": curves, "timelines": timelines},
+        details=details,
+        data={"curves": curves, "timelines": timelines},
     )
 
 
@@ -265,6 +268,7 @@ def _tuning(tuning: Mapping[str, Any]) -> Iterable[Markup]:
 
 
 def _sweep(path: Path) -> _Report:
+    """Collect the content of a sweep's report."""
     sweep = Sweep.load(path)
     failed = sweep.having("failed")
     missing = sweep.having("missing")
@@ -294,19 +298,19 @@ def _sweep(path: Path) -> _Report:
     counts = Counter(run.status for run in sweep.runs)
     statuses = ", ".join(f"{count} {status}" for status, count in counts.items())
     return _Report(
-        sweep.name,
-        "not finished" if missing else "finished",
-        f"A sweep of {len(sweep.runs)} runs: {statuses}.",
-        notes,
-        {
+        name=sweep.name,
+        status="not finished" if missing else "finished",
+        lead=f"A sweep of {len(sweep.runs)} runs: {statuses}.",
+        notes=notes,
+        sections={
             "Best settings": best,
             "Plots": _plots(curves),
             "Runs": tables,
             "Warnings": element("ul", warned) if warned else None,
             "Failed runs": table_markup(comparison_table(reasons, "html", first="run")) if failed else None,
         },
-        [folded("Base spec of the sweep", facts(sweep.source)), _provenance(sweep.provenance)],
-        {"curves": curves},
+        details=[folded("Base spec of the sweep", facts(sweep.source)), _provenance(sweep.provenance)],
+        data={"curves": curves},
     )
 
 

@@ -26,7 +26,8 @@ def link_loads_section(run: RunFolder) -> Content:
     if not file.is_file():
         return element("p", "The load per link is not available. It is stored only with record.trace = true.")
     arrays = folders.read_arrays(file, "links")
-    groups = {}
+    groups: dict[tuple, tuple[LinkLoad, list[str]]] = {}  # each distinct load, and its algorithms
+    # The keys are ALGORITHM/FIELD. All fields are arrays, except the final count of omitted messages.
     for name in dict.fromkeys(key.rpartition("/")[0] for key in arrays):
         *columns, omitted = (arrays[f"{name}/{field}"] for field in LinkLoad._fields)
         content_key = *(column.tobytes() for column in columns), int(omitted)
@@ -70,6 +71,7 @@ def _link_load(title: str, load: LinkLoad, workers: Sequence[str]) -> Content:
 
 
 def _describe_busiest(load: LinkLoad, names: Sequence[str]) -> str:
+    """Name the link with the most traffic, and the link and the NIC with the highest utilization."""
     from matplotlib.ticker import EngFormatter
 
     link = int(load.bytes_per_s.argmax())

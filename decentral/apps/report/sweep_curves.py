@@ -1,4 +1,8 @@
-"""The charts of a sweep's final metrics against its settings."""
+"""The charts of a sweep's final metrics against its settings.
+
+A *row* of the sweep's table holds the settings and final metrics of one result, and becomes one point.
+``swept_keys`` lists, for each row, the settings that the sweep varied. Each of them can be the x axis.
+"""
 
 from __future__ import annotations
 
@@ -30,16 +34,18 @@ def curves_of_sweep(
     """
     swept_keys = [list((result.place and result.place.settings) or {}) for result in comparison]
     axes = {}
-    positions = {}
+    positions = {}  # positions[key][value] is the x coordinate of a value of a setting.
     for key in dict.fromkeys(key for keys in swept_keys for key in keys):
         values = [row[key] for row, keys in zip(rows, swept_keys, strict=True) if key in keys]
         axes[key], positions[key] = _axis(key, list(dict.fromkeys(values)))
 
     metrics = _comparable_metrics(rows)
     curves = {}
-    for name, line in _lines(rows, swept_keys, joined).items():
-        if joined:
-            line.rows.sort(key=lambda row, key=line.keys[0]: positions[key][row[key]])
+    lines = _connected_lines(rows, swept_keys) if joined else _scattered_points(rows, swept_keys)
+    for name, line in lines.items():
+        if joined:  # Connect the points from left to right.
+            (x_key,) = line.keys
+            line.rows.sort(key=lambda row, x_key=x_key: positions[x_key][row[x_key]])
         x_values = {
             key: np.array([positions[key].get(row.get(key), np.nan) for row in line.rows])
             for key in line.keys
@@ -64,17 +70,24 @@ def _axis(key: str, values: list[Any]) -> tuple[dict[str, Any], dict[Any, float]
     return axis, {value: position for position, value in enumerate(values)}
 
 
-def _lines(rows: Sequence[dict[str, Any]], swept_keys: list[list[str]], joined: bool) -> dict[str, _Line]:
+def _connected_lines(rows: Sequence[dict[str, Any]], swept_keys: list[list[str]]) -> dict[str, _Line]:
+    """Group the rows that differ in only one setting into a line, labeled with what they have in common."""
     lines: dict[str, _Line] = {}
     for row, keys in zip(rows, swept_keys, strict=True):
-        if not joined:
-            line = lines.setdefault(row["algorithm"], _Line(keys, []))
-            line.rows.extend([row, {}])  # The empty row breaks the line.
-            continue
-        for key in keys:
-            others = ", ".join(f"{other} = {row[other]}" for other in keys if other != key)
-            name = f"{row['algorithm']} ({others})" if others else row["algorithm"]
-            lines.setdefault(name, _Line([key], [])).rows.append(row)
+        for x_key in keys:
+            fixed_settings = ", ".join(f"{key} = {row[key]}" for key in keys if key != x_key)
+            label = f"{row['algorithm']} ({fixed_settings})" if fixed_settings else row["algorithm"]
+            line = lines.setdefault(label, _Line(keys=[x_key], rows=[]))
+            line.rows.append(row)
+    return lines
+
+
+def _scattered_points(rows: Sequence[dict[str, Any]], swept_keys: list[list[str]]) -> dict[str, _Line]:
+    """Return one line per algorithm, with a gap after every point so that none are connected."""
+    lines: dict[str, _Line] = {}
+    for row, keys in zip(rows, swept_keys, strict=True):
+        line = lines.setdefault(row["algorithm"], _Line(keys=keys, rows=[]))
+        line.rows.extend([row, {}])  # An empty row is drawn as a gap.
     return lines
 
 

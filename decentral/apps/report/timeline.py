@@ -1,6 +1,8 @@
 """The conversion of a trace into the data of the report's zoomable timeline.
 
 The first events are stored individually, up to a size limit. The whole run is also stored as busy fractions per time bin.
+
+The chart has one *row* per worker and one *lane* per kind of activity. A *bar* is one activity.
 """
 
 from __future__ import annotations
@@ -36,16 +38,17 @@ def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> 
     trace = trace.replica(0)
     chart = chart_of(trace, most=MOST_ROWS)
     horizon_s = trace.horizon_s or 1.0
+    # Join the bars of all lanes, column by column, and keep those that start first.
     bars = Intervals(*map(np.concatenate, zip(*(lane.bars for lane in chart.lanes), strict=True)))
     lane_of_bar = np.repeat(np.arange(len(chart.lanes)), [lane.bars.worker.size for lane in chart.lanes])
-    order = np.argsort(bars.start_s, kind="stable")
-    exact_until_s = float(bars.start_s[order[slices]]) if order.size > slices else horizon_s
-    first_bars = bars.where(order[:slices])
-    lines = chart.lines.where(slice(slices))
-    lines = lines.where(lines.start_s <= exact_until_s)
+    by_start = np.argsort(bars.start_s, kind="stable")
+    exact_until_s = float(bars.start_s[by_start[slices]]) if by_start.size > slices else horizon_s
+    first_bars = bars.where(by_start[:slices])
+    messages = chart.lines.where(slice(slices))
+    messages = messages.where(messages.start_s <= exact_until_s)
     bins = int(np.clip(cells // (len(chart.lanes) * len(chart.names)), 64, MOST_BINS))
     timed = trace.duration_s is not None
-    shares, peak = _shares(chart.lanes, len(chart.names), np.linspace(0, horizon_s, bins + 1), timed)
+    loads, peak_load = _shares(chart.lanes, len(chart.names), np.linspace(0, horizon_s, bins + 1), timed)
     return {
         "seed": trace.replicas[0].seed,
         "replicas": replicas,
@@ -63,12 +66,16 @@ def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> 
         ],
         "labels": [op.title for op in trace.ops],
         "slices": _packed_table(
-            first_bars, horizon_s, first_bars.worker, lane_of_bar[order[:slices]], trace.op[first_bars.event]
+            first_bars,
+            horizon_s,
+            first_bars.worker,
+            lane_of_bar[by_start[:slices]],
+            trace.op[first_bars.event],
         ),
-        "lines": _packed_table(lines, horizon_s, lines.sender, lines.receiver),
+        "lines": _packed_table(messages, horizon_s, messages.sender, messages.receiver),
         "bins": bins,
-        "peak": peak,
-        "shares": packed(shares),
+        "peak": peak_load,
+        "shares": packed(loads),
         "busy": _busy_shares(trace, chart.workers, horizon_s) if timed else None,
     }
 
@@ -102,6 +109,7 @@ def _shares(lanes: Sequence[Lane], rows: int, edges_s: np.ndarray, timed: bool) 
     """
     loads = np.zeros((len(lanes), rows, edges_s.size - 1))
     for lane_index, lane in enumerate(lanes):
+        # Sort by worker and then by start, so that each row's bars lie between two consecutive offsets.
         bars = lane.bars.where(np.lexsort((lane.bars.start_s, lane.bars.worker)))
         start_s = without_overlap(bars.worker, bars.start_s, bars.end_s, rows)
         offsets = np.searchsorted(bars.worker, np.arange(rows + 1))
@@ -114,6 +122,7 @@ def _shares(lanes: Sequence[Lane], rows: int, edges_s: np.ndarray, timed: bool) 
             else:
                 loads[lane_index, row] = np.histogram(bars.end_s[in_row], edges_s)[0]
     peak = 1.0 if timed else max(1.0, float(loads.max()))
+    # Rounding up keeps small loads visible. The 1e-6 keeps rounding errors from adding a level.
     return np.ceil(255 * np.clip(loads / peak, 0, 1) - 1e-6).astype(np.uint8), peak
 
 
