@@ -65,6 +65,7 @@ def check_storable(name: str, value: Any, like: Any, advice: str) -> None:
 
 
 def _is_castable(leaf: Any, dtype: Any) -> bool:
+    """Return whether an array may be converted to ``dtype``, which excludes floats to integers."""
     if leaf.dtype == dtype:
         return True
     if is_key(leaf):
@@ -74,6 +75,7 @@ def _is_castable(leaf: Any, dtype: Any) -> bool:
     if jnp.issubdtype(leaf.dtype, jnp.complexfloating):
         return jnp.issubdtype(dtype, jnp.complexfloating)
     if jnp.issubdtype(leaf.dtype, jnp.integer) and jnp.issubdtype(dtype, jnp.integer):
+        # Any integer is assumed to fit into 32 bits. A weakly typed array comes from a Python number.
         return dtype.itemsize >= 4 or getattr(leaf, "weak_type", False) or np.can_cast(leaf.dtype, dtype)
     return jnp.issubdtype(dtype, jnp.number)
 

@@ -74,11 +74,12 @@ def _register_module(function: Callable) -> str:
     if function.__module__ not in _module_digests:
         namespace = function.__globals__
         digest = hashlib.sha256(namespace["__loader__"].get_data(namespace["__file__"]))
-        digest.update(repr(_IN_PLACE).encode())
+        digest.update(repr(_IN_PLACE).encode())  # These options of numba affect the compiled code.
         for value in namespace.values():
             if isinstance(value, int | float | np.number):
                 digest.update(repr(value).encode())
             else:
+                # Anything imported from a compiled module contributes the digest of that module.
                 origin = value.__name__ if inspect.ismodule(value) else getattr(value, "__module__", "")
                 digest.update(_module_digests.get(origin, "").encode())
         _module_digests[function.__module__] = digest.hexdigest()[:16]

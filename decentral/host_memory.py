@@ -64,11 +64,11 @@ def _control_group_bytes() -> float:
     free_bytes = math.inf
     for group in groups:
         _, controllers, path = group.split(":", 2)
-        if controllers == "":
+        if controllers == "":  # cgroup v2
             root = Path("/sys/fs/cgroup")
             limit_file = "memory.max"
             usage_field = "anon"
-        elif controllers == "memory":
+        elif controllers == "memory":  # cgroup v1
             root = Path("/sys/fs/cgroup/memory")
             limit_file = "memory.limit_in_bytes"
             usage_field = "total_rss"

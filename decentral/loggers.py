@@ -100,11 +100,12 @@ class CSVLogger(Logger):
         if not self._columns:
             self._open()
         name = evaluation.name
+        # The evaluations since the algorithm started are kept in case they turn out to be a new run.
         received = self._received.setdefault(name, [])
         if received and evaluation.record <= received[-1].record:  # The algorithm has started again.
             received.clear()
         received.append(evaluation)
-        run = self._latest.setdefault(name, _LoggedRun(1))
+        run = self._latest.setdefault(name, _LoggedRun(number=1))
         pending = [evaluation]
         if run.contradicts(evaluation):
             # Two runs often agree at first, so the records that were taken for repetitions belong to the new one too.
@@ -125,10 +126,12 @@ class CSVLogger(Logger):
         advice = "This file exists, but it cannot be read as a log of CSVLogger. Choose another file."
         text = files.read_text(self.path, "path", allowed, advice)
         with files.blaming(self.path, "path", allowed, advice):
-            reader = csv.DictReader(io.StringIO(text[: text.rfind("\n") + 1], newline=""))
+            complete_lines = text[: text.rfind("\n") + 1]
+            reader = csv.DictReader(io.StringIO(complete_lines, newline=""))
             columns = list(reader.fieldnames or ()) if text else list(_KEY_COLUMNS)
             rows = list(reader)
             has_key_columns = tuple(columns[:4]) == _KEY_COLUMNS
+            # DictReader stores the surplus cells of a row under the key None.
             if not has_key_columns or not all(row["run"].isdecimal() and None not in row for row in rows):
                 raise InvalidInput("path", str(self.path), allowed, advice)
         return columns, rows
@@ -235,9 +238,11 @@ class TensorBoardLogger(Logger):
 
         name = evaluation.name
         step = evaluation.record
+        # A series maps tag suffixes to values: "" is the mean, and "/seed_3" is one seed.
         times_s = _series(evaluation, "time_s")
         events = []
         if name in self._writers and step <= self._last_record[name]:
+            # The algorithm has started again. The START event of a new file hides its old points.
             self._writers.pop(name).close()
         if name not in self._writers:
             folder = no_link(self.directory / name)

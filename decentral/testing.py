@@ -1,4 +1,10 @@
-"""Conformance checks that verify that an algorithm has the properties on which the simulator and the theory rely."""
+"""Conformance checks that verify that an algorithm has the properties on which the simulator and the theory rely.
+
+The checks call each method on sample arguments, whose names ``NEEDS`` lists by method. Among them, ``mine``
+is a worker's message, ``sent`` is its state after sending, and ``theirs`` is the message or reply that it
+receives. A batch has ``STATES`` samples. The *bench* holds the algorithm, the problem and the precision under
+test.
+"""
 
 from __future__ import annotations
 
@@ -183,6 +189,8 @@ def _first_line(error: Exception) -> str:
 
 
 def _run_checks(bench: _Bench, failures: dict[str, str]) -> None:
+    """Run the checks of one precision and add to ``failures``. A failed attempt gives None."""
+
     def attempt(check: str, function: Callable, *arguments: Any) -> Any:
         return _attempt(failures, f"{check} ({bench.dtype})", lambda: function(bench, *arguments))
 
@@ -208,11 +216,11 @@ def _run_checks(bench: _Bench, failures: dict[str, str]) -> None:
 class _Bench:
     """The inputs that all checks share.
 
-    ``algorithm`` is resolved. ``as_arrays`` is a copy whose hyperparameters are arrays of ``dtype``, as in a simulation.
+    ``algorithm`` is resolved. ``array_algorithm`` is a copy whose hyperparameters are arrays of ``dtype``, as in a simulation.
     """
 
     algorithm: Algorithm
-    as_arrays: Algorithm
+    array_algorithm: Algorithm
     problem: Problem
     environment: Environment
     dtype: str
@@ -224,8 +232,8 @@ class _Bench:
         cls, algorithm: Algorithm, environment: Environment, problem: Problem, seed: int, pattern: str
     ) -> _Bench:
         dtype = np.dtype(problem.dtype).name
-        as_arrays = jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), algorithm)
-        return cls(algorithm, as_arrays, problem, environment, dtype, seed, pattern)
+        array_algorithm = jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), algorithm)
+        return cls(algorithm, array_algorithm, problem, environment, dtype, seed, pattern)
 
     @property
     def topology(self) -> Topology:
@@ -268,6 +276,7 @@ def _small_problem(n: int, dtype: str, seed: int) -> Problem:
         return sample["curvature"] / 2 * sum(jnp.sum(square) for square in squares)
 
     def dual(y, shard):
+        # This is the gradient of the convex conjugate of the loss. Each worker has one sample.
         sample = jax.tree.map(lambda leaf: leaf[0], shard["samples"])
         return {name: sample[name] + y[name] / sample["curvature"] for name in ("matrix", "vector")}
 
@@ -280,12 +289,13 @@ def _functions(bench: _Bench) -> dict[str, Callable]:
     """Return the methods to check, as functions of the algorithm and the arguments in ``NEEDS``."""
 
     def message(algorithm, state, worker, key):
-        actor = bench.actor(algorithm, state, jnp.zeros((), bench.dtype), worker, key)
+        actor = bench.actor(algorithm, state, elapsed=jnp.zeros((), bench.dtype), worker=worker, key=key)
         return algorithm.message(state, Local(actor), key)
 
     def receive(algorithm, sent, theirs, mine):
         theirs = theirs if bench.has_server else algorithm.decode(theirs)
-        return algorithm.receive(sent, theirs, algorithm.decode(mine), 1.0)
+        weight = 1.0
+        return algorithm.receive(sent, theirs, algorithm.decode(mine), weight)
 
     functions = {
         "init": lambda algorithm, params, key: algorithm.init(params, key),
@@ -330,7 +340,7 @@ def _samples(bench: _Bench, batched: dict[str, Callable]) -> dict[str, PyTree]:
     rng = np.random.default_rng(bench.seed)
     template = jax.eval_shape(bench.problem.initial, jax.random.key(0))
 
-    def normal():
+    def random_params():
         return jax.tree.map(
             lambda leaf: jnp.asarray(rng.standard_normal((STATES, *leaf.shape)), leaf.dtype), template
         )
@@ -339,29 +349,30 @@ def _samples(bench: _Bench, batched: dict[str, Callable]) -> dict[str, PyTree]:
         "key": jax.random.split(jax.random.key(bench.seed), STATES),
         "worker": jnp.arange(STATES, dtype=jnp.int32) % bench.problem.n_workers,
         "dt": jnp.linspace(0.1, 2.0, STATES, dtype=bench.dtype),
-        "params": normal(),
+        "params": random_params(),
     }
 
-    def step(name):
-        return batched[name](bench.as_arrays, *(samples[need] for need in NEEDS[name]))
+    def call(name):
+        return batched[name](bench.array_algorithm, *(samples[need] for need in NEEDS[name]))
 
     def send():
-        samples["mine"], samples["sent"] = step("message")
+        samples["mine"], samples["sent"] = call("message")
         if bench.has_server:
-            samples["server"], samples["theirs"] = step("serve")
+            samples["server"], samples["theirs"] = call("serve")
         else:
+            # Each sample receives the message of the previous one.
             samples["theirs"] = jax.tree.map(lambda leaf: jnp.roll(leaf, 1, 0), samples["mine"])
 
-    samples["state"] = step("init")
+    samples["state"] = call("init")
     if bench.has_server:
-        samples["server"] = step("init_server")
+        samples["server"] = call("init_server")
     for _ in range(2):
-        samples["gradient"] = normal()
-        samples["state"] = step("update")
-        samples["state"] = step("flow")
+        samples["gradient"] = random_params()
+        samples["state"] = call("update")
+        samples["state"] = call("flow")
         if bench.sends:
             send()
-            samples["state"] = step("receive")
+            samples["state"] = call("receive")
     if bench.sends:
         send()
     if not np.isfinite(_float_values(samples)).all():
@@ -375,7 +386,7 @@ def _call(function: str, functions: dict[str, Callable], bench: _Bench, samples:
     """Call a method eagerly on one sample, and check that it leaves its arguments unchanged."""
     arguments = tuple(_row(samples[name], index) for name in NEEDS[function])
     leaves = jax.tree.leaves(arguments)
-    value = jax.tree.map(jnp.asarray, functions[function](bench.as_arrays, *arguments))
+    value = jax.tree.map(jnp.asarray, functions[function](bench.array_algorithm, *arguments))
     after = jax.tree.leaves(arguments)
     if len(after) != len(leaves) or any(a is not b for a, b in zip(after, leaves, strict=True)):
         raise _Failed(f"{function} modifies its arguments in place. Return a new state instead.")
@@ -388,6 +399,7 @@ def _call(function: str, functions: dict[str, Callable], bench: _Bench, samples:
 def _resolve(
     algorithm: Algorithm, problem: Problem, topology: Topology, pattern: str | None
 ) -> tuple[Algorithm, Environment, str]:
+    """Check ``resolve``, and return the resolved algorithm, its environment and the pattern to check."""
     requirements = algorithm.requirements(Environment(topology))
     pattern = requirements.patterns[0] if pattern is None else pattern
     if pattern not in requirements.patterns:
@@ -396,6 +408,7 @@ def _resolve(
         )
     requirements = dataclasses.replace(requirements, patterns=(pattern,))
     if pattern in ATOMIC:
+        # These patterns run on Poisson clocks, whose rates the step sizes may depend on.
         environment = Poisson().environment(topology, requirements)
     else:
         environment = Environment(topology, requirements=requirements)
@@ -413,6 +426,7 @@ def _resolve(
 
 
 def _check_pytree(algorithm: Algorithm) -> None:
+    """Check that the algorithm is a pytree of scalars whose values do not affect its structure."""
     leaves, structure = jax.tree.flatten(algorithm)
     if any(leaf is algorithm for leaf in leaves):
         raise _Failed("The class is not registered as a JAX pytree. Decorate it with @decentral.pytree.")
@@ -447,14 +461,14 @@ def _trace(bench: _Bench, functions: dict[str, Callable]) -> tuple[dict[str, PyT
     scalar = jax.ShapeDtypeStruct((), bench.dtype)
     worker = jax.ShapeDtypeStruct((), jnp.int32)
     inputs = {"params": params, "gradient": params, "key": key, "dt": scalar, "worker": worker}
-    as_arrays = jax.tree.map(lambda leaf: scalar, bench.as_arrays)
+    array_algorithm = jax.tree.map(lambda leaf: scalar, bench.array_algorithm)
     outputs = {}
 
     def trace(name):
         try:
             # JAX caches the traced shapes of each function object, so a new lambda is needed to trace it again.
             return jax.eval_shape(
-                lambda *a: functions[name](*a), as_arrays, *(inputs[need] for need in NEEDS[name])
+                lambda *a: functions[name](*a), array_algorithm, *(inputs[need] for need in NEEDS[name])
             )
         except Exception as error:
             raise _Failed(f"{name}: {_first_line(error)}") from None
@@ -480,6 +494,7 @@ def _trace(bench: _Bench, functions: dict[str, Callable]) -> tuple[dict[str, PyT
 
 
 def _check_shapes(bench: _Bench, inputs: dict[str, PyTree], outputs: dict[str, PyTree]) -> bool:
+    """Check the shapes and dtypes that :func:`_trace` found. Return True, or raise with all faults."""
     faults = []
     sample_made_by = {"init": "state", "message": "mine", "init_server": "server", "serve": "theirs"}
     for method, sample in sample_made_by.items():
@@ -488,8 +503,10 @@ def _check_shapes(bench: _Bench, inputs: dict[str, PyTree], outputs: dict[str, P
         if method in outputs:
             faults += _differences(method, outputs[method], inputs["state"])
     if bench.sends:
-        faults += _differences("message (returned state)", outputs["message"][1], inputs["state"])
-        faults += _differences("message (second call)", outputs["message again"][0], inputs["mine"])
+        _, state_after_sending = outputs["message"]
+        second_message = outputs["message again"][0]
+        faults += _differences("message (returned state)", state_after_sending, inputs["state"])
+        faults += _differences("message (second call)", second_message, inputs["mine"])
     for method in ("query_point", "eval_params", "eval_params of a server"):
         if method in outputs:
             faults += _differences(method, outputs[method], inputs["params"])
@@ -510,7 +527,7 @@ def _excess_precision(method: str, result: PyTree, dtype: str) -> list[str]:
 
 def _check_flow(bench: _Bench, batched: dict[str, Callable], samples: dict) -> None:
     def flow(state, dt):
-        return batched["flow"](bench.as_arrays, state, jnp.full(STATES, dt, bench.dtype))
+        return batched["flow"](bench.array_algorithm, state, jnp.full(STATES, dt, bench.dtype))
 
     state = samples["state"]
     _check_tolerance(_gap(flow(state, 0.0), state), bench, "flow(s, 0) differs from s")
@@ -529,7 +546,7 @@ def _check_conserved(bench: _Bench, samples: dict) -> None:
     elapsed = jnp.linspace(0.6, 1.7, STATES, dtype=bench.dtype)
     columns = (samples["state"], elapsed, samples["worker"], samples["key"])
     what = {"mix": "a mixing matrix", "average": "a mean"}.get(bench.pattern, "an exchange")
-    for before, after in jax.jit(partial(_conserved_sums, bench))(bench.as_arrays, columns):
+    for before, after in jax.jit(partial(_conserved_sums, bench))(bench.array_algorithm, columns):
         gap = _gap(after, before, max(_largest(samples["state"]), _largest(before)))
         _check_tolerance(gap, bench, f"{what} changes the sum of the values that `conserved` returns")
 
@@ -604,7 +621,7 @@ def _check_vmap(
     bench: _Bench, batched: dict[str, Callable], samples: dict, values: dict[str, list[PyTree]]
 ) -> None:
     for name in values:
-        together = batched[name](bench.as_arrays, *(samples[need] for need in NEEDS[name]))
+        together = batched[name](bench.array_algorithm, *(samples[need] for need in NEEDS[name]))
         alone = jax.tree.map(lambda *leaves: jnp.stack(leaves), *values[name])
         _check_tolerance(
             _gap(together, alone),

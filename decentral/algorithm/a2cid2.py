@@ -154,14 +154,20 @@ class A2CiD2(WithOptimizer):
                 self.compressor,
             )
         advice = "A2CiD2's defaults depend on the graph. Pass a topology, or set eta, alpha_tilde and optimizer.learning_rate."
+        # The constants of `delayed` include the link delays. `known` raises if there is no graph.
         graph = environment and (environment.delayed if self.step_sizes == "cluster" else environment)
         chi_1 = known("chi_1", graph and graph.chi_1, advice)
         chi_2 = known("chi_2", graph and graph.chi_2, advice)
         root = math.sqrt(chi_1 * chi_2)
-        rated = self._with_optimizer(theory_learning_rate(optimizer, problem, root), problem)
+        with_learning_rate = self._with_optimizer(theory_learning_rate(optimizer, problem, root), problem)
         # Stability depends only on eta * alpha_tilde. Delays raise the steady-state error, and a larger alpha_tilde lowers it.
-        shift = min(1 / graph.mean_weight, 2.0) if isinstance(graph, DelayedGossip) else 1.0
-        return fill(rated, eta=0.5 / root / shift, alpha_tilde=0.5 * math.sqrt(chi_1 / chi_2) * shift)
+        # mean_weight is the mean factor by which the delays damp an exchange.
+        delay_factor = min(1 / graph.mean_weight, 2.0) if isinstance(graph, DelayedGossip) else 1.0
+        return fill(
+            with_learning_rate,
+            eta=0.5 / root / delay_factor,
+            alpha_tilde=0.5 * math.sqrt(chi_1 / chi_2) * delay_factor,
+        )
 
     def init(self, params, key) -> A2CiD2State:
         return A2CiD2State(params, params, self.optimizer.transformation().init(params))

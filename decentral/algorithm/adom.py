@@ -136,13 +136,14 @@ class ADOM(Accelerated):
         return max(1, math.ceil(high / low * math.log(2))) if self.multi_consensus else 1
 
     def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
+        # The smallest positive and the largest eigenvalue of I - W.
         low, high = environment.gossip_spectrum
-        steps = self._steps(environment)
+        mixings = self._steps(environment)
         if self.chi is not None:
             chi = known("chi", self.chi, "Leave chi unset to compute it from the graph.")
-        elif steps > 1:
+        elif mixings > 1:
             # T mixing steps multiply the disagreement by at most (1 - 1/chi)^T, so T >= chi ln 2 gives an effective chi of 2.
-            chi = max(2.0, 1 / -math.expm1(steps * math.log1p(-low / high)))
+            chi = max(2.0, 1 / -math.expm1(mixings * math.log1p(-low / high)))
         else:
             chi = high / low
         tau_2 = math.sqrt(mu / smooth)
@@ -150,7 +151,7 @@ class ADOM(Accelerated):
         sigma_2 = tau_2 / (16 * chi)
         return {
             "chi": chi,
-            "mixings": steps,
+            "mixings": mixings,
             "scale": 1 / high,
             "tau_1": 1 / (1 / tau_2 + 0.5),
             "tau_2": tau_2,
@@ -197,7 +198,8 @@ class ADOM(Accelerated):
 
         trees = (gradient, self.query_point(state), state.x, state.y, state.z, state.m, state.y_f, state.z_f)
         x, y, x_f, y_f, z_g, *sent = leafwise(leaf, *trees)
-        # z_f holds z_g until the round's mixing is done.
+        # `sent` holds the two vectors that P is applied to, and `now` their values after `step` mixing steps.
+        # Until the last of these, z_f holds z_g.
         sent = tuple(sent)
         return state._replace(x=x, y=y, x_f=x_f, y_f=y_f, z_f=z_g, sent=sent, now=sent, step=0 * state.step)
 

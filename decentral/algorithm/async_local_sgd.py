@@ -78,13 +78,16 @@ class AsyncLocalSGD(Buffered):
     def _delayed(self, server: ServerState, message: Versioned, rate: Any, beta: Any, n: Any) -> ServerState:
         """Apply the delayed Nesterov update, whose momentum changes after every ``n`` messages."""
         c = self.activation
+        # Versions count the server's steps, so their difference is the staleness of the message.
         version = server.version + 1
-        change = self._discounted(message.value, server.version - message.version)
-        total = jax.tree.map(jnp.add, server.buffer, change)
-        is_full = version % n == 0
+        pseudo_gradient = self._discounted(message.value, server.version - message.version)
+        total = jax.tree.map(jnp.add, server.buffer, pseudo_gradient)
+        updates_momentum = version % n == 0
         momentum = jax.tree.map(lambda m, g: beta * m + g / n, server.momentum, total)
-        momentum = choose(is_full, momentum, server.momentum)
-        momentum_weight = beta * jnp.where(is_full, 1 - c * n + c, c)
-        x = jax.tree.map(lambda x, m, g: x - rate * (momentum_weight * m + g / n), server.x, momentum, change)
-        buffer = choose(is_full, optax.tree.zeros_like(total), total)
+        momentum = choose(updates_momentum, momentum, server.momentum)
+        momentum_weight = beta * jnp.where(updates_momentum, 1 - c * n + c, c)
+        x = jax.tree.map(
+            lambda x, m, g: x - rate * (momentum_weight * m + g / n), server.x, momentum, pseudo_gradient
+        )
+        buffer = choose(updates_momentum, optax.tree.zeros_like(total), total)
         return ServerState(x, server.start, version, momentum, buffer)

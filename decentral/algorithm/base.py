@@ -100,6 +100,7 @@ def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:
     if isinstance(value, Algorithm):
         return value
     if isinstance(value, type) and issubclass(value, Algorithm):
+        # Instantiate the class with its default arguments.
         return made(name, value.__name__, {value.__name__: value}, ())
     if not isinstance(value, Mapping | str):
         raise InvalidInput(
@@ -111,10 +112,12 @@ def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:
         kinds_by_class_name = {cls.__name__: kind for kind, cls in ALGORITHMS.items()}
         value = kinds_by_class_name.get(value, value)
     table = {"kind": value} if isinstance(value, str) else value
+    # A named method is an algorithm with preset arguments, which expand_method fills in.
     check_choice(f"{name}.kind", table.get("kind"), ALGORITHMS | NAMED_METHODS)
     kind, arguments = split_table(name, expand_method(table), ALGORITHMS)
+    algorithm_class = function_of(name, ALGORITHMS, kind, arguments)
     # The __post_init__ of a user's class need not call that of Algorithm, so the tables are converted here too.
-    return function_of(name, ALGORITHMS, kind, arguments)(**with_objects(arguments))
+    return algorithm_class(**with_objects(arguments))
 
 
 @pytree

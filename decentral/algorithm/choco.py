@@ -176,7 +176,7 @@ def theory_gamma(compressor: Compressor | None, problem: Any, topology: Topology
         " a contraction guarantee. Set algorithm.gamma."
     )
     if topology is None or problem is None:
-        return known("gamma", None, advice)
+        return known("gamma", None, advice)  # This raises the error for an unknown constant.
     if topology.n == 1:
         return 1.0  # A single worker has no consensus step, so the value has no effect.
     laplacian = sp.csr_matrix(sp.identity(topology.n) - topology.metropolis())

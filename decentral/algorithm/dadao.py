@@ -244,16 +244,17 @@ class DADAO(Accelerated):
         smooth *= known("L_factor", self.L_factor, "Use 1.0 to leave the problem's constant unchanged.")
         check_order(mu, smooth)
         graph = environment.delayed if self._adapts_to(environment) else environment
-        unit = self.time_unit or 1.0
+        time_unit = self.time_unit or 1.0
         chi_1 = known(
             "chi_1",
             graph.chi_1 if self.chi_1 is None and graph else self.chi_1,
             "Pass a topology, or set algorithm.chi_1.",
         )
-        product = chi_1 * graph.chi_2 / unit**2 if graph is not None and self.chi_1 is None else 0.0
-        if product > 0.5 * (1 + 1e-9) and not self._adapts_to(environment):
+        # The theory's condition is checked only if chi_1 comes from the graph.
+        chi_product = chi_1 * graph.chi_2 / time_unit**2 if graph is not None and self.chi_1 is None else 0.0
+        if chi_product > 0.5 * (1 + 1e-9) and not self._adapts_to(environment):
             warnings.warn(
-                f"DADAO needs chi_1 chi_2 <= 1/2, but the exchange rates of this run give {product:.3g}, so it may "
+                f"DADAO needs chi_1 chi_2 <= 1/2, but the exchange rates of this run give {chi_product:.3g}, so it may "
                 "diverge. These two graph constants decrease as the workers communicate more often. Poisson() with its "
                 "default exchanges_per_time_unit meets the condition.",
                 stacklevel=4,
@@ -268,7 +269,7 @@ class DADAO(Accelerated):
             "alpha_tilde": s / 8,
             "theta": 1 / (2 * s),
             "beta": 0.5,
-            "beta_tilde": 2 * (chi_1 / unit) / s,
+            "beta_tilde": 2 * (chi_1 / time_unit) / s,
             "gamma": 1 / (4 * smooth),
             "gamma_tilde": 1 / (4 * math.sqrt(smooth * nu)),
             "delta": s / 4,
@@ -283,41 +284,47 @@ class DADAO(Accelerated):
         return DADAOState(params, params, y, y, zero, zero)
 
     def flow(self, state, dt) -> DADAOState:
-        a = 2 * self.eta
-        b = self.alpha + self.alpha_tilde
+        # The pairs (x, x_tilde) and (z, z_tilde) keep their means, and their gaps decay exponentially. The
+        # pair (y, y_tilde) is a damped oscillator of frequency omega, driven by z + nu x_tilde.
+        x_rate = 2 * self.eta
+        z_rate = self.alpha + self.alpha_tilde
         dt = dt / self.time_unit
         omega = jnp.sqrt(self.alpha * self.theta - self.alpha**2 / 4)
-        decay_a = jnp.exp(-a * dt)
-        decay_b = jnp.exp(-b * dt)
-        decay = jnp.exp(-self.alpha * dt / 2)
+        x_decay = jnp.exp(-x_rate * dt)
+        z_decay = jnp.exp(-z_rate * dt)
+        y_decay = jnp.exp(-self.alpha * dt / 2)
         cosine = jnp.cos(omega * dt)
         sine = jnp.sin(omega * dt) / omega
 
-        def particular(rate):
+        def response(rate):
+            """Return the amplitude of y under the drive ``exp(-rate * t)``."""
             return self.theta / (rate - rate**2 / self.alpha - self.theta)
 
         def leaf(x, x_tilde, y, y_tilde, z, z_tilde):
             x_mean = (x + x_tilde) / 2
             x_gap = (x - x_tilde) / 2
-            z_mean = (self.alpha_tilde * z + self.alpha * z_tilde) / b
+            z_mean = (self.alpha_tilde * z + self.alpha * z_tilde) / z_rate
             z_gap = z - z_tilde
-            # y is forced by y + z + nu x_tilde = y + constant + force_a e^{-a t} + force_b e^{-b t}.
+            # The drive is a constant plus the two decaying gaps, and the particular solution has a term for
+            # each.
             constant = z_mean + self.nu * x_mean
-            force_a = particular(a) * -self.nu * x_gap
-            force_b = particular(b) * (self.alpha / b) * z_gap
-            tilde_a = 1 - a / self.alpha
-            tilde_b = 1 - b / self.alpha
-            h = y - (-constant + force_a + force_b)
-            h_tilde = y_tilde - (-constant + tilde_a * force_a + tilde_b * force_b)
-            free = decay * (cosine * h + sine * self.alpha * (h_tilde - h / 2))
-            free_tilde = decay * (cosine * h_tilde + sine * (self.alpha / 2 * h_tilde - self.theta * h))
+            from_x = response(x_rate) * -self.nu * x_gap
+            from_z = response(z_rate) * (self.alpha / z_rate) * z_gap
+            # Since y_tilde = y + y' / alpha, the decaying terms of y_tilde are these multiples of those of y.
+            x_ratio = 1 - x_rate / self.alpha
+            z_ratio = 1 - z_rate / self.alpha
+            # The remainder h solves the homogeneous equation, so it oscillates freely.
+            h = y - (-constant + from_x + from_z)
+            h_tilde = y_tilde - (-constant + x_ratio * from_x + z_ratio * from_z)
+            free = y_decay * (cosine * h + sine * self.alpha * (h_tilde - h / 2))
+            free_tilde = y_decay * (cosine * h_tilde + sine * (self.alpha / 2 * h_tilde - self.theta * h))
             return (
-                x_mean + x_gap * decay_a,
-                x_mean - x_gap * decay_a,
-                free - constant + force_a * decay_a + force_b * decay_b,
-                free_tilde - constant + tilde_a * force_a * decay_a + tilde_b * force_b * decay_b,
-                z_mean + (self.alpha / b) * z_gap * decay_b,
-                z_mean - (self.alpha_tilde / b) * z_gap * decay_b,
+                x_mean + x_gap * x_decay,
+                x_mean - x_gap * x_decay,
+                free - constant + from_x * x_decay + from_z * z_decay,
+                free_tilde - constant + x_ratio * from_x * x_decay + z_ratio * from_z * z_decay,
+                z_mean + (self.alpha / z_rate) * z_gap * z_decay,
+                z_mean - (self.alpha_tilde / z_rate) * z_gap * z_decay,
             )
 
         return DADAOState(*leafwise(leaf, *state))

@@ -250,22 +250,26 @@ class DecoupledDiLoCo(PseudoGradients):
     def _outer_step(self, server: SyncerState) -> SyncerState:
         """Take a Nesterov step on the fragment with the most messages, in a tie the next requested."""
         layout = self._layout(server.x)
+        # argmax takes the first maximum, so the message counts are rotated to start at the requested
+        # fragment.
         ahead = jnp.roll(server.buffer.messages, -server.requested).argmax().astype(jnp.int32)
-        index = (server.requested + ahead) % self.fragments
-        total, lengths, steps, _ = jax.tree.map(lambda sums: sums[index], server.buffer)
+        fragment = (server.requested + ahead) % self.fragments
+        # The sums of the pseudo-gradients (or directions) and of their norms are weighted by the local steps.
+        total, norms, steps, _ = jax.tree.map(lambda sums: sums[fragment], server.buffer)
         if self.merge == "radial":
-            directions = layout.replace(optax.tree.zeros_like(server.x), index, total)
-            rescaled = jax.tree.map(lambda leaf, length: length * _unit(leaf), directions, lengths)
-            total = layout.split(rescaled)[index]
+            # Norms belong to tensors, so the flat fragment is rescaled in the shape of the model.
+            directions = layout.replace(optax.tree.zeros_like(server.x), fragment, total)
+            rescaled = jax.tree.map(lambda leaf, length: length * _unit(leaf), directions, norms)
+            total = layout.split(rescaled)[fragment]
         change = total / jnp.maximum(steps, 1)
-        momentum = self.outer_momentum * server.momentum[index] + change
+        momentum = self.outer_momentum * server.momentum[fragment] + change
         step = self.outer_learning_rate * (self.outer_momentum * momentum + change)
         return SyncerState(
-            x=layout.join(layout.split(server.x).at[index].add(-step)),
-            momentum=server.momentum.at[index].set(momentum),
-            buffer=jax.tree.map(lambda sums: sums.at[index].set(0), server.buffer),
+            x=layout.join(layout.split(server.x).at[fragment].add(-step)),
+            momentum=server.momentum.at[fragment].set(momentum),
+            buffer=jax.tree.map(lambda sums: sums.at[fragment].set(0), server.buffer),
             is_due=jnp.asarray(False),
-            requested=(index + 1) % self.fragments,
+            requested=(fragment + 1) % self.fragments,
         )
 
 

@@ -120,14 +120,17 @@ class EventTriggered(CHOCO):
         if self.neighbors is not None:
             return resolved
         if environment is None or topology is None:
+            # `known` raises the error for an unknown constant.
             return dataclasses.replace(
                 resolved, neighbors=known("neighbors", None, "Pass a topology, or set algorithm.neighbors.")
             )
         degrees = topology.degrees
         if environment.schedule is not None:
+            # A worker's receivers are the off-diagonal entries in its column of the first mixing matrix.
             links = environment.schedule.rounds[0].tocoo()
             degrees = np.bincount(links.col[links.row != links.col], minlength=topology.n)
-        neighbors = np.asarray(degrees, float) if np.ptp(degrees) else float(degrees[0])
+        is_regular = np.ptp(degrees) == 0
+        neighbors = float(degrees[0]) if is_regular else np.asarray(degrees, float)
         return dataclasses.replace(resolved, neighbors=neighbors)
 
     def init(self, params, key) -> EventTriggeredState:

@@ -92,6 +92,7 @@ class Monitored(Wrapper):
             )
         check_choice("algorithm.stream", self.stream, STREAMS)
         detector = as_detector(Newma(WINDOW) if self.detector is None else self.detector)
+        # "rows" is the number of random features.
         default = {"kind": "fourier", "rows": detector.factors.features}
         features = as_features(default if self.features is None else self.features)
         optical = features.kind == "optical"
@@ -101,6 +102,7 @@ class Monitored(Wrapper):
             advice = "An optical processing unit takes only binary inputs, and levels = 0 would leave the values real."
             raise InvalidInput("algorithm.code.levels", 0, "at least 1 with optical features", advice)
         if features.scale is None and not optical:
+            # The length scale of the features defaults to the typical distance between encoded samples.
             features = dataclasses.replace(features, scale=code.distance)
         for name, value in (("detector", detector), ("features", features), ("code", code)):
             object.__setattr__(self, name, value)

@@ -141,17 +141,21 @@ class MSDA(Accelerated):
         return state.now, state
 
     def receive(self, state, message, mine, weight) -> MSDAState:
+        # Each of the K mixing steps advances the Chebyshev recursion, whose last two iterates are `now` and
+        # `before`, and whose coefficient is omega. It starts at `primal`, which is theta.
         is_first = state.step == 0
         omega = jnp.where(is_first, 1.0, 1 / (1 - state.omega / (2 * self.c_2) ** 2))
         is_last = state.step + 1 == self.mixings
 
         def leaf(x, y, primal, now, before, ours, mean):
+            # ours - mean is (I - W) now. After the last step, primal - now is P_K(I - W) theta.
             now = omega * (now - self.c_3 * weight * (ours - mean)) - (omega - 1) * before
             new_y = x - self.eta * (primal - now)
             ahead = (1 + self.momentum) * new_y - self.momentum * y
             return jnp.where(is_last, ahead, x), jnp.where(is_last, new_y, y), now
 
-        x, y, now = leafwise(leaf, *state[:5], mine, message)
+        x, y, now = leafwise(leaf, state.x, state.y, state.primal, state.now, state.before, mine, message)
+        # The first step uses omega = 1, but the recursion of omega continues from its initial value.
         omega = jnp.where(is_first, state.omega, omega)
         return state._replace(x=x, y=y, now=now, before=state.now, omega=omega, step=state.step + 1)
 

@@ -143,7 +143,8 @@ class Ringleader(WithOptimizer, ServerAlgorithm):
         return LeaderState(params, optimizer, empty, empty, jnp.zeros(n, bool))
 
     def serve(self, server, message, key) -> tuple[LeaderState, PyTree]:
-        gradient, number, worker = message
+        gradient, n_gradients, worker = message
+        # server.left marks the workers that still await their step of the second phase.
         is_gathering = ~server.left.any()  # In the first phase, no step is taken until the table is complete.
         is_for_this_round = is_gathering | server.left[worker]
 
@@ -151,19 +152,22 @@ class Ringleader(WithOptimizer, ServerAlgorithm):
             sums = jax.tree.map(
                 lambda s, g: s.at[worker].add(jnp.where(condition, g, 0)), table.sum, gradient
             )
-            return GradientSums(sums, table.number.at[worker].add(condition * number))
+            return GradientSums(sums, table.number.at[worker].add(condition * n_gradients))
 
-        table = added(server.table, is_for_this_round)
-        later = added(server.later, ~is_for_this_round)
-        takes_step = is_for_this_round & (table.number > 0).all()
+        this_round = added(server.table, is_for_this_round)
+        next_round = added(server.later, ~is_for_this_round)
+        takes_step = is_for_this_round & (this_round.number > 0).all()
 
         def mean(total):
-            counts_of_workers = jnp.maximum(table.number, 1).astype(total.dtype)
+            counts_of_workers = jnp.maximum(this_round.number, 1).astype(total.dtype)
             return (total / counts_of_workers.reshape(-1, *(1,) * (total.ndim - 1))).mean(0)
 
-        moved = self.optimizer.descend(server.x, jax.tree.map(mean, table.sum), server.optimizer)
+        moved = self.optimizer.descend(server.x, jax.tree.map(mean, this_round.sum), server.optimizer)
         x, optimizer = choose(takes_step, moved, (server.x, server.optimizer))
-        left = jnp.where(takes_step, (server.left | is_gathering).at[worker].set(False), server.left)
-        ends_round = takes_step & ~left.any()
-        table, later = choose(ends_round, (later, jax.tree.map(jnp.zeros_like, later)), (table, later))
-        return LeaderState(x, optimizer, table, later, left), (x, takes_step)
+        # The step that ends the first phase marks all other workers. Each later step unmarks its worker.
+        awaits_step = jnp.where(takes_step, (server.left | is_gathering).at[worker].set(False), server.left)
+        ends_round = takes_step & ~awaits_step.any()
+        this_round, next_round = choose(
+            ends_round, (next_round, jax.tree.map(jnp.zeros_like, next_round)), (this_round, next_round)
+        )
+        return LeaderState(x, optimizer, this_round, next_round, awaits_step), (x, takes_step)

@@ -129,17 +129,19 @@ class Sketch(Fractional):
 
         With ``other``, the projection is unrelated to the sender's.
         """
-        kept = self.kept(size)
-        key = words_of(self.seed + other)
+        n_projections = self.kept(size)
+        key = words_of(self.seed + 1 if other else self.seed)
         sign = 1
         region = {}
         if self.refresh == "round":
             key = fold(key, seed)
         elif self.refresh == "signs":
-            sign = signs(threefry(fold(key, seed), jnp.uint32(0), counters(size))[0])
+            random_bits = threefry(fold(key, seed), jnp.uint32(0), counters(size))[0]
+            sign = signs(random_bits)
         elif self.refresh == "region":
-            region = {"first": seed % self._n_regions(kept) * kept}
-        return PROJECTIONS[self.projector](key, size, kept, **region), sign
+            # The message's seed selects a group of rows of the large matrix, which is given by its first row.
+            region = {"first": seed % self._n_regions(n_projections) * n_projections}
+        return PROJECTIONS[self.projector](key, size, n_projections, **region), sign
 
     def _n_regions(self, kept: int) -> int:
         """Return the number of disjoint groups of ``kept`` rows in the large matrix."""

@@ -122,6 +122,7 @@ class BlockTopK(Ordered):
 
     def __post_init__(self) -> None:
         if self.k is None:
+            # Fractional supplies the default and checks the range.
             fraction = Fractional() if self.fraction is None else Fractional(self.fraction)
             object.__setattr__(self, "fraction", fraction.fraction)
         elif self.fraction is not None:
@@ -187,7 +188,8 @@ class BlockTopK(Ordered):
         offsets = level_sums / jnp.maximum(level_counts, 1)
         codes = codes.astype(jnp.uint8)
         if self.packed:
-            codes = jnp.packbits(codes[:, None] >> jnp.arange(self.bits, dtype=jnp.uint8) & 1)
+            bits_of_codes = (codes[:, None] >> jnp.arange(self.bits, dtype=jnp.uint8)) & 1
+            codes = jnp.packbits(bits_of_codes)
         return codes, mean, offsets.astype(values.dtype)
 
     def _dequantized(self, coded: list[jax.Array], shape: tuple[int, ...]) -> jax.Array:

@@ -180,19 +180,23 @@ class StreamingDiLoCo(LocalOptimizers):
 
     def receive(self, state, message, mine, weight) -> StreamingState:
         layout = self._layout(state.x)
-        sent_in = self._sent_in(state)
-        index = sent_in % self.fragments
+        # A round is H / P steps. The sending round is negative until the first all-reduce is due.
+        sending_round = self._sent_in(state)
+        fragment = sending_round % self.fragments
         # While no fragment is due, the message and the momentum are zero, so the outer step changes nothing.
-        momentum = self.outer_momentum * state.momentum[index] + message
-        anchor = state.anchor[index] - self.outer_learning_rate * (message + self.outer_momentum * momentum)
-        local = layout.split(state.x)[index]
-        merged = jnp.where(sent_in >= 0, self.keep * local + (1 - self.keep) * anchor, local)
+        momentum = self.outer_momentum * state.momentum[fragment] + message
+        theta = state.anchor[fragment] - self.outer_learning_rate * (message + self.outer_momentum * momentum)
+        local = layout.split(state.x)[fragment]
+        merged = jnp.where(sending_round >= 0, self.keep * local + (1 - self.keep) * theta, local)
         state = state._replace(
-            x=layout.replace(state.x, index, merged),
-            anchor=state.anchor.at[index].set(anchor),
-            momentum=state.momentum.at[index].set(momentum),
+            x=layout.replace(state.x, fragment, merged),
+            anchor=state.anchor.at[fragment].set(theta),
+            momentum=state.momentum.at[fragment].set(momentum),
         )
         if self.delay and self.delay % self._round_steps == 0:
+            # With a delay of whole rounds, a fragment is sent right after a merge. Other delays send in
+            # `update`.
             state = state._replace(in_flight=self._send(state))
         state = state._replace(round=state.round + 1, steps=jnp.zeros_like(state.steps))
+        # After a cycle through all fragments, the inner optimizer may be reset.
         return self._next_cycle(state, state.round % self.fragments == 0)

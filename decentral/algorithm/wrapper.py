@@ -65,9 +65,10 @@ class Wrapper(Algorithm):
                 "communicate with each other, such as ADPSGD.",
                 type(inner).__name__,
             )
+        # `feedback` is an optional alternative to backpropagation, such as direct feedback alignment.
         feedback = as_feedback(inner.feedback) if self.feedback is None else self.feedback
         if feedback is not None:
-            # The executor reads the wrapper's feedback, and the inner algorithm determines the oracle, so the two must agree.
+            # The executor reads the wrapper's feedback, and the inner algorithm picks the gradient, so they must agree.
             object.__setattr__(self, "inner", dataclasses.replace(inner, feedback=feedback))
             object.__setattr__(self, "feedback", feedback)
 

@@ -4,6 +4,11 @@ Only what the trace contains is counted. A computation that the end of the run i
 (``gradient_start``, ``forward``, ``error``). It is missing if only its end would have been an event (``gradient``, ``evaluate``,
 ``step``, ``turn``, ``backward``, ``update``). A worker's idle time can therefore be too high by up to one gradient, or with
 overlapped all-reduces (``reduce``) by the gradients of two rounds.
+
+A *group operation* is an all-reduce or a mixing step (a round of synchronous gossip). Each term of its sum is
+an *entry* of ``trace.groups``, with a sender and a receiver. ``slots`` pairs the event that stored a gradient
+or message (``put``) with the event that ``used`` it, which is -1 if there is none. An OPU is an optical
+processing unit.
 """
 
 from __future__ import annotations
@@ -183,12 +188,14 @@ def _group_messages(trace: Trace) -> tuple[Intervals, Intervals]:
     start_s, end_s = spans_s(trace)
 
     def span_s(events: np.ndarray, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        # A mixing step is recorded when its last worker finishes. The others are ahead by their lead.
         lead_s = _lead_s(trace, events, workers)
         return np.maximum(start_s[events] - lead_s, 0), np.maximum(end_s[events] - lead_s, 0)
 
     is_mix = where(trace, lambda op: op.pattern == MIX.pattern)
     is_listed = where(trace, lambda op: op.is_group)
     if trace.messages_of_events[is_mix].sum() > MOST_INSTANTANEOUS:
+        # There are too many messages, so leave out the mixing steps that take no time.
         is_listed &= ~is_mix | (start_s < end_s)
     event, entry = members(trace, np.flatnonzero(is_listed))
     sender = trace.groups.sender[entry].astype(np.int64)
@@ -196,6 +203,7 @@ def _group_messages(trace: Trace) -> tuple[Intervals, Intervals]:
     is_message = is_mix[event] & (receiver >= 0) & (receiver != sender)
 
     # The participants are both ends of a mixing step's messages, and all senders of an all-reduce.
+    # Each pair (event, worker) is encoded as one integer, so that the union removes duplicates.
     sender_keys = (event * trace.n_workers + sender)[is_message | ~is_mix[event]]
     receiver_keys = (event * trace.n_workers + receiver)[is_message]
     operation, participant = np.divmod(np.union1d(sender_keys, receiver_keys), trace.n_workers)
@@ -257,11 +265,13 @@ def _request_times_s(trace: Trace) -> np.ndarray:
     if not (requests.size and starts.size):
         return request_s
     worker = trace.operands[:, 0]
+    # In the order by worker and then by event, a request follows the latest gradient start of its worker.
     starts = starts[np.argsort(worker[starts], kind="stable")]
     keys = sort_keys(trace, worker, np.arange(len(trace)))
     latest_start = starts[np.searchsorted(keys[starts], keys[requests]) - 1]
     started_s = trace.actual_time_s[latest_start]
-    sent_s = spans_s(trace)[0][requests]
+    event_start_s, _ = spans_s(trace)
+    sent_s = event_start_s[requests]
     # A request sent before the latest start belongs to a gradient that a crash ended. 0.5 ns allow for rounding.
     matches = (worker[latest_start] == worker[requests]) & (sent_s + 5e-10 >= started_s)
     np.minimum.at(request_s, latest_start[matches], np.maximum(sent_s, started_s)[matches])
@@ -282,10 +292,13 @@ def gradients_of_groups(trace: Trace, slots: Slots) -> Intervals:
     duration_s = np.bincount(interval, trace.groups.duration_s[entry], keys.size)
     event, worker = np.divmod(keys, trace.n_workers)
 
+    # A worker starts when the previous all-reduce ends, or earlier if it could not finish in time otherwise.
     reduced_s = trace.actual_time_s[event]
     start_s = np.maximum(np.minimum(previous_reduction_s(event), reduced_s - duration_s), 0)
     start_s = np.where(duration_s > 0, start_s, reduced_s)
 
+    # If an earlier event read the parameters, computation overlaps with the all-reduces. The worker then
+    # computes back to back, starting between that event and the all-reduce before it.
     read_event = read_at(trace, slots)[event]
     overlaps = read_event < event
     if overlaps.any():  # The check avoids an unnecessary numba compilation.
@@ -370,16 +383,16 @@ def _instant_messages(trace: Trace, slots: Slots) -> Iterator[Intervals]:
     for code, op in enumerate(trace.ops):
         events = np.flatnonzero(trace.op == code)
         for message in op.sends:
-            if message.slot >= 0:
+            if message.slot >= 0:  # It waits in a slot for a later event.
                 continue
             sender = _nodes_at(trace, events, message.sender)
             receiver = _nodes_at(trace, events, message.receiver)
-            is_upload = message.receiver < 0
+            is_upload = message.receiver < 0  # The receiver is the server.
             if op.computes:
                 # The input arrives when the computation starts, and the output leaves when it ends.
                 instant_s = end_s[events] if is_upload else start_s[events]
                 span_s = (instant_s, instant_s)
-            elif op.opens_slots:
+            elif op.opens_slots:  # The worker pulls parameters.
                 span_s = (trace.actual_time_s[events], pulled_s[events])
             else:
                 span_s = (start_s[events], end_s[events])
@@ -420,6 +433,7 @@ def served(trace: Trace) -> Served:
 
 def _served_by(trace: Trace, unit: int, requests: np.ndarray, serves: np.ndarray) -> Served:
     """Match one OPU's ``request`` and ``serve`` events in their order."""
+    # The operands of both ops are (worker, OPU).
     requests = requests[trace.operands[requests, 1] == unit]
     serves = serves[trace.operands[serves, 1] == unit]
     finished = serves.size

@@ -2,6 +2,10 @@
 
 A *slot* is the buffer in which a gradient or message waits between the event that creates it and the one that
 uses it. A *mixing step* is a round of synchronous gossip. Events are identified by their index in the trace.
+
+An event *opens* a slot when it takes it, *puts* a value when it opens the slot or sends a message in it, and
+*closes* it when it frees it. Every access except the opening is a *use*. A *bank* holds the slots of one
+type, and a *place* is a column of ``trace.operands``.
 """
 
 from __future__ import annotations
@@ -102,8 +106,9 @@ class _Accesses(NamedTuple):
 def slots_of(trace: Trace, *kinds: str) -> Slots:
     """List the uses of the slots of some ``kinds``, such as ``"message"``, or of all slots."""
     require_one_replica(trace)
+    # The accesses are sorted by slot and then by event, so each opening is directly followed by its uses.
     accesses = _accesses(trace, kinds)
-    latest_open = _latest(accesses.opens)
+    latest_open = _latest_true_index(accesses.opens)
     uses = np.flatnonzero(~accesses.opens)
     is_unopened = (latest_open[uses] < 0) | (accesses.slot[latest_open[uses]] != accesses.slot[uses])
     if is_unopened.any():
@@ -115,10 +120,11 @@ def slots_of(trace: Trace, *kinds: str) -> Slots:
         )
     is_last_access = np.ones_like(accesses.opens)
     is_last_access[:-1] = accesses.opens[1:]
+    # A value still waits at the end of the run if its last access does not close the slot.
     waiting = np.flatnonzero(is_last_access & ~accesses.closes)
     opened = latest_open[np.append(uses, waiting)]
     # A use may itself put a new value, so its own value is the one after the previous access.
-    put = _latest(accesses.puts)[np.append(uses - 1, waiting)]
+    put = _latest_true_index(accesses.puts)[np.append(uses - 1, waiting)]
     return Slots(
         opened=accesses.event[opened],
         put=accesses.event[put],
@@ -130,7 +136,8 @@ def slots_of(trace: Trace, *kinds: str) -> Slots:
 
 def _accesses(trace: Trace, kinds: tuple[str, ...]) -> _Accesses:
     """List all accesses to slots, sorted by slot and then by event."""
-    banks: dict[str, int] = {}
+    bank_numbers: dict[str, int] = {}
+    # This gives the integer and boolean columns their dtypes even if there are no accesses.
     empty = _Accesses(*np.zeros((3, 0), np.int64), *np.zeros((4, 0), bool))
     parts = [empty]
     for code, op in enumerate(trace.ops):
@@ -138,11 +145,13 @@ def _accesses(trace: Trace, kinds: tuple[str, ...]) -> _Accesses:
         sent_places = {message.slot for message in op.sends}
         for place, operand in enumerate(op.operands):
             kind = operand.bank.partition(":")[0]
+            # Groups, optical units, and the persistent workers, servers and stages are not slots.
             if operand.bank in ("group", "unit", *trace.persistent) or (kinds and kind not in kinds):
                 continue
-            bank = banks.setdefault(operand.bank, len(banks))
+            bank_number = bank_numbers.setdefault(operand.bank, len(bank_numbers))
             part = _Accesses(
-                slot=(bank << 32) + trace.operands[events, place].astype(np.int64),
+                # IDs are unique only within a bank.
+                slot=(bank_number << 32) + trace.operands[events, place].astype(np.int64),
                 event=events,
                 place=np.full(events.size, place),
                 opens=np.full(events.size, operand.opens, bool),
@@ -156,7 +165,7 @@ def _accesses(trace: Trace, kinds: tuple[str, ...]) -> _Accesses:
     return _Accesses(*(column[order] for column in accesses))
 
 
-def _latest(mask: np.ndarray) -> np.ndarray:
+def _latest_true_index(mask: np.ndarray) -> np.ndarray:
     """Return the index of the latest true value up to each position, or -1."""
     return np.maximum.accumulate(np.where(mask, np.arange(mask.size), -1))
 

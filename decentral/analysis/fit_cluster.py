@@ -1,4 +1,7 @@
-"""Fitting of a cluster description to the timings of a real run, so that the same machines can be simulated."""
+"""Fitting of a cluster description to the timings of a real run, so that the same machines can be simulated.
+
+The *exposed* time of an all-reduce is the part that does not overlap with computation.
+"""
 
 from __future__ import annotations
 
@@ -171,6 +174,7 @@ def _check_step_time(trace: Trace, times_s: np.ndarray, exposed_s: np.ndarray) -
     local_steps = len(times_s)
     if averages:
         local_steps = min(max(steps // averages, 1), local_steps)
+    # A round sums each worker's `local_steps` consecutive steps, and lasts as long as the largest sum.
     rounds_s = np.add.reduceat(times_s, np.arange(0, len(times_s), local_steps)).max(axis=1)
     network_s = exposed_s.sum() / steps
     fitted_s = rounds_s.sum() / len(times_s) + network_s
@@ -215,6 +219,7 @@ def _fit_to_messages(trace: Trace, sent: Intervals) -> _FittedLinks:
     total_s = np.bincount(link, transit_s, n * n)
     mean_s = np.where(counts, total_s / np.maximum(counts, 1), transit_s.mean())
     variation = (transit_s - mean_s[link]).std() / transit_s.mean()
+    # An exchange waits for the later of its two messages, which mean times alone would underestimate.
     latency_s = mean_s.reshape(n, n) + _wait_for_the_later_s(trace, mean_s.reshape(n, n))
     toml = f'[links]\nkind = "table"\nsame_latency_s = {latency_s[0, 0]:.6g}\n'
     toml += f"latency_s = {_table(latency_s * (1 - np.eye(n)))}\n\n"
@@ -235,8 +240,9 @@ def _fit_to_collectives(trace: Trace, intervals: Activity, exposed_s: np.ndarray
     is_collective = where(trace, lambda op: op.is_group and op.pattern != MIX.pattern)
     senders = np.bincount(intervals.communication.event, minlength=len(trace))[is_collective]
     is_gather = where(trace, lambda op: op == GATHER)[is_collective]
+    # An all-gather goes around the ring once, and an all-reduce twice.
     hops = np.where(is_gather, 1, 2) * (senders - 1)
-    if any(op.sends for op in trace.ops):
+    if any(op.sends for op in trace.ops):  # Single messages beside collectives indicate a server.
         # A server's step lasts as long as the transfer of its last gradient.
         hops = np.ones_like(hops)
     if trace.duration_s is None or not (hops > 0).any():

@@ -2,6 +2,9 @@
 
 The nodes are the workers 0 to n - 1, the global server n, and then any regional servers. The *key* of a link is
 the integer ``sender << 32 | receiver``.
+
+A ``LinkTable`` has one *row* per channel between two nodes, with its message size and the *resources* (link
+and NICs) whose capacity it uses. A *mixing step* is a round of synchronous gossip.
 """
 
 from __future__ import annotations
@@ -58,26 +61,33 @@ def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> Lin
     """
     seed = trace.replicas[0].seed or 0
     is_mix = where(trace, lambda op: op.pattern == MIX.pattern)
+    # Messages that belong to no known link are only counted, such as those of collectives and state
+    # downloads.
     omitted = int(trace.messages_of_events[where(trace, lambda op: op.is_group) & ~is_mix].sum())
     omitted += trace.counts.get(FETCH.name, 0)
+    # Single messages are listed one by one, and those of mixing steps as counts per link.
     sent = activity(trace).messages
     sent = sent.where(
         (sent.outcome != Outcome.IN_PROGRESS) & (sent.receiver != UNKNOWN) & ~is_mix[sent.event]
     )
-    mixed_keys, mixed_counts = _mixing_messages(trace, np.flatnonzero(is_mix))
-    pairwise = any(op.pattern == EXCHANGE.pattern for op in trace.ops) and not trace.has_stages
+    mixing_keys, mixing_counts = _mixing_messages(trace, np.flatnonzero(is_mix))
+    has_exchanges = any(op.pattern == EXCHANGE.pattern for op in trace.ops) and not trace.has_stages
     sender = sent.sender
     receiver = sent.receiver
-    if isinstance(protocol, NodeProtocol) and not pairwise:
+    if isinstance(protocol, NodeProtocol) and not has_exchanges:
+        # A message-driven protocol declares its own links.
         table = protocol.links(environment, seed)
-        sender, receiver = _with_server_ranks(trace, table, sender, receiver, sent.event)
+        sender, receiver = _with_server_nodes(trace, table, sender, receiver, sent.event)
     else:
         # Pairs and mixing matrices need not follow the topology. Messages of a recorded server or pipeline have unknown sizes.
-        known = (sender != SERVER) & (receiver != SERVER) & (not trace.has_stages)
-        table = _table_of(np.append((sender << 32 | receiver)[known], mixed_keys), environment, seed)
-    keys = np.append(sender << 32 | receiver, mixed_keys)
-    counts = np.append(np.ones(len(sender)), mixed_counts)
+        has_known_size = (sender != SERVER) & (receiver != SERVER) & (not trace.has_stages)
+        table = _table_of(
+            np.append((sender << 32 | receiver)[has_known_size], mixing_keys), environment, seed
+        )
+    keys = np.append(sender << 32 | receiver, mixing_keys)
+    counts = np.append(np.ones(len(sender)), mixing_counts)
 
+    # Sum the messages of each link. The link keys are sorted, so a search gives the index of a link.
     link_keys, rows = _distinct_links(table)
     is_on_link = np.isin(keys, link_keys)
     omitted += int(counts[~is_on_link].sum())
@@ -105,6 +115,7 @@ def _utilization(
     resources = table.resources[rows]  # The columns are the link, the sender's NIC and the receiver's NIC.
     capacity = table.capacity_bytes_per_s
     is_limited = resources != NO_RESOURCE
+    # Several links may share a resource, which carries the sum of their traffic.
     carried = np.bincount(resources[is_limited], np.repeat(bytes_per_s, is_limited.sum(1)), len(capacity))
     utilization = np.full(resources.shape, np.nan)
     utilization[is_limited] = (carried / capacity)[resources[is_limited]]
@@ -112,6 +123,7 @@ def _utilization(
     target = table.target[rows]
     nodes = max(n_workers, source.max(initial=0) + 1, target.max(initial=0) + 1)
     nic_utilization = np.full(nodes, np.nan)
+    # A NIC reports its busier direction. fmax ignores the NaN of an unlimited resource.
     np.fmax.at(nic_utilization, source, utilization[:, 1])
     np.fmax.at(nic_utilization, target, utilization[:, 2])
     return utilization[:, 0], nic_utilization
@@ -173,24 +185,25 @@ def _table_of(keys: np.ndarray, environment: Environment, seed: int) -> LinkTabl
     )
 
 
-def _with_server_ranks(
+def _with_server_nodes(
     trace: Trace, table: LinkTable, sender: np.ndarray, receiver: np.ndarray, event: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray]:
     """Replace ``SERVER`` in the senders and receivers of messages by the server's node."""
     n = trace.n_workers
     is_upload = receiver == SERVER
     is_download = sender == SERVER
-    server_of = np.full(n, n)
+    global_server = n
+    server_of = np.full(n, global_server)
     uplinks = (table.source < n) & (table.target >= n)
     server_of[table.source[uplinks]] = table.target[uplinks]
     worker = np.where(is_download, receiver, sender)
     client = worker
     server = server_of[worker]
     if trace.persistent["server"] > 1:
-        # The trace attributes messages between a regional server and the global one (number 0) to a worker of the region.
+        # The trace attributes messages between a regional server and the global one to a worker of the region.
         is_relayed = np.isin(event, _relay_events(trace))
         client = np.where(is_relayed, server, worker)
-        server = np.where(is_relayed, n, server)
+        server = np.where(is_relayed, global_server, server)
     sender = np.select([is_upload, is_download], [client, server], sender)
     receiver = np.select([is_upload, is_download], [server, client], receiver)
     return sender, receiver

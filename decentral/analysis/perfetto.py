@@ -56,7 +56,11 @@ class _Bar(NamedTuple):
 
 
 def _entries(traces: Mapping[str, Trace]) -> Iterator[dict[str, object]]:
-    """Yield the JSON entries of all traces and seeds, with one process per row."""
+    """Yield the JSON entries of all traces and seeds, with one process per worker or optical unit.
+
+    The phase ``ph`` is "M" for metadata, and "b" or "e" for the beginning or end of a bar. ``ts`` is in
+    microseconds.
+    """
     first_process = 1  # Viewers reserve process 0 for the idle task.
     ids = itertools.count(1)  # Asynchronous events with distinct IDs may overlap.
     for name, all_seeds in traces.items():

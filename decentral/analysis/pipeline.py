@@ -119,26 +119,36 @@ def delays(trace: Trace, k: int = 1) -> Delays:
     """
     check_integer("k", k, 1)
     shape = shape_of(trace)
-    worker, forward, backward = passes(trace)
-    is_complete = backward >= 0
+    # There is one entry per batch and stage. The backward event is -1 if the run ended before it.
+    worker, forward_event, backward_event = passes(trace)
+    is_complete = backward_event >= 0
     worker = worker[is_complete]
-    forward = forward[is_complete]
-    backward = backward[is_complete]
-    first_of_worker = np.searchsorted(worker, worker)
-    backward_keys = np.sort(sort_keys(trace, worker, backward))
-
-    def updates_before(events: np.ndarray) -> np.ndarray:
-        backward_passes = np.searchsorted(backward_keys, sort_keys(trace, worker, events)) - first_of_worker
-        return backward_passes // k
-
+    forward_event = forward_event[is_complete]
+    backward_event = backward_event[is_complete]
+    updates_at_forward = _earlier_passes(trace, worker, backward_event, before=forward_event) // k
+    updates_at_backward = _earlier_passes(trace, worker, backward_event, before=backward_event) // k
     start_s, _ = spans_s(trace)
     return Delays(
         worker=worker,
-        batch=np.arange(worker.size) - first_of_worker,
-        updates=updates_before(backward) - updates_before(forward),
-        seconds=trace.time_s[backward] - start_s[forward],
+        batch=_batch_indices(worker),
+        updates=updates_at_backward - updates_at_forward,
+        seconds=trace.time_s[backward_event] - start_s[forward_event],
         shape=shape,
     )
+
+
+def _batch_indices(worker: np.ndarray) -> np.ndarray:
+    """Number the passes of each worker from 0. ``worker`` is sorted."""
+    first_of_worker = np.searchsorted(worker, worker)
+    return np.arange(worker.size) - first_of_worker
+
+
+def _earlier_passes(trace: Trace, worker: np.ndarray, events: np.ndarray, before: np.ndarray) -> np.ndarray:
+    """Count, for each i, the ``events`` of ``worker[i]`` that precede ``before[i]``. ``worker`` is sorted."""
+    # Keys sort by worker and then by event, so a search also counts all events of lower workers.
+    keys = np.sort(sort_keys(trace, worker, events))
+    of_lower_workers = np.searchsorted(worker, worker)
+    return np.searchsorted(keys, sort_keys(trace, worker, before)) - of_lower_workers
 
 
 def batch_ends_s(trace: Trace) -> np.ndarray:
@@ -220,7 +230,7 @@ def _most_errors(trace: Trace, stages: int) -> np.ndarray:
     if not broadcasts_errors(trace):
         return np.zeros(trace.n_workers, np.int64)
     worker, forward, update = passes(trace)
-    batch = np.arange(worker.size) - np.searchsorted(worker, worker)
+    batch = _batch_indices(worker)
     # The error of a batch is available to every stage from the last stage's forward pass of that batch.
     last_stage = worker // stages * stages + stages - 1
     last_pass = np.searchsorted(worker, last_stage) + batch

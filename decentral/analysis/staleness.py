@@ -1,4 +1,7 @@
-"""The staleness of the gradients and messages of a trace, in updates and in seconds."""
+"""The staleness of the gradients and messages of a trace, in updates and in seconds.
+
+A *sort key* encodes a pair as ``worker * len(trace) + event``, so it orders by worker and then by event.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.analysis.activity import gradients_of_groups
-from decentral.analysis.events import events_of, members, read_at, slots_of, sort_keys, spans_s, where
+from decentral.analysis.events import Slots, events_of, members, read_at, slots_of, sort_keys, spans_s, where
 from decentral.analysis.pipeline import delays
 from decentral.trace.ops import DOWNLOAD, SYNC
 from decentral.trace.trace import Trace
@@ -72,24 +75,41 @@ def staleness(trace: Trace) -> Staleness:
         ([2], [2.0])
     """
     slots = slots_of(trace)
-    received = slots.where(
-        where(trace, lambda op: op.changes("worker") and not op.gradients)[slots.used] & slots.reads
-    )
-    ages_s = trace.actual_time_s[received.used] - trace.actual_time_s[received.put]
+    ages_s = _message_ages_s(trace, slots)
     if trace.has_stages:
         delayed = delays(trace)
-        return Staleness(delayed.worker, delayed.updates, delayed.seconds, ages_s, np.zeros(0, np.int64))
-    event, worker = trace.applied
-    read = read_at(trace, slots)
-    began_s = np.where(read < np.arange(len(trace)), trace.actual_time_s[read], spans_s(trace)[0])[event]
-    is_reduced = where(trace, lambda op: op.is_reduction)[event]
+        return Staleness(
+            delayed.worker, delayed.updates, delayed.seconds, ages_s, server_steps=np.zeros(0, np.int64)
+        )
+    apply_event, worker = trace.applied
+    read_event = read_at(trace, slots)[apply_event]  # It read the parameters for the gradient.
+    updates = _changes_between(trace, worker, read_event, apply_event)
+    began_s = _gradient_starts_s(trace, slots, worker, read_event, apply_event)
+    delay_s = trace.actual_time_s[apply_event] - began_s
+    return Staleness(worker, updates, delay_s, ages_s, _server_steps(trace))
+
+
+def _message_ages_s(trace: Trace, slots: Slots) -> np.ndarray:
+    """Return the time from sending to applying of each delayed message that changes a worker."""
+    applies_message = where(trace, lambda op: op.changes("worker") and not op.gradients)
+    received = slots.where(applies_message[slots.used] & slots.reads)
+    return trace.actual_time_s[received.used] - trace.actual_time_s[received.put]
+
+
+def _gradient_starts_s(
+    trace: Trace, slots: Slots, worker: np.ndarray, read_event: np.ndarray, apply_event: np.ndarray
+) -> np.ndarray:
+    """Return when each gradient began, given the events that read its parameters and applied it."""
+    event_start_s, _ = spans_s(trace)
+    began_s = np.where(read_event < apply_event, trace.actual_time_s[read_event], event_start_s[apply_event])
+    is_reduced = where(trace, lambda op: op.is_reduction)[apply_event]
     if is_reduced.any():
+        # The starts of an all-reduce's gradients are inferred. Look them up by the pair (event, worker).
         gradients = gradients_of_groups(trace, slots)
         gradient_keys = gradients.event * trace.n_workers + gradients.worker
-        applied_keys = (event * trace.n_workers + worker)[is_reduced]
+        applied_keys = (apply_event * trace.n_workers + worker)[is_reduced]
         began_s[is_reduced] = gradients.start_s[np.searchsorted(gradient_keys, applied_keys)]
-    updates = _changes_between(trace, worker, read[event], event)
-    return Staleness(worker, updates, trace.actual_time_s[event] - began_s, ages_s, _server_steps(trace))
+    return began_s
 
 
 def _changes_between(trace: Trace, worker: np.ndarray, read: np.ndarray, applied: np.ndarray) -> np.ndarray:
@@ -109,31 +129,37 @@ def _changes_between(trace: Trace, worker: np.ndarray, read: np.ndarray, applied
 
 def _changes_of_workers(trace: Trace) -> np.ndarray:
     """Return the sorted :func:`sort_keys` of all changes to the workers' parameters."""
+    # Averages and mixing steps list the workers that they change in trace.groups.
     group_events = np.flatnonzero(where(trace, lambda op: op.is_group and not op.is_reduction))
     event, entry = members(trace, group_events)
     receiver = trace.groups.receiver[entry]
     keys = [sort_keys(trace, receiver, event)[receiver >= 0]]
+    # All other events list them as operands.
     for code, op in enumerate(trace.ops):
         if not op.changes("worker"):
             continue
         events = np.flatnonzero(trace.op == code)
-        for place, operand in enumerate(op.operands):
+        for column, operand in enumerate(op.operands):
             if operand.bank == "worker" and operand.writes:
-                keys.append(sort_keys(trace, trace.operands[events, place], events))
+                keys.append(sort_keys(trace, trace.operands[events, column], events))
     return np.unique(np.concatenate(keys))
 
 
 def _server_steps(trace: Trace) -> np.ndarray:
     """Count, for each message to a server, the other messages since its sender got the model."""
+    # In these events, a server takes a message. Their first operands are (worker, server).
     syncs = np.flatnonzero(where(trace, lambda op: op.pattern == SYNC.pattern))
     workers = trace.operands[syncs, 0]
     downloads = events_of(trace, DOWNLOAD)
     if downloads.size:
         # A sampled worker has the model of its latest download, which is newer than its previous message.
+        # The added key -1 gives every search a predecessor.
         download_keys = np.sort(np.append(sort_keys(trace, trace.operands[downloads, 0], downloads), -1))
         sync_keys = sort_keys(trace, workers, syncs)
         events_since_download = sync_keys - download_keys[np.searchsorted(download_keys, sync_keys) - 1]
-        return np.arange(syncs.size) - np.searchsorted(syncs, syncs - events_since_download)
+        latest_download = syncs - events_since_download
+        syncs_before_download = np.searchsorted(syncs, latest_download)
+        return np.arange(syncs.size) - syncs_before_download
     steps = np.zeros(syncs.size, np.int64)
     for server in np.unique(trace.operands[syncs, 1:2]):
         at_server = trace.operands[syncs, 1] == server

@@ -98,19 +98,22 @@ def format_interval(mean: float, half_width: float | None = None) -> str:
     if half_width is not None and 0 < half_width < 1e-6 * abs(mean) < math.inf:
         return f"{mean:.7g} ± {half_width:.1e}"  # The rule below would print every digit of the mean.
     if half_width is not None and math.isfinite(mean) and math.isfinite(half_width) and half_width > 0:
-        size = max(_exponent(mean, 2), _exponent(half_width, 2))
-        shift = 0 if -3 <= size < 7 else size
-        place = _exponent(half_width, 2) - 1  # The power of ten of the last printed digit.
-        decimals = max(0, shift - place)
-        mean, half_width = (round(value, -place) / 10.0**shift + 0.0 for value in (mean, half_width))
+        leading_exponent = max(_exponent(mean, digits=2), _exponent(half_width, digits=2))
+        shared_exponent = 0 if -3 <= leading_exponent < 7 else leading_exponent
+        last_digit = _exponent(half_width, digits=2) - 1  # The power of ten of the last printed digit.
+        decimals = max(0, shared_exponent - last_digit)
+        # Adding 0.0 turns -0.0 into 0.0.
+        mean, half_width = (
+            round(value, -last_digit) / 10.0**shared_exponent + 0.0 for value in (mean, half_width)
+        )
         text = f"{mean:.{decimals}f} ± {half_width:.{decimals}f}"
-        return f"({text})e{shift:+03d}" if shift else text
+        return f"({text})e{shared_exponent:+03d}" if shared_exponent else text
     if not math.isfinite(mean):
         text = str(float(mean))
     elif float(mean).is_integer() and abs(mean) < 1e15:
         text = str(int(mean))
     elif 1e-3 <= abs(mean) < 1e7:
-        text = f"{mean:.{max(0, 3 - _exponent(mean, 4))}f}"
+        text = f"{mean:.{max(0, 3 - _exponent(mean, digits=4))}f}"
     else:
         text = f"{mean:.3e}"
     return f"{text} ± 0" if half_width == 0 else text
@@ -185,17 +188,19 @@ class _Cell(NamedTuple):
 def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
     """Return the heading and the cells of a column, with one unit and one number format."""
     means = [_finite_mean(value) for value in values]
-    pairs = {row: pair for row, pair in enumerate(means) if pair is not None}
-    largest = max((abs(mean) for mean, _ in pairs.values()), default=0.0)
+    interval_of_row = {row: pair for row, pair in enumerate(means) if pair is not None}
+    largest = max((abs(mean) for mean, _ in interval_of_row.values()), default=0.0)
     _, divisor, unit = unit_for(largest, column.quantity)
-    scaled = [(mean / divisor, half_width and half_width / divisor) for mean, half_width in pairs.values()]
-    numbers = dict(zip(pairs, _common_format(scaled), strict=True))
+    scaled = [
+        (mean / divisor, half_width and half_width / divisor) for mean, half_width in interval_of_row.values()
+    ]
+    text_of_row = dict(zip(interval_of_row, _common_format(scaled), strict=True))
     suffix = f" ({unit})" if unit else ""
     cells = [_Cell(format_value(column.heading.removesuffix(suffix) + suffix))]
     for row, value in enumerate(values):
         is_best = isinstance(value, Mapping) and bool(value.get("best"))
-        text = numbers[row] if row in numbers else format_value(value)
-        cells.append(_Cell(text, is_number=row in numbers, is_best=is_best))
+        text = text_of_row[row] if row in text_of_row else format_value(value)
+        cells.append(_Cell(text, is_number=row in text_of_row, is_best=is_best))
     return cells
 
 
@@ -276,6 +281,8 @@ def _text(rows: Sequence[Sequence[_Cell]]) -> str:
 
 
 def _latex(rows: Sequence[Sequence[_Cell]]) -> str:
+    """Return a booktabs table whose heading is the first row."""
+
     def escape(text: str) -> str:
         special = {
             "[": "{[}",  # At the start of a row, LaTeX would read it as an argument of the previous line break.
@@ -322,6 +329,7 @@ def _html(rows: Sequence[Sequence[_Cell]]) -> str:
 
 
 def _csv(columns: Sequence[str], rows: Sequence[Row]) -> str:
+    """Return the rows as CSV, with two columns for a mean and its half-width."""
     interval_columns = {column for row in rows for column in columns if isinstance(row[column], Mapping)}
     header = []
     lines = [[] for _ in rows]

@@ -65,14 +65,15 @@ def bytes_per_link(trace: Trace, message_bytes: float, model_bytes: float | None
     model_bytes = message_bytes if model_bytes is None else model_bytes
     sent = activity(trace).messages
     sent = sent.where(sent.receiver != UNKNOWN)
-    # The keys of the links number the nodes from the server on.
+    # Encode each link as one integer. SERVER is -1, so subtracting it numbers the nodes from 0.
     nodes = trace.n_workers + 1
     keys, link = np.unique((sent.sender - SERVER) * nodes + sent.receiver - SERVER, return_inverse=True)
     sender = keys // nodes + SERVER
     receiver = keys % nodes + SERVER
     messages = np.bincount(link, minlength=keys.size)
     lost = np.bincount(link[sent.outcome == Outcome.LOST], minlength=keys.size)
-    carries_gradients = (receiver == SERVER) & all(op.pattern != SYNC.pattern for op in trace.ops)
+    server_has_only_model = all(op.pattern != SYNC.pattern for op in trace.ops)
+    carries_gradients = (receiver == SERVER) & server_has_only_model
     size_bytes = np.where((sender == SERVER) | carries_gradients, model_bytes, float(message_bytes))
     collectives = _collective_totals(trace, message_bytes, model_bytes)
     return Traffic(sender, receiver, messages, lost, messages * size_bytes, lost * size_bytes, collectives)

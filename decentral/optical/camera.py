@@ -113,6 +113,8 @@ def _poisson(key: jax.Array, rate: jax.Array) -> jax.Array:
     small_rate = jnp.minimum(rate, NORMAL_FROM_PHOTONS)
 
     def add(photons: jax.Array, state: tuple) -> tuple:
+        # These are P(N = photons), P(N <= photons), and the number of earlier cumulative values below
+        # `uniform`.
         probability, cumulative, count = state
         probability = probability * small_rate / (photons + 1)
         return probability, cumulative + probability, count + (uniform > cumulative)

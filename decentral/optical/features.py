@@ -181,6 +181,7 @@ class OpticalRandomFeatures(_Features):
             bits = self._encode(X[first : first + BATCH])
             device_key = jax.random.fold_in(jax.random.key(self.seed_), self.device_id)
             noise_key = jax.random.fold_in(device_key, zlib.crc32(bits.tobytes()))
+            # Padding the batch to a multiple of ROUNDED_TO limits the number of shapes to compile.
             padded = np.pad(bits, ((0, -len(bits) % ROUNDED_TO), (0, 0)))
             images = unit.intensity(padded, noise_key if unit.camera.is_noisy else None)
             features[first : first + BATCH] = np.asarray(images)[: len(bits)]

@@ -195,15 +195,15 @@ class Feedback:
             raise Conflict("feedback", message, self.kind)
         if self.kind == "shallow":
             return jnp.zeros((*error.shape[:-1], width), error.dtype)
-        # The mean loss divides each row's error by the number of rows. Undo this, so that the threshold of the ternary
+        # The mean loss divides each sample's error by the number of samples. Undo this, so that the threshold of the ternary
         # compression does not depend on the batch size.
-        rows = jnp.maximum(jnp.sum(jnp.any(error != 0, -1)), 1).astype(error.dtype)
-        signal = self._projected(self._compressed(error * rows), width, layer, words_of(unit_key))
+        n_samples = jnp.maximum(jnp.sum(jnp.any(error != 0, -1)), 1).astype(error.dtype)
+        signal = self._projected(self._compressed(error * n_samples), width, layer, words_of(unit_key))
         if self.snr is not None:
             rms = jnp.sqrt(jnp.mean(signal**2, -1, keepdims=True))
             noise = jax.random.normal(jax.random.fold_in(noise_key, 0), signal.shape, signal.dtype)
             signal += rms / self.snr * noise
-        return signal / rows
+        return signal / n_samples
 
     def _compressed(self, error: jax.Array) -> jax.Array:
         """Apply the top-k or ternary compression, if any, to the output errors."""
@@ -232,11 +232,13 @@ class Feedback:
         # The first rows of a layer's matrix do not depend on its width, except that "uniform" entries scale as 1 / sqrt(width).
         scale = math.sqrt(width / inputs)  # The entries of a Projection have the variance 1 / width.
         if self.matrix == "optical":
+            # Each layer has its own range of REGION camera pixels.
             first = jnp.asarray(layer) * REGION
             return scale * OpticalUnit(unit_key, inputs, width, first=first, precision=self._precision).apply(
                 error
             )
         if self.matrix == "uniform":
+            # Entries that are uniform in (-1, 1) have the variance 1/3.
             return Dense(unit_key, inputs, width, entries="uniform").apply(error) / math.sqrt(3)
         key = fold(unit_key, layer if self.matrix == "gaussian" else 0)
         signal = scale * Dense(key, inputs, width).apply(error)
@@ -326,28 +328,31 @@ class Feedback:
 
         def gradient(point, shards, worker, key, count, unit=None):
             if not isinstance(point, ModelTensors):
+                # Plain parameters are evaluated with the initial non-trainable state.
                 point = ModelTensors.at(point, problem.model.initial_state(), problem.dtype)
                 return gradient(point, shards, worker, key, count, unit).tensors
             unit = jax.random.key(0) if unit is None else unit
 
-            def step(carry, row):
+            def add_micro_batch(carry, numbered_batch):
                 total, state = carry
-                batch, index = row
+                batch, index = numbered_batch
                 model_key = micro_batch_key(problem.model_key(key, count), index)
                 noise_key = micro_batch_key(self.noise_key(key, count), index)
                 result = self.gradients(stages, point.tensors, state, batch, model_key, unit, noise_key)
+                # A single micro-batch needs no weighting, so it counts as 1, or as 0 if its loss has no
+                # weight.
                 weight = result.weight if problem.accumulate > 1 else jnp.sign(result.weight)
-                return (
-                    add_weighted(total, (result.tensors, result.loss), weight),
-                    result.model_state,
-                ), weight
+                total = add_weighted(total, (result.tensors, result.loss), weight)
+                return (total, result.model_state), weight
 
             start = (jax.tree.map(jnp.zeros_like, (point.tensors, point.loss)), point.model_state)
             batches = read_batches(readers or [problem], shards, worker, key, count)
-            rows = (batches, jnp.arange(problem.accumulate, dtype=jnp.uint32))
-            (total, state), weights = scan_batches(step, start, rows, is_traceable=problem.model.is_traceable)
+            numbered_batches = (batches, jnp.arange(problem.accumulate, dtype=jnp.uint32))
+            (total, state), weights = scan_batches(
+                add_micro_batch, start, numbered_batches, is_traceable=problem.model.is_traceable
+            )
             mean, loss = jax.tree.map(lambda leaf: share_of(leaf, weights.sum()).astype(leaf.dtype), total)
-            return ModelTensors(mean, state, loss, jnp.ones((), problem.dtype))
+            return ModelTensors(mean, state, loss, weight=jnp.ones((), problem.dtype))
 
         return gradient
 
@@ -386,11 +391,12 @@ class Feedback:
         for layer in reversed(range(len(stages))):
             if self.kind != "backprop" and layer < len(stages) - 1:
                 cotangent = self.cotangent(error, activations[layer + 1], layer, unit_key, noise_key)
+            dropout_key = stage_key(key, stages.streams[layer])
             gradient, cotangent, _ = stages[layer].backward(
                 layer_params[layer],
                 layer_states[layer],
                 activations[layer],
-                stage_key(key, stages.streams[layer]),
+                dropout_key,
                 cotangent,
                 self.auxiliary_weight,
             )
@@ -435,11 +441,11 @@ class Feedback:
         error = error[:, None] if error.ndim == 1 else error
         leaves, structure = jax.tree.flatten(floats(outputs))
         widths = feedback_widths(leaves, error)
-        noise = jax.random.fold_in(noise_key, layer)
-        signal = self.signal(error, sum(widths), layer, unit_key, noise)
-        cuts = list(itertools.accumulate(widths))[:-1]
+        layer_noise_key = jax.random.fold_in(noise_key, layer)
+        signal = self.signal(error, sum(widths), layer, unit_key, layer_noise_key)
+        leaf_boundaries = list(itertools.accumulate(widths))[:-1]
         cotangents = []
-        for part, leaf in zip(jnp.split(signal, cuts, axis=-1), leaves, strict=True):
+        for part, leaf in zip(jnp.split(signal, leaf_boundaries, axis=-1), leaves, strict=True):
             if part.size:
                 cotangents.append(part.reshape(leaf.shape).astype(leaf.dtype))
             else:
@@ -509,6 +515,7 @@ def _checked_stages(feedback: Feedback, problem: Problem) -> Stages:
     stages = required_stages(problem, f"The feedback {feedback.kind!r}")
     _check_threshold(feedback, stages)
     leading_shape = stages.scores.shape[:-1] or stages.scores.shape
+    # A layer's width is the length of its feedback signal, which is 0 if no output can take one.
     widths = stages.widths
     if feedback.matrix == "optical":
         _check_fits_opu(widths)

@@ -73,6 +73,7 @@ class Direction:
 
     def __call__(self, vector: jax.Array) -> jax.Array:
         """Encode the direction of a vector, with the shape ``(outputs,)`` and the same dtype."""
+        # Each row of `order` lists the coordinates of one group. Its padding points to the appended zero.
         order, sign = _random_groups(vector.shape[0], self.size, self.seed)
         grouped = jnp.append(vector, jnp.zeros(1, vector.dtype))[order] * jnp.asarray(sign, vector.dtype)
         sketch = grouped.sum(1)

@@ -204,7 +204,8 @@ class Newma:
                 f"the shape {state.memory.shape[1:]} for which the state was initialized",
             )
         features = features.astype(state.memory.dtype)
-        factors = jnp.asarray(self.factors[:2], features.dtype)[:, None]
+        factors = jnp.asarray((self.factors.fast, self.factors.slow), features.dtype)[:, None]
+        # The two rows of the memory are the fast and the slow mean.
         previous = jnp.where(state.count == 0, features, state.memory)
         memory = previous + factors * (features - previous)
         difference = memory[0] - memory[1]
@@ -212,6 +213,7 @@ class Newma:
         # Treat a distance at the level of rounding errors, as after the first sample, as 0.
         rounding = (16 * jnp.finfo(memory.dtype).eps) ** 2 * jnp.max(jnp.sum(memory**2, -1))
         squared_distance = jnp.where(squared_distance > rounding, squared_distance, 0)
+        # The running means of S^2 and S^4 give the mean and the deviation of S^2.
         powers = jnp.stack([squared_distance, squared_distance**2])
         moments = state.moments + jnp.asarray(self.factors.slow, powers.dtype) * (powers - state.moments)
         # Rounding errors can make the variance slightly negative.

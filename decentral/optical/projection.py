@@ -252,17 +252,20 @@ class Tiled(Projection):
 
     def _project(self, x: jax.Array) -> PyTree:
         def times(rows: PyTree) -> PyTree:
+            # A complex matrix is a pair of its real and imaginary parts.
             return jax.tree.map(lambda part: product(x, part), rows)
 
         outputs = self.outputs
         tile_rows = max(1, TILE // self.inputs)
         if self.drawn is not None or tile_rows >= outputs:
+            # The whole matrix is stored already, or fits into one tile.
             return times(self._parts())
         # With a checkpoint, the transposed product generates the rows again instead of storing all of them.
         project_tile = jax.checkpoint(lambda first: times(self._tile(first, tile_rows)), prevent_cse=False)
         parts = jax.lax.map(project_tile, jnp.arange(0, outputs, tile_rows, dtype=jnp.uint32))
 
         def join_tiles(y: jax.Array) -> jax.Array:
+            # (tiles, ..., tile_rows) becomes (..., outputs), without the surplus of the last tile.
             return jnp.moveaxis(y, 0, -2).reshape(*y.shape[1:-1], -1)[..., :outputs]
 
         return jax.tree.map(join_tiles, parts)

@@ -254,31 +254,35 @@ class Optimizer(Recipe):
         return trial_state(self._transformation(), _parameter_shapes(problem), name)
 
     def without_groups(self) -> Optimizer:
-        """Return an optimizer that can be priced on any model, with as much state per parameter as this one.
+        """Return an optimizer for cost estimates of any model, with as much state per parameter as this one.
+
+        Masks and parameter groups fit only one model, so an optimizer that has them is replaced by a stand-in.
 
         Raises:
             InvalidInput: The optimizer's masks need a model, and it has not been matched to one.
         """
         if not self.has_groups:
             return self
-        sized = self.with_learning_rate(1.0) if self.needs_learning_rate else self
-        shapes = self.binding.shapes
-        if shapes is not None:
-            params = shapes.structure.unflatten(shapes.leaves)
+        runnable = self.with_learning_rate(1.0) if self.needs_learning_rate else self
+        model_shapes = self.binding.shapes
+        if model_shapes is not None:
+            params = model_shapes.structure.unflatten(model_shapes.leaves)
         elif isinstance(self.kind, TorchGroups):
+            # PyTorch's groups know the shapes of their parameters, which stand in for the model.
             params = {
                 str(member.identifier): jax.ShapeDtypeStruct(member.shape, "float32")
                 for member in self.kind.members
             }
-            sized = Optimizer(self.kind.matched({name: name for name in params}, params))
+            runnable = Optimizer(self.kind.matched({name: name for name in params}, params))
         else:
+            # An optimizer that works on an arbitrary matrix needs no stand-in.
             try:
-                trial_state(sized._transformation(), jax.ShapeDtypeStruct((2, 2), "float32"), "optimizer")
+                trial_state(runnable._transformation(), jax.ShapeDtypeStruct((2, 2), "float32"), "optimizer")
             except InvalidInput as error:
                 message = "This optimizer cannot be priced without its model. Pass the problem, or name the optimizer."
                 raise Conflict("optimizer", message) from error
             return self
-        return Optimizer(with_state_like(sized._transformation(), params))
+        return Optimizer(with_state_like(runnable._transformation(), params))
 
     def bound_to(self, problem: Problem) -> Optimizer:
         """Return a copy of the optimizer that knows the layouts and the µP roles of the problem's tensors, if it needs them.
@@ -327,10 +331,14 @@ class Optimizer(Recipe):
         The method can be called inside ``jax.jit`` or ``jax.grad``, where the optimizer's hyperparameters are traced values.
         """
         transformation = self._transformation()
+        # self.binding describes the model that the optimizer trains, and the next three wrappers adapt to it.
         embedding = self._embedding
         if embedding is not None:
+            # The optimizer gets only a part of the model, but its masks refer to the whole.
             transformation = embedding.wrap(transformation)
         if self.binding.layouts is not None:
+            # Frameworks order the axes of a weight differently, so the optimizer sees them in one standard
+            # order.
             transformation = in_standard_form(transformation, self.binding.layouts)
         if self.parametrization == "mup":
             transformation = in_mup(transformation, self.binding.roles, self._rule)
@@ -399,11 +407,11 @@ class Optimizer(Recipe):
             state: The optimizer's state before the reset.
         """
 
-        def continues(node: object) -> bool:
+        def is_kept_whole(node: object) -> bool:
             return type(node).__name__ in _CONTINUED
 
-        def is_node(node: object) -> bool:
-            return continues(node) or isinstance(
+        def has_kept_parts(node: object) -> bool:
+            return is_kept_whole(node) or isinstance(
                 node, LearnedState | optax.MultiStepsState | optax.InjectStatefulHyperparamsState
             )
 
@@ -411,14 +419,14 @@ class Optimizer(Recipe):
             if isinstance(old, LearnedState):
                 return new._replace(count=old.count)
             if isinstance(old, optax.InjectStatefulHyperparamsState):
-                inner = jax.tree.map(merged, new.inner_state, old.inner_state, is_leaf=is_node)
+                inner = jax.tree.map(merged, new.inner_state, old.inner_state, is_leaf=has_kept_parts)
                 return old._replace(inner_state=inner)
             if isinstance(old, optax.MultiStepsState):
-                inner = jax.tree.map(merged, new.inner_opt_state, old.inner_opt_state, is_leaf=is_node)
+                inner = jax.tree.map(merged, new.inner_opt_state, old.inner_opt_state, is_leaf=has_kept_parts)
                 return old._replace(inner_opt_state=inner)
-            return old if continues(old) else jnp.asarray(new, jnp.result_type(old))
+            return old if is_kept_whole(old) else jnp.asarray(new, jnp.result_type(old))
 
-        return jax.tree.map(merged, self.transformation().init(params), state, is_leaf=is_node)
+        return jax.tree.map(merged, self.transformation().init(params), state, is_leaf=has_kept_parts)
 
 
 def _parameter_shapes(problem: Problem) -> PyTree:
@@ -458,9 +466,11 @@ def _named_arguments(kind: str, user_arguments: Mapping[str, Any]) -> dict[str, 
             )
         # TOML has no tuples.
         is_tuple = isinstance(value, list) and name in accepted and isinstance(accepted[name].default, tuple)
+        # A pytree argument, such as a mask, is wrapped so that JAX does not trace it.
         arguments[name] = tuple(value) if is_tuple else fixed_if_tree(name, value)
     if "learning_rate" in accepted:
         default = accepted["learning_rate"].default
+        # Only the optimizers of optax.contrib keep their default rate. None lets the algorithm choose it.
         has_default = kind in CONTRIBUTED and isinstance(default, float)
         arguments = {"learning_rate": default if has_default else None, **arguments}
     elif kind == "learned":
@@ -525,6 +535,7 @@ def as_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
     elif isinstance(value, str | optax.GradientTransformation | optax.MultiSteps) or is_from_torch(value):
         value = {"kind": value}
     elif callable(value):
+        # A function such as optax.adam stands for its name. Optimizer explains why a name is in REJECTED.
         functions = vars(optax) | vars(optax.contrib)
         kinds = [kind for kind in (*optimizers(), *REJECTED) if functions.get(kind) is value]
         if kinds:

@@ -112,7 +112,10 @@ def in_standard_form(
 def in_mup(
     transformation: optax.GradientTransformation, labels: Labels | None, kind: str
 ) -> optax.GradientTransformation:
-    """Scale the updates of the optimizer named ``kind`` as the maximal update parametrization (µP) prescribes."""
+    """Scale the updates of the optimizer named ``kind`` as the maximal update parametrization (µP) prescribes.
+
+    ``labels`` holds the µP role of each tensor of the model, which determines that tensor's factors.
+    """
 
     def times(tree: PyTree, factors: PyTree, power: int = 1) -> PyTree:
         return jax.tree.map(lambda leaf, factor: leaf * jnp.asarray(factor**power, leaf.dtype), tree, factors)
@@ -129,15 +132,17 @@ def in_mup(
             message = "µP scales whole tensors, but this algorithm gives the optimizer other arrays. Use 'standard'."
             raise Conflict("optimizer.parametrization", message, "mup")
         roles = jax.tree.structure(updates).unflatten(labels.like(updates))
-        rates = jax.tree.map(lambda role: role.update_factor(kind), roles)
+        update_factors = jax.tree.map(lambda role: role.update_factor(kind), roles)
         # The model stores the product of a multiplier and the tensor that the optimizer trains.
-        folded = jax.tree.map(lambda role, leaf: role.folded_multiplier(kind, leaf.shape), roles, updates)
+        multipliers = jax.tree.map(
+            lambda role, leaf: role.folded_multiplier(kind, leaf.shape), roles, updates
+        )
         if params is not None:
-            params = times(params, folded, -1)
+            params = times(params, multipliers, power=-1)
             if kind != "learned":
                 # Only weight decay reads the parameters. As in the mup package, it does not shrink with the learning rate.
-                params = times(params, rates, -1)
-        steps, state = transformation.update(times(updates, folded), state, params)
-        return times(times(steps, rates), folded), state
+                params = times(params, update_factors, power=-1)
+        steps, state = transformation.update(times(updates, multipliers), state, params)
+        return times(times(steps, update_factors), multipliers), state
 
     return optax.GradientTransformation(transformation.init, update)

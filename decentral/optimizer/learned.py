@@ -2,6 +2,12 @@
 
 The architecture is small_fc_lopt (Metz et al. 2022, "Practical tradeoffs between memory, compute, and performance in learned
 optimizers"), which µLO (https://arxiv.org/abs/2406.00153) meta-trains under the maximal update parametrization (µP).
+
+Each tensor has moving averages of its gradient (``momentum``), of the squared gradient (``rms``), and of the
+row and column means of that square (``adafactor``). Averages with several decay rates, like features, are
+stacked on a leading axis. ``axes`` are the two largest axes of a tensor, or None for a vector or a scalar.
+The network's first layer is a sum over features, so *shared terms*, from features that many entries have in
+common, are computed only once.
 """
 
 from __future__ import annotations
@@ -145,7 +151,10 @@ def learned(
         factors = [_initial_factors(leaf) for leaf in leaves]
         unflatten = structure.unflatten
         return LearnedState(
-            jnp.zeros((), jnp.int32), unflatten(momenta), unflatten(zeros), unflatten(factors)
+            count=jnp.zeros((), jnp.int32),
+            momentum=unflatten(momenta),
+            rms=unflatten(zeros),
+            adafactor=unflatten(factors),
         )
 
     def update(updates: PyTree, state: LearnedState, params: PyTree = None) -> tuple[PyTree, LearnedState]:
@@ -153,7 +162,9 @@ def learned(
             message = "A learned optimizer needs the current parameters, but params is None. Call update(updates, state, params)."
             raise Conflict("params", message)
         gradients, structure = jax.tree.flatten(updates)
-        params_and_averages = [structure.flatten_up_to(tree) for tree in (params, *state[1:])]
+        params_and_averages = [
+            structure.flatten_up_to(tree) for tree in (params, state.momentum, state.rms, state.adafactor)
+        ]
         step_size = multiplier(state.count) if callable(multiplier) else multiplier
         results = [
             _update_of_tensor(meta_parameters, epsilons, exponent_multiplier, step_size, state.count, *tensor)
@@ -215,10 +226,15 @@ def _update_of_tensor(
     rms = _average(rms_decays, rms[None], gradient**2)[0]
     adafactor_decays = jnp.clip(_decays(meta.adafactor_decays, ADAFACTOR), 0, 1)
 
+    # The inputs after the first N_FEATURES encode the step count, which is the same for all entries.
     first_weight, first_bias = meta.layers[0]
     time_term = time_features(count, dtype) @ first_weight[N_FEATURES:]
     constant_term = (first_bias + time_term).reshape(-1, 1, 1, 1)
-    inputs = _Inputs([gradient[None], params[None], momentum, rms[None]], first_weight, [constant_term])
+    inputs = _Inputs(
+        arrays=[gradient[None], params[None], momentum, rms[None]],
+        weight=first_weight,
+        shared_terms=[constant_term],
+    )
     axes = factored_axes(params.shape)
     if axes is None:
         adafactor = (_average(adafactor_decays, adafactor[0], gradient**2),)
@@ -253,18 +269,25 @@ def _with_factors(
 ) -> _Inputs:
     """Add the Adafactor features of a tensor that has rows and columns."""
     floor = epsilons.preconditioner
+    # Restore the axis that each factor was averaged over. Axis 0 holds the decay rates.
     row = jnp.expand_dims(factors[0], 1 + axes[0])
     column = jnp.expand_dims(factors[1], 1 + axes[1])
     row_share = row / (row.mean(1 + axes[1], keepdims=True) + floor)
     row_scale = jax.lax.rsqrt(jnp.maximum(row_share, floor))
     column_scale = jax.lax.rsqrt(jnp.maximum(column, floor))
+    # A factor and its inverse root are features of a whole row or column. BY_ROW, BY_COLUMN and ELEMENTWISE
+    # index the network's inputs.
     shared_terms = list(inputs.shared_terms)
     for factor, feature_indices in ((row, BY_ROW), (column, BY_COLUMN)):
         features = as_blocks(jnp.concatenate(_and_inverse_root(factor, epsilons)), axes)
         mean_square = (features**2).mean((1, 2, 3))
-        weight = _scaled(inputs.weight[feature_indices], mean_square, epsilons)
+        weight = _divided_by_rms(inputs.weight[feature_indices], mean_square, epsilons)
         shared_terms.append(jnp.tensordot(weight.T, features, 1))
-    return _Inputs([*inputs.arrays, row_scale, column_scale], inputs.weight[ELEMENTWISE], shared_terms)
+    return _Inputs(
+        arrays=[*inputs.arrays, row_scale, column_scale],
+        weight=inputs.weight[ELEMENTWISE],
+        shared_terms=shared_terms,
+    )
 
 
 def _features(arrays: list[jax.Array], epsilons: Epsilons, *, is_factored: bool) -> list[jax.Array]:
@@ -307,7 +330,8 @@ def _apply_network(
             [blocks.cut(array, block) for array in arrays], epsilons, is_factored=axes is not None
         )
 
-    first_weight = _scaled(inputs.weight, _mean_squares(features, blocks, dtype), epsilons).T
+    # Normalizing the weights is equivalent to normalizing the features, and cheaper.
+    first_weight = _divided_by_rms(inputs.weight, _mean_squares(features, blocks, dtype), epsilons).T
 
     def fill_block(block: jax.Array | None, steps: jax.Array) -> jax.Array:
         # Reshape to matrices, because products of arrays with more axes are slower.
@@ -346,7 +370,7 @@ def _and_inverse_root(values: jax.Array, epsilons: Epsilons) -> list[jax.Array]:
     return [values, jax.lax.rsqrt(values + epsilons.factor)]
 
 
-def _scaled(weights: jax.Array, mean_square: jax.Array, epsilons: Epsilons) -> jax.Array:
+def _divided_by_rms(weights: jax.Array, mean_square: jax.Array, epsilons: Epsilons) -> jax.Array:
     """Divide weights by their features' root mean square, which is cheaper than dividing the features."""
     return weights * jax.lax.rsqrt(mean_square + epsilons.feature)[:, None]
 

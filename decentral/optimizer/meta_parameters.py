@@ -247,6 +247,7 @@ def save_meta_parameters(
 
 
 def _locate(name_or_path: str | os.PathLike) -> Path:
+    """Return the file of packaged weights, or the file that a path or a model folder refers to."""
     source = os.fspath(name_or_path) if isinstance(name_or_path, str | os.PathLike) else name_or_path
     path = _FOLDER / f"{source}.npz" if source in SHIPPED else Path(str(source))
     if source and os.path.isfile(path / "model.safetensors"):
@@ -274,16 +275,17 @@ def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, Any], dict[str, An
     arrays = files.read_arrays(path, "meta_parameters", "an .npz file")
     with files.blaming(path, "meta_parameters", "an .npz file"):
         origin = dict(json.loads(str(arrays.pop("provenance", "{}"))))
-    wrong = [name for name in _shapes(1) if name not in arrays or arrays[name].dtype.kind != "f"]
+    array_names = list(_shapes(hidden=1))  # The names are the same for every width.
+    wrong = [name for name in array_names if name not in arrays or arrays[name].dtype.kind != "f"]
     if wrong:
-        allowed = f"a file with the floating-point arrays {', '.join(_shapes(1))}"
+        allowed = f"a file with the floating-point arrays {', '.join(array_names)}"
         raise InvalidInput(
             "meta_parameters",
             str(path),
             allowed,
             f"These arrays are missing or not floating-point: {wrong}. {_ADVICE}",
         )
-    contents: dict[str, Any] = {name: np.asarray(arrays[name], np.float32) for name in _shapes(1)}
+    contents: dict[str, Any] = {name: np.asarray(arrays[name], np.float32) for name in array_names}
     if "parametrization" in arrays:
         contents["parametrization"] = str(arrays["parametrization"])
     return contents, origin

@@ -32,7 +32,9 @@ def own_noise(state: PyTree, key: jax.Array) -> PyTree:
         if not is_noise(node):
             return node
         old_keys = unwrap_keys(node.rng_key)
-        seeds = old_keys.reshape(-1, old_keys.shape[-1])[:, -1]  # A pipeline has one key per stage.
+        # The last word of an old key serves as its seed. A pipeline has one key per stage, and adding the
+        # index makes equal keys differ.
+        seeds = old_keys.reshape(-1, old_keys.shape[-1])[:, -1]
         seeds += jnp.arange(seeds.size, dtype=seeds.dtype)
         keys = jax.vmap(lambda seed: jax.random.key_data(jax.random.fold_in(key, seed)))(seeds)
         return node._replace(rng_key=keys.reshape(old_keys.shape))

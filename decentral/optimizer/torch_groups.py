@@ -88,7 +88,7 @@ class TorchGroups:
                     f"The optimizer has a parameter of shape {member.shape} that is not in the problem's module. Create it "
                     "from the module that you passed to from_torch, or from named_parameters() of a copy.",
                 )
-            return Member(None, name, member.shape)
+            return Member(identifier=None, name=name, shape=member.shape)
 
         groups = (
             dataclasses.replace(group, members=tuple(map(named, group.members))) for group in self.groups
@@ -145,6 +145,7 @@ def torch_groups(value: Any) -> TorchGroups:
 
 
 def _check(optimizer: Any) -> None:
+    """Reject anything but an unused, supported PyTorch optimizer without a scheduler or hooks."""
     optim = sys.modules["torch.optim"]
     cls = type(optimizer)
     if isinstance(optimizer, type):

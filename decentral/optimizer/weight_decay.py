@@ -1,4 +1,9 @@
-"""Coupled and decoupled weight decay for every optimizer, and the choice of the arrays that get it."""
+"""Coupled and decoupled weight decay for every optimizer, and the choice of the arrays that get it.
+
+Coupled decay is added to the gradient before the optimizer, and decoupled decay to the step after it. The
+argument ``decay`` is the mask that selects the arrays. ``accepted`` holds the parameters of the optax
+function.
+"""
 
 from __future__ import annotations
 
@@ -53,41 +58,42 @@ def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTra
     schedule = arguments.pop("schedule", None)
     decoupled = arguments.pop("decoupled", None)
     mask = _pop_mask(arguments)
-    make = partial(scheduled, kind, schedule)
+    make_optimizer = partial(scheduled, kind, schedule)
 
-    def then_decayed(
+    def with_decoupled_decay(
         optimizer: optax.GradientTransformation, weight_decay: float, rate: float, mask: Mask | None
     ) -> optax.GradientTransformation:
         return optax.chain(optimizer, optax.add_decayed_weights(times(-weight_decay * rate, schedule), mask))
 
     if mask is not None and "adam_weight_decay" in arguments:
         # Muon's own mask does not reach the arrays that it leaves to Adam.
-        def of_adam(params: PyTree) -> PyTree:
+        def adam_mask(params: PyTree) -> PyTree:
             return jax.tree.map(lambda leaf, chosen: chosen and jnp.ndim(leaf) != 2, params, mask(params))
 
         weight_decay = arguments.pop("adam_weight_decay")
         rate = arguments.get("adam_learning_rate")
         if rate is None:
             rate = arguments["learning_rate"]
-        rest = with_weight_decay(
+        muon = with_weight_decay(
             kind, arguments | {"schedule": schedule, "decoupled": decoupled, "decay": mask}
         )
-        return then_decayed(rest, weight_decay, rate, of_adam)
+        return with_decoupled_decay(muon, weight_decay, rate, adam_mask)
 
     if "weight_decay" in accepted and (decoupled is None or (decoupled and kind in DECOUPLED_IN_OPTAX)):
-        return _with_builtin_decay(make, arguments, mask, _mask_name(accepted))
+        return _with_builtin_decay(make_optimizer, arguments, mask, _mask_name(accepted))
 
+    # The optax function lacks the requested form of decay, so turn off any that it has, and add ours.
     weight_decay = arguments.pop("weight_decay", None)
     if "weight_decay" in accepted:
         if weight_decay is None:
             weight_decay = accepted["weight_decay"].default
         arguments["weight_decay"] = 0.0
     if weight_decay is None:
-        return make(**arguments)
+        return make_optimizer(**arguments)
     if decoupled or (decoupled is None and kind in DECOUPLED_BY_DEFAULT):
         rate = arguments["step_multiplier" if kind == "learned" else "learning_rate"]
-        return then_decayed(make(**arguments), weight_decay, rate, mask)
-    return optax.chain(optax.add_decayed_weights(weight_decay, mask), make(**arguments))
+        return with_decoupled_decay(make_optimizer(**arguments), weight_decay, rate, mask)
+    return optax.chain(optax.add_decayed_weights(weight_decay, mask), make_optimizer(**arguments))
 
 
 def _pop_mask(arguments: dict[str, Any]) -> Mask | None:
@@ -151,6 +157,7 @@ def check_decay(kind: str, arguments: Mapping[str, Any], accepted: Mapping[str, 
     decay = arguments.get("decay")
     decoupled = arguments.get("decoupled")
     if "decay" in accepted and not _is_mask(decay):
+        # A number is optax's own argument of this name, as in rmsprop, and is unrelated to weight decay.
         decay = None
     if decay is not None and not callable(decay):
         check_choice("optimizer.decay", decay, DECAYS)

@@ -123,7 +123,7 @@ def _draw_check(axes: Axes, name: str, check: CoordinateCheck) -> None:
     import matplotlib
 
     layer_slopes = check.slopes()
-    changes = check.change[:, -1]
+    changes = check.change[:, -1]  # Shape (widths, seeds, layers).
     changes = np.where(np.isfinite(changes) & (changes > 0), changes, np.nan)
     for index, layer in enumerate(check.layers):
         color = matplotlib.colormaps["viridis"](0.9 * index / max(len(check.layers) - 1, 1))

@@ -1,4 +1,9 @@
-"""A Gantt chart of computation and communication, with summaries of utilization, staleness and the traffic per link."""
+"""A Gantt chart of computation and communication, with summaries of utilization, staleness and the traffic per link.
+
+The chart has one *row* per shown worker or optical processing unit (OPU). ``row_of`` maps a worker to its
+row, or to -1 if it is not shown, and the chart's intervals hold rows in place of workers. A *lane* is the
+strip of every row that shows one activity.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +96,7 @@ def chart_of(trace: Trace, most: int = _MOST_WORKERS) -> Chart:
     """Compute the chart of one seed, with at most ``most`` workers and as many OPUs."""
     intervals = activity(trace)
     workers, note = _shown_workers(trace.gradients_of_workers, most)
-    # The last two entries stand for the server and an unknown node.
+    # The last two entries serve the negative indices of the server and of an unknown node.
     row_of = np.full(trace.n_workers + 2, -1)
     row_of[workers] = np.arange(workers.size)
     lanes = _worker_lanes(trace, intervals, row_of)
@@ -114,16 +119,19 @@ def _worker_lanes(trace: Trace, intervals: Activity, row_of: np.ndarray) -> list
     compute = in_rows(intervals.compute)
     if not trace.has_stages:
         return [
-            Lane("computing", _COMPUTE, 0.1, 0.5, compute),
-            Lane("communicating", _COMMUNICATION, 0.63, 0.27, in_rows(intervals.communication)),
+            Lane("computing", _COMPUTE, top=0.1, height=0.5, bars=compute),
+            Lane(
+                "communicating", _COMMUNICATION, top=0.63, height=0.27, bars=in_rows(intervals.communication)
+            ),
         ]
+    # Only forward passes are recorded at their start, so they compute after their event.
     is_forward = where(trace, lambda op: op.computes == "after")[compute.event]
     backward_label = "backward (includes forward in the last stage)"
     if broadcasts_errors(trace):
         backward_label = "update from the broadcast error"
     return [
-        Lane("forward", _COMPUTE, 0.1, 0.38, compute.where(is_forward)),
-        Lane(backward_label, PURPLE, 0.52, 0.38, compute.where(~is_forward)),
+        Lane("forward", _COMPUTE, top=0.1, height=0.38, bars=compute.where(is_forward)),
+        Lane(backward_label, PURPLE, top=0.52, height=0.38, bars=compute.where(~is_forward)),
     ]
 
 
@@ -139,7 +147,7 @@ def _optical_lane(requests: Served, units: int, first_row: int, horizon_s: float
         receiver=unknown,
     )
     is_shown = (requests.unit < units) & (requests.start_s < horizon_s)
-    return Lane("OPU processing frames", _FRAMES, 0.2, 0.6, bars.where(is_shown))
+    return Lane("OPU processing frames", _FRAMES, top=0.2, height=0.6, bars=bars.where(is_shown))
 
 
 def _message_lines(trace: Trace, sent: Intervals, row_of: np.ndarray) -> Intervals:
@@ -281,12 +289,13 @@ def _draw_lines(axes: Axes, chart: Chart, until_s: float) -> str:
     """Draw each message as a line unless there are too many, and return a note about the lines."""
     from matplotlib.collections import LineCollection
 
-    number = int(np.searchsorted(chart.lines.start_s, until_s, side="right"))
-    if not number:
+    n_started = int(np.searchsorted(chart.lines.start_s, until_s, side="right"))
+    if not n_started:
         return ""
-    if number > _MOST_LINES:
+    if n_started > _MOST_LINES:
         return "There are too many messages to draw a line for each."
-    lines = chart.lines.where(slice(number))
+    lines = chart.lines.where(slice(n_started))
+    # The offset leads from the center of a row to that of its communication lane.
     departures = np.column_stack([lines.start_s, lines.sender + 0.26])
     arrivals = np.column_stack([lines.end_s, lines.receiver + 0.26])
     ends = np.stack([departures, arrivals], axis=1)
@@ -316,6 +325,7 @@ def _draw_shares(axes: Axes, busy: Utilization, workers: np.ndarray) -> None:
 
 
 def _draw_staleness(axes: Axes, stale: Staleness, changes: str) -> None:
+    """Draw a histogram of the staleness. ``changes`` names its unit, such as "updates"."""
     from matplotlib.ticker import MaxNLocator
 
     if stale.server_steps.size:
@@ -374,6 +384,7 @@ def _draw_links(axes: Axes, traffic: Traffic, names: Sequence[str], unit: str) -
         _show_text(axes, f"no point-to-point messages\n{all_reduces}".strip())
         return
     order = np.argsort(-sent, kind="stable")
+    # If there are too many links, show an evenly spaced sample of this ranking.
     order = order[np.linspace(0, sent.size - 1, min(sent.size, _MOST_LINKS)).round().astype(int)]
     positions = np.arange(order.size)
     node_names = {SERVER: "server", **dict(enumerate(names))}

@@ -1,4 +1,8 @@
-"""Figures of the load on each link and NIC of a run."""
+"""Figures of the load on each link and NIC of a run.
+
+The *nodes* are the workers, followed by any servers. A *panel* shows one quantity, with a value per link and
+per node. ``places`` holds the (x, y) position of each node.
+"""
 
 from __future__ import annotations
 
@@ -162,23 +166,27 @@ def _draw_matrix(axes: Axes, load: LinkLoad, panel: _Panel, n_workers: int) -> N
     """Draw a heat map with senders as rows, receivers as columns and NICs on the diagonal."""
     nodes = np.arange(len(panel.node_values))
     # A server would be a line of one pixel, so the matrix is coarser if there is one.
-    cells = _MATRIX_CELLS if len(nodes) == n_workers else _MATRIX_CELLS // 5
-    block = math.ceil(n_workers / cells)
-    first_server = math.ceil(n_workers / block)
-    cell = np.where(nodes < n_workers, nodes // block, nodes - n_workers + first_server)
-    image = np.full((cell[-1] + 1,) * 2, np.nan)
+    most_cells = _MATRIX_CELLS if len(nodes) == n_workers else _MATRIX_CELLS // 5
+    workers_per_cell = math.ceil(n_workers / most_cells)
+    first_server_cell = math.ceil(n_workers / workers_per_cell)
+    cell_of_node = np.where(
+        nodes < n_workers, nodes // workers_per_cell, nodes - n_workers + first_server_cell
+    )
+    image = np.full((cell_of_node[-1] + 1,) * 2, np.nan)
     used = load.bytes_per_s > 0
-    np.fmax.at(image, (cell[load.source[used]], cell[load.target[used]]), panel.link_values[used])
-    np.fmax.at(image, (cell, cell), panel.node_values)
-    edge = len(image) * block - 0.5
+    np.fmax.at(
+        image, (cell_of_node[load.source[used]], cell_of_node[load.target[used]]), panel.link_values[used]
+    )
+    np.fmax.at(image, (cell_of_node, cell_of_node), panel.node_values)
+    edge = len(image) * workers_per_cell - 0.5
     axes.imshow(
         panel.colors.to_rgba(np.ma.masked_invalid(image)),
         interpolation="nearest",
         extent=(-0.5, edge, edge, -0.5),
     )
     label = "receiver"
-    if block > 1:
-        label += f"\n(each cell shows the busiest link between blocks of {block} workers)"
+    if workers_per_cell > 1:
+        label += f"\n(each cell shows the busiest link between blocks of {workers_per_cell} workers)"
     if len(nodes) > n_workers:
         label += "\n(servers come last)"
     if np.isfinite(panel.node_values).any():

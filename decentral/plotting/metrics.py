@@ -157,6 +157,7 @@ def _choose_panels(
 
 
 def _label_panel(axes: Axes, x: str, metric: str, *, for_paper: bool) -> None:
+    """Label both axes. A panel for a paper has no title, so a short form of it labels the vertical axis."""
     import matplotlib
     from matplotlib.ticker import EngFormatter
 
@@ -307,8 +308,9 @@ def _draw_panel(
     for metric in metrics:
         curves += [_curve(results, name, metric, x, notes) for name in results if metric in results[name]]
     values = np.concatenate([curve.values.ravel() for curve in curves])
-    floor = _log_floor(main_metric, values, log)
-    if floor is not None:
+    # This is the bottom of a logarithmic axis, or None for a linear one.
+    log_floor = _log_floor(main_metric, values, log)
+    if log_floor is not None:
         axes.set_yscale("log")
         if (values <= 0).any():
             notes.append("Zero and negative values are omitted from log axes.")
@@ -321,21 +323,21 @@ def _draw_panel(
             style["linewidth"] = _THIN
         elif not has_bands:
             style["linewidth"] = 1.4
-        mean = curve.mean if floor is None else np.where(curve.mean > 0, curve.mean, np.nan)
+        mean = curve.mean if log_floor is None else np.where(curve.mean > 0, curve.mean, np.nan)
         axes.plot(curve.x, mean, marker="o" if mean.size == 1 else None, **style)
         if np.isnan(curve.half_width).all():
             continue
         if has_bands:
-            band = _interval(curve, np.arange(mean.size), floor, notes)
+            band = _interval(curve, np.arange(mean.size), log_floor, notes)
             axes.fill_between(*band, color=style["color"], alpha=0.15 if is_main else 0.08, linewidth=0)
         else:
             # The error bars of different curves are staggered so that they do not overlap.
             shares = (np.arange(_ERROR_BARS) + number / len(curves)) / _ERROR_BARS
             points = np.unique(np.round(shares * (mean.size - 1)).astype(int))
-            axes.vlines(*_interval(curve, points, floor, notes), color=style["color"], linewidth=_THIN)
+            axes.vlines(*_interval(curve, points, log_floor, notes), color=style["color"], linewidth=_THIN)
 
-    if floor is not None:
-        _format_log_axis(axes, floor)
+    if log_floor is not None:
+        _format_log_axis(axes, log_floor)
     if "consensus" in main_metric:
         notes.append("A lower consensus distance means closer workers, not a better model.")
     if "accuracy" in main_metric:

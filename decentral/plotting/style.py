@@ -126,9 +126,11 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
     keys = {name: re.sub("[^a-z0-9]", "", name.lower()) for name in names}
     preferred = {name: style for key, style in _PREFERRED.items() for name in names if keys[name] == key}
     chosen: dict[str, tuple[str, Any]] = {}
+    # A style is a pair (color, line). Of the names that prefer a color, the first in _PREFERRED gets it.
     for name, style in preferred.items():
         if all(style[0] != color for color, _ in chosen.values()):
             chosen[name] = style
+    # The others take the least used style. Ties go to the least used color, and then to the cheapest line.
     for name in [*preferred, *names]:
         if name in chosen:
             continue

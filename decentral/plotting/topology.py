@@ -81,20 +81,22 @@ def topology_figure(
 
 
 def _draw(axes: Axes, topology: Topology, optical_units: Sequence[OpticalUnitNode]) -> None:
+    """Draw one graph, with dotted lines from each optical unit to the workers that it serves."""
     import networkx as nx
 
+    # Without labels, the workers' nodes are integers, unlike those of the units. Only their edges have rates.
     graph = dataclasses.replace(topology, labels=()).to_networkx()
     graph.add_edges_from((unit.name, worker) for unit in optical_units for worker in unit.serves)
     unused = [(i, j) for i, j, rate in graph.edges(data="rate") if rate == 0]
     graph.remove_edges_from(unused)
-    places = layout(graph, topology.n)
+    positions = layout(graph, topology.n)
     units = [node for node in graph if not isinstance(node, int)]
     rates = {(i, j): rate for i, j, rate in graph.edges(data="rate") if rate is not None}
     optical_links = [edge for edge in graph.edges if edge not in rates]
     node_size = float(np.clip(2200 / topology.n, 14, 110))
     width = float(np.clip(8 / math.sqrt(len(rates)), 0.3, 1.3))
     highest_rate = max(rates.values())
-    common = {"pos": places, "ax": axes, "node_size": node_size}
+    common = {"pos": positions, "ax": axes, "node_size": node_size}
     nx.draw_networkx_edges(
         graph,
         edgelist=list(rates),
@@ -105,13 +107,13 @@ def _draw(axes: Axes, topology: Topology, optical_units: Sequence[OpticalUnitNod
     nx.draw_networkx_edges(
         graph, edgelist=optical_links, edge_color=_UNIT, style="dotted", width=0.8, **common
     )
-    workers = np.array([places[node] for node in range(topology.n)])
+    workers = np.array([positions[node] for node in range(topology.n)])
     axes.scatter(*workers.T, s=node_size, color=_WORKER, edgecolors="white", linewidths=0.6, zorder=3)
     if len(topology.labels) <= MOST_NAMES:
-        for label, place in zip(topology.labels, workers, strict=False):
+        for label, position in zip(topology.labels, workers, strict=False):
             axes.annotate(
                 str(label),
-                place,
+                position,
                 (0, -4 - math.sqrt(node_size) / 2),
                 textcoords="offset points",
                 ha="center",
@@ -121,7 +123,7 @@ def _draw(axes: Axes, topology: Topology, optical_units: Sequence[OpticalUnitNod
                 parse_math=False,
             )
     if units:
-        squares = np.array([places[node] for node in units])
+        squares = np.array([positions[node] for node in units])
         axes.scatter(*squares.T, s=1.6 * node_size, marker="s", color=_UNIT, edgecolors="white", zorder=4)
     axes.set_aspect("equal", adjustable="datalim")
     axes.margins(0.12)

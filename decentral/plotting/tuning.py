@@ -1,4 +1,8 @@
-"""The figure of a hyperparameter search."""
+"""The figure of a hyperparameter search.
+
+The search's record has one *entry* per algorithm, with its trials and its chosen values. A *key* is the name
+of a hyperparameter, and gets one panel.
+"""
 
 from __future__ import annotations
 
@@ -39,9 +43,9 @@ def tuning_figure(record: Mapping[str, Any], names: Mapping[str, str]) -> Figure
     line_styles = styles(entries)
     columns = min(len(keys), _MOST_COLUMNS)
     rows = math.ceil(len(keys) / columns)
-    entry_width_in = 0.6 + 0.08 * max(len(proper_name(name)) for name in entries)
-    width_in = max(0.6 + _PANEL_SIZE_IN[0] * columns, entry_width_in)
-    legend_columns = int(width_in / entry_width_in)
+    legend_item_width_in = 0.6 + 0.08 * max(len(proper_name(name)) for name in entries)
+    width_in = max(0.6 + _PANEL_SIZE_IN[0] * columns, legend_item_width_in)
+    legend_columns = int(width_in / legend_item_width_in)
     height_in = 0.5 + _PANEL_SIZE_IN[1] * rows + 0.2 * math.ceil(len(entries) / legend_columns)
     with matplotlib.rc_context(STYLE):
         figure = Figure(figsize=(width_in, height_in), layout="constrained")
@@ -67,7 +71,7 @@ def _draw_panel(
         axes.plot(
             [positions[value] for value in curve], list(curve.values()), marker=".", **line_styles[name]
         )
-        chosen = _place(entries[name]["chosen"].get(key))
+        chosen = _axis_value(entries[name]["chosen"].get(key))
         if chosen in curve:
             color = line_styles[name]["color"]
             axes.plot(positions[chosen], curve[chosen], "o", ms=10, mfc="none", color=color, clip_on=False)
@@ -111,13 +115,13 @@ def _best_scores(entry: Mapping[str, Any], key: str, *, timed: bool) -> dict[Any
     curve: dict[Any, float] = {}
     for trial in entry["trials"]:
         if key in trial["values"] and trial["score"] is not None:
-            value = _place(trial["values"][key])
+            value = _axis_value(trial["values"][key])
             curve[value] = better(trial["score"], curve.get(value, trial["score"]))
     is_numeric = all(isinstance(value, int | float) for value in curve)
     return dict(sorted(curve.items())) if is_numeric else curve
 
 
-def _place(value: Any) -> Any:
+def _axis_value(value: Any) -> Any:
     """Return a number as it is, and any other value as the name of a category."""
     return value if type(value) in (int, float) else str(value)
 

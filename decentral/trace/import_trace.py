@@ -194,7 +194,7 @@ def read_log(path: str | os.PathLike[str], n_workers: int | None = None) -> tupl
 def _from_beginning(columns: dict[str, np.ndarray]) -> tuple[np.ndarray, float]:
     """Check the times, and return them since the log's beginning, and that beginning."""
     cells = columns["time_s"]
-    time_s = _numbers(cells, "time_s", None)
+    time_s = _numbers(cells, "time_s", empty=None)
     is_invalid = ~(np.isfinite(time_s) & (time_s >= 0))
     if is_invalid.any():
         row = int(is_invalid.argmax())
@@ -209,6 +209,7 @@ def _from_beginning(columns: dict[str, np.ndarray]) -> tuple[np.ndarray, float]:
         row = int(is_invalid.argmax())
         message = f"The time {time_s[row]} is earlier than the preceding time {time_s[row - 1]}."
         raise Conflict("time_s", f"{message} {_at(row)} Sort the rows by time.")
+    # Without a `start` row, the log begins with its earliest activity, which may precede the first event.
     earlier_s = 0.0
     if columns["op"][0] != "start":
         earlier_s = float(np.nanmax(columns["duration_s"] - since_s, initial=0.0))
@@ -247,7 +248,12 @@ class _Row(NamedTuple):
 
 
 class _EventBuilder:
-    """A converter of rows to events, which matches the end of each activity with its start."""
+    """A converter of rows to events, which matches the end of each activity with its start.
+
+    A *slot* is a gradient or message in progress, and its ``element`` is its ID in the trace. One event opens
+    it, and later ones continue or close it. ``_OPENERS`` maps each such later op to the ops that can have
+    opened its slot. The *banks* of an op are the kinds of its operands.
+    """
 
     def __init__(self) -> None:
         self.time_s: list[float] = []
@@ -265,7 +271,7 @@ class _EventBuilder:
         if banks.count("worker") > 1:
             operands.append(row.peer)
         elif "server" in banks:
-            operands.append(0)
+            operands.append(0)  # A log has only one server.
 
         duration_s = 0.0
         if op in _OPENERS:
@@ -273,10 +279,10 @@ class _EventBuilder:
             operands.append(element)
         if op.opens_slots:
             operands.append(self._open(row, op, row.worker, row.peer))
-        if op == EXCHANGE_START:
+        if op == EXCHANGE_START:  # The peer has a slot too.
             operands.append(self._open(row, op, row.peer, row.worker))
         if "unit" in banks:
-            operands.append(int(_integers(np.array([row.id]), "id", None)[0]))
+            operands.append(int(_integers(np.array([row.id]), "id", empty=None)[0]))
         if not math.isnan(row.duration_s):
             duration_s = row.duration_s
         self._append(row.time_s, op.name, operands, duration_s)
@@ -298,7 +304,10 @@ class _EventBuilder:
         return queue[-1].element
 
     def _continue(self, row: _Row, op: Op) -> tuple[int, float]:
-        """Advance a gradient or message, and return its ID and the seconds that this step took."""
+        """Advance a gradient or message, and return its ID and the seconds that this step took.
+
+        A ``push`` that had no ``evaluate`` first appends that event, which takes the elapsed time.
+        """
         slot = self._match(row, op)
         elapsed_s = row.time_s - slot.since_s
         slot.since_s = row.time_s
@@ -314,12 +323,15 @@ class _EventBuilder:
     def _match(self, row: _Row, op: Op) -> _Slot:
         """Return the oldest slot that a row can continue, and forget it if the row closes it."""
         openers = _OPENERS[op]
+        # Order the two workers as in the opening row, which for a one-sided message is that of the sender.
         ends = (row.peer, row.worker) if op in (RECEIVE, DROP) else (row.worker, row.peer)
         key = _matching_key(openers[0], *ends, row.id)
         queue = self._in_progress.get(key) or deque()
+        # An event that leaves its slot open, such as `evaluate`, skips gradients that are evaluated already.
         slot = next((slot for slot in queue if op.closes_slots or not slot.evaluated), None)
         if slot is None or slot.opener not in openers:
             raise _unmatched(row, openers)
+        # Both rows must name the same workers, unless one omits the peer (-1).
         for named_now, named_at_start in zip(ends, slot.ends, strict=True):
             if named_now != named_at_start and -1 not in (named_now, named_at_start):
                 raise _unmatched(row, openers)
@@ -432,8 +444,8 @@ def _read(path: Path) -> dict[str, np.ndarray]:
     return {
         "time_s": complete["time_s"],
         "op": complete["op"].astype(np.str_),
-        "worker": _integers(complete["worker"], "worker", None),
-        "peer": _integers(complete["peer"], "peer", -1),
+        "worker": _integers(complete["worker"], "worker", empty=None),
+        "peer": _integers(complete["peer"], "peer", empty=-1),
         "id": _ids(complete["id"]),
         "duration_s": _durations(complete["duration_s"]),
     }
@@ -532,6 +544,7 @@ def export_csv(trace: Trace, path: str | os.PathLike[str]) -> Path:
         writer = csv.writer(codecs.getwriter("utf-8")(file), lineterminator="\n")
         header = _COLUMNS if trace.duration_s is not None else _COLUMNS[:-1]
         writer.writerow(header)
+        # If the first event is after time 0, a `start` row keeps the import from shifting the times.
         if trace.time_s[:1].any():
             writer.writerow((0.0, "start", 0, "", "", "")[: len(header)])
         writer.writerows(_rows(trace))
@@ -540,19 +553,22 @@ def export_csv(trace: Trace, path: str | os.PathLike[str]) -> Path:
 
 def _rows(trace: Trace) -> Iterator[Sequence]:
     """Yield one CSV row for each event of a trace."""
+    # Each event has a list of one duration, or an empty list if the trace has none.
     durations = np.empty((len(trace), 0)) if trace.duration_s is None else trace.duration_s[:, None]
     ids: dict[tuple[str, int], int] = {}  # The two slots of an exchange share one id.
     columns = (trace.time_s.tolist(), trace.op.tolist(), trace.operands.tolist(), durations.tolist())
     for time_s, code, operands, duration_s in zip(*columns, strict=True):
         op = trace.ops[code]
+        # An operand's bank is its kind. A slot is a gradient, message or optical unit, and gives the row its
+        # id.
         elements = list(zip(_banks(op), operands, strict=False))
         workers = [index for bank, index in elements if bank == "worker"]
         slots = [(bank, index) for bank, index in elements if bank not in ("worker", "server")]
         identifier = ""
         if slots:
-            first_id: int = slots[0][1]
+            _, first_id = slots[0]
             if op.opens_slots:
-                ids.update(dict.fromkeys(slots, first_id))
+                ids.update((slot, first_id) for slot in slots)
             identifier = ids.get(slots[0], first_id)
         peer = workers[1] if len(workers) > 1 else ""
         yield time_s, op.name, workers[0], peer, identifier, *duration_s

@@ -75,6 +75,8 @@ def joined(parts: Sequence[Trace]) -> Trace:
     if not has_groups:
         return whole
 
+    # A group event (an all-reduce or mixing step) has an operand that indexes its table of participants. The
+    # tables are concatenated, so these indices shift by the number of tables in earlier parts.
     table_offsets = np.cumsum([0, *(len(part.groups) for part in parts[:-1])])
     group_events = [int(bank_mask(part, "group").sum()) for part in parts]
     whole.operands[bank_mask(whole, "group")] += np.repeat(table_offsets, group_events)

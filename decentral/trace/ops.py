@@ -510,15 +510,22 @@ def pipeline_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
     """
     ops = []
     for shape in dict.fromkeys(stages):
-        kind, takes, gives = shape
+        # The first stage has no input shape, and the last has no output shape. _OWNER is the stage's worker.
+        kind, input_shape, output_shape = shape
         stage = Operand(f"stage:{kind}")
-        if gives:
+        if output_shape:
             ops.append(_forward(shape))
-            outgoing = (_opens(f"cotoken:{takes}"),) if takes else ()
-            operands = (_OWNER, stage, _closes(f"cotoken:{gives}"), _closes(f"stash:{kind}"), *outgoing)
+            outgoing = (_opens(f"cotoken:{input_shape}"),) if input_shape else ()
+            operands = (
+                _OWNER,
+                stage,
+                _closes(f"cotoken:{output_shape}"),
+                _closes(f"stash:{kind}"),
+                *outgoing,
+            )
             ops.append(_stage_op(f"backward:{kind}", operands, messages=len(outgoing)))
         else:
-            operands = (_OWNER, stage, _closes(f"token:{takes}"), _opens(f"cotoken:{takes}"))
+            operands = (_OWNER, stage, _closes(f"token:{input_shape}"), _opens(f"cotoken:{input_shape}"))
             ops.append(_stage_op(f"turn:{kind}", operands, gradients=1, messages=1))
         ops.append(_stage_exchange(kind))
     return tuple(ops)
@@ -546,18 +553,19 @@ def feedback_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
     """
     ops = []
     for shape in dict.fromkeys(stages):
-        kind, takes, gives = shape
-        if gives:
+        # The first stage has no input shape, and the last has no output shape. _OWNER is the stage's worker.
+        kind, input_shape, output_shape = shape
+        if output_shape:
             ops.append(_forward(shape))
         else:
             read_only = Operand(f"stage:{kind}", writes=False)
             error = _opens("error")
-            operands = (_OWNER, read_only, _closes(f"token:{takes}"), _opens(f"stash:{kind}"), error)
+            operands = (_OWNER, read_only, _closes(f"token:{input_shape}"), _opens(f"stash:{kind}"), error)
             ops.append(_stage_op(f"error:{kind}", operands, messages=len(stages) - 1))
             ops.append(_stage_op(f"release:{kind}", (_OWNER, _closes("error", reads=False))))
         reads = Operand("error", writes=False), _closes(f"stash:{kind}")
         operands = (_OWNER, Operand(f"stage:{kind}"), *reads)
-        ops.append(_stage_op(f"update:{kind}", operands, gradients=int(not gives)))
+        ops.append(_stage_op(f"update:{kind}", operands, gradients=int(not output_shape)))
         ops.append(_stage_exchange(kind))
     return tuple(ops)
 
@@ -601,6 +609,7 @@ def _stage_op(name: str, operands: tuple[Operand, ...], gradients: int = 0, mess
 def read_op(entry: dict) -> Op:
     """Convert an op's description in a trace file, preferring the built-in op that it matches."""
     operands = tuple(Operand(**operand) for operand in entry["operands"])
+    # All fields of an operand after its bank are flags.
     if any(type(flag) is not bool for operand in operands for flag in astuple(operand)[1:]):
         raise ValueError(f"The access flags of the operands of {entry['name']} must be true or false.")
     # Files in a format older than version 2 do not store the numbers of gradients and messages of an event.

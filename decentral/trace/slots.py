@@ -1,4 +1,9 @@
-"""The assignment of storage positions (slots) to the gradients and messages that are in transit."""
+"""The assignment of storage positions (slots) to the gradients and messages that are in transit.
+
+A trace names each gradient or message by an *ID*. One event *opens* it, which takes a slot, and a later one
+*closes* it, which frees the slot. A *bank* holds the slots of one type, and a *replica* is the run of one
+seed.
+"""
 
 from __future__ import annotations
 
@@ -96,13 +101,18 @@ def _allocate(op, replica, role, operands, size, tables):
     """Replace the IDs of one bank by slots, in place. ``size`` slots exist so far.
 
     The result is the first event with an invalid ID or -1, and ``size`` and ``tables`` for the next call.
+
+    ``op`` and ``replica`` have one entry per event. ``role[op, position]`` has the flags ``_OPENS`` and
+    ``_CLOSES``, or is -1 for an operand of another bank.
     """
+    # `keys` and `slots` are a hash table from each open (replica, ID) to its slot. Free slots form linked
+    # lists, one per replica or one for all, with the heads `first_free`. -1 marks an empty entry.
     keys, slots, next_free, first_free = tables
     n_open = 0
     for key in keys:
         n_open += key >= 0
     for event in range(op.size):
-        owner = replica[event] if first_free.size > 1 else 0
+        free_list = replica[event] if first_free.size > 1 else 0
         key_offset = np.int64(replica[event]) << 32
         # An event opens its slots before it closes any, so that it never reuses a slot that it frees.
         for closes in (False, True):
@@ -117,9 +127,9 @@ def _allocate(op, replica, role, operands, size, tables):
                 if is_new != opens:
                     return event, size, (keys, slots, next_free, first_free)
                 if opens:
-                    slot = first_free[owner]
+                    slot = first_free[free_list]
                     if slot >= 0:
-                        first_free[owner] = next_free[slot]
+                        first_free[free_list] = next_free[slot]
                     else:
                         slot = size
                         size += 1
@@ -128,13 +138,14 @@ def _allocate(op, replica, role, operands, size, tables):
                     keys[bucket] = key
                     slots[bucket] = slot
                     n_open += 1
+                    # Keep the hash table at most half full.
                     if 2 * n_open > keys.size:
                         keys, slots = _grown(keys, slots)
                 else:
                     slot = slots[bucket]
                     if closes:
-                        next_free[slot] = first_free[owner]
-                        first_free[owner] = slot
+                        next_free[slot] = first_free[free_list]
+                        first_free[free_list] = slot
                         _remove(keys, slots, bucket)
                         n_open -= 1
                 operands[event, position] = slot

@@ -6,6 +6,9 @@ The second pass yields *windows* of consecutive events, which are batched and ex
 
 A *segment* consists of the events between two evaluation points. If a window holds whole segments, it is batched exactly as the
 whole trace would be. A longer segment is split, and the batching starts afresh at the split. This module does not import JAX.
+
+A *source* generates the events of one replica (seed) in *pieces* of any length. *Marks* are the positions of
+the evaluation points, as times, as shares of the run, or (with the kind ``"events"``) as numbers of events.
 """
 
 from __future__ import annotations
@@ -115,6 +118,7 @@ class Stream:
         horizons_s = np.array([replica.horizon_s for replica in replicas])
         points = marks(horizons_s, self.one_horizon)
 
+        # The first pass adds to these counters, and sets sample, slots, hashes and times_s.
         self._length = 0
         self.totals: dict[str, np.ndarray] = {}
         self.events = np.zeros(len(points.values), np.int64)
@@ -126,6 +130,7 @@ class Stream:
         self.ops = self.sample.ops
         self.n_workers = self.sample.n_workers
         self.banks = self.sample.banks
+        # The totals have the shape (ops, replicas, segments).
         counts = self.totals["ops"].sum((1, 2)).astype(int).tolist()
         self.counts = {op.name: count for op, count in zip(self.ops, counts, strict=True)}
 
@@ -136,13 +141,17 @@ class Stream:
         first_pieces = []
         mark_times_s = []
         for piece in _interleaved(self._sources, self.replicas):
+            # Keep the first pieces as the sample. Gradients count toward its size, as one all-reduce may hold
+            # many.
             if self.gradients_of_workers.sum() + self._length < 2 * sampled_events(piece.total_workers):
                 first_pieces.append(piece)
             if marks.kind == "events":
+                # A mark after m events has the time of the m-th event. self._length events precede this
+                # piece.
                 is_in_piece = (marks.values > self._length) & (marks.values <= self._length + len(piece))
                 mark_times_s.append(piece.time_s[marks.values[is_in_piece] - self._length - 1])
             self._count(piece, marks)
-            slot_book.assign(piece)
+            slot_book.assign(piece)  # Only the number of slots is needed.
             for index, hasher in enumerate(hashers):
                 hasher.add(piece.replica(index))
 
@@ -218,12 +227,14 @@ class Stream:
     @cached_property
     def cuts(self) -> np.ndarray:
         """The first event of each window, and then the number of events. Only long segments are cut."""
+        # If an event holds many gradients, as an all-reduce does, a window gets fewer events.
         gradients = int(self.gradients_of_workers.sum())
         events_per_gradient = min(1.0, len(self) / max(1, gradients))
         max_events = max(1, int(window_events(self.total_workers) * events_per_gradient))
         cuts = [0]
         segment_ends = [*np.unique(self.events).tolist(), len(self)]
         for start, end in zip([0, *segment_ends], segment_ends, strict=False):
+            # A segment joins the current window if it fits, or else starts a new one, or else is split.
             if end - cuts[-1] <= max_events:
                 continue
             if end - start <= max_events:
@@ -235,21 +246,27 @@ class Stream:
 
     def windows(self) -> Iterator[Window]:
         """Make the second pass, which generates the events again window by window."""
-        cuts = self.cuts
+        boundaries = self.cuts
         # An evaluation point belongs to the window of the last event before it.
-        window_of_point = np.searchsorted(cuts[1:-1], self.events, side="left")
+        window_of_point = np.searchsorted(boundaries[1:-1], self.events, side="left")
         pending: list[Trace] = []
         pieces = _interleaved(self._sources, self.replicas)
         n_generated = 0
-        for number, (first, end) in enumerate(zip(cuts[:-1].tolist(), cuts[1:].tolist(), strict=True)):
-            while n_generated < end or not pending:
+        for number, (first_event, end_event) in enumerate(
+            zip(boundaries[:-1].tolist(), boundaries[1:].tolist(), strict=True)
+        ):
+            while n_generated < end_event or not pending:
                 pending.append(next(pieces))
                 n_generated += len(pending[-1])
             available = joined(pending)
-            pending = [available.part(end - first, None)] if n_generated > end else []
+            # Events beyond this window's end are kept for the next one.
+            pending = [available.part(end_event - first_event, None)] if n_generated > end_event else []
             points = np.flatnonzero(window_of_point == number)
             first_point = int(points[0]) if points.size else int((window_of_point < number).sum())
-            yield Window(available.part(0, end - first), first, self.events[points] - first, first_point)
+            events_before_points = self.events[points] - first_event
+            yield Window(
+                available.part(0, end_event - first_event), first_event, events_before_points, first_point
+            )
 
 
 def _interleaved(sources: Sequence[Source], replicas: tuple[Replica, ...]) -> Iterator[Trace]:
@@ -261,6 +278,7 @@ def _interleaved(sources: Sequence[Source], replicas: tuple[Replica, ...]) -> It
     pending = [next(generator) for generator in generators]
     unfinished = list(range(len(replicas)))
     while unfinished:
+        # Events are ordered by time or, if the replicas end at different times, by the share of their run.
         keys = [part.time_s if part.one_horizon else part.progress for part in pending]
         # An unfinished replica may have more events from its last key on, so only earlier events are ready.
         last_keys = {index: keys[index][-1] if len(keys[index]) else -np.inf for index in unfinished}
@@ -269,6 +287,7 @@ def _interleaved(sources: Sequence[Source], replicas: tuple[Replica, ...]) -> It
         yield in_order([part.part(0, count) for part, count in zip(pending, ready, strict=True)])
 
         pending = [part.part(count, None) for part, count in zip(pending, ready, strict=True)]
+        # Generate more events of the replicas that hold the others back.
         for index, last_key in last_keys.items():
             if last_key == border:
                 piece = next(generators[index], None)
@@ -299,9 +318,12 @@ def count_events(
       the argument ``samples`` gives the samples per gradient of each worker.
     """
 
-    def summed(row: np.ndarray, n_rows: int, values: np.ndarray | None = None) -> np.ndarray:
-        flat = row.astype(np.int64) * segments + segment
-        return np.bincount(flat, values, n_rows * segments).astype(float).reshape(n_rows, segments)
+    def summed(category: np.ndarray, n_categories: int, values: np.ndarray | None = None) -> np.ndarray:
+        """Sum the events' values, or count the events, by category and segment."""
+        flat = category.astype(np.int64) * segments + segment
+        return (
+            np.bincount(flat, values, n_categories * segments).astype(float).reshape(n_categories, segments)
+        )
 
     replica = trace.replica_of_event
     replicas = len(trace.replicas)
@@ -325,9 +347,11 @@ def count_events(
     event, worker = trace.applied
     sent_samples = np.zeros(len(trace))
     for code, op in enumerate(trace.ops):
-        if op.pattern == EXCHANGE.pattern and not op.kind:  # These messages may contain a gradient.
-            rows = trace.op == code
-            sent_samples[rows] = samples[trace.operands[rows, :2]].sum(1)
+        # An exchange may carry the gradients of its two workers, unless it is between stages, whose ops have
+        # a kind.
+        if op.pattern == EXCHANGE.pattern and not op.kind:
+            is_of_op = trace.op == code
+            sent_samples[is_of_op] = samples[trace.operands[is_of_op, :2]].sum(1)
     applied_samples = np.bincount(event, samples[worker], len(trace))
     return totals | {
         "samples": summed(replica, replicas, applied_samples),

@@ -1,6 +1,10 @@
 """Conversion of PyTorch profiler (Kineto) logs of data-parallel training to traces of ``gradient`` and ``average`` events.
 
 The profiler writes one file per rank. ``docs/file_formats.md`` describes what is read, how time is counted and what is rejected.
+
+A *rank* is one process of the job. A *span* is a timed operator, kernel or annotation, and its *place* is the
+host or the device if it ran there. Arrays of intervals have a last axis of (start, end). The times of a
+profile count from its ``zero_s``.
 """
 
 from __future__ import annotations
@@ -195,29 +199,30 @@ def _kineto(log: dict[str, Any]) -> _Profile:
     info = log.get("distributedInfo") or {}
     groups = info.get("pg_config") or ()
     groups = groups.values() if isinstance(groups, dict) else groups
-    sizes = {info.get("world_size", 1), *(group.get("pg_size", 1) for group in groups)}
+    group_sizes = {info.get("world_size", 1), *(group.get("pg_size", 1) for group in groups)}
+    # The phase "X" marks an event with a start ("ts") and a duration ("dur") in microseconds.
     events = [
         (str(event.get("cat")).lower(), event, event.get("args") or {})
         for event in log["traceEvents"]
         if event.get("ph") == "X"
     ]
+    # A kernel and the host's call that launched it share a correlation ID, which increases with time.
     launches_us = {
         args["correlation"]: float(event["ts"])
         for category, event, args in events
         if category in _LAUNCHES and "correlation" in args
     }
-    first_launch = min(launches_us, default=0)
+    first_launch_id = min(launches_us, default=0)
     spans = []
     for category, event, args in events:
         # Kernels that were launched before the profile began are skipped.
-        if category not in _PLACES or args.get("correlation", first_launch) < first_launch:
+        if category not in _PLACES or args.get("correlation", first_launch_id) < first_launch_id:
             continue
-        sizes.add(args.get("Group size", 1))
+        group_sizes.add(args.get("Group size", 1))
         name = event["name"]
         start_us = float(event["ts"])
-        if (
-            "Kernel_Generic" in name
-        ):  # One kernel serves all collectives, and an argument names the collective.
+        # One kernel serves all collectives, and an argument names the collective.
+        if "Kernel_Generic" in name:
             name += f" {args.get('Collective name', '')}"
         launched_us = launches_us.get(args.get("correlation"), start_us)
         shapes = args.get("Input Dims", args.get("Input dims"))
@@ -225,7 +230,7 @@ def _kineto(log: dict[str, Any]) -> _Profile:
             shapes = [[args["In msg nelems"]]]
         spans.append(_span(name, _PLACES[category], start_us, float(event["dur"]), launched_us, shapes))
     zero_s = int(log.get("baseTimeNanoseconds", 0)) / 1e9
-    return _Profile(int(info["rank"]) if "rank" in info else None, sizes, spans, zero_s)
+    return _Profile(int(info["rank"]) if "rank" in info else None, group_sizes, spans, zero_s)
 
 
 # -- from steps to events ----------------------------------------------------------------------------------
@@ -242,16 +247,22 @@ def _steps(profile: _Profile) -> dict[str, _Step]:
             "The profile contains NCCL calls but no GPU kernels, so the times on the device are unknown. "
             "Add ProfilerActivity.CUDA to the profiler's activities.",
         )
-    marks = [span for span in spans if span.name.startswith(_STEP)]
-    firsts = [bisect.bisect_left(spans, mark.start_s, key=lambda span: span.launched_s) for mark in marks]
+    annotations_of_steps = [span for span in spans if span.name.startswith(_STEP)]
+    # A step has the spans that were launched between the start of its annotation and that of the next.
+    first_spans = [
+        bisect.bisect_left(spans, annotation.start_s, key=lambda span: span.launched_s)
+        for annotation in annotations_of_steps
+    ]
     steps = {}
-    for mark, first, last in zip(marks, firsts, [*firsts[1:], None], strict=False):
+    for annotation, first, last in zip(
+        annotations_of_steps, first_spans, [*first_spans[1:], None], strict=False
+    ):
         inside = spans[first:last]
         all_reduces_s = _all_reduces_s(inside, rank_name)
         compute_s = [(span.start_s, span.end_s) for span in inside if _is_computation(span, place)]
         if compute_s:
-            host_s = np.array([mark.start_s, mark.end_s])
-            steps[mark.name] = _Step(np.array(compute_s), all_reduces_s, host_s)
+            host_s = np.array([annotation.start_s, annotation.end_s])
+            steps[annotation.name] = _Step(np.array(compute_s), all_reduces_s, host_s)
     if not steps:
         advice = "Give the profiler a schedule, and call its step() after each training step."
         raise Conflict(
@@ -272,6 +283,7 @@ def _all_reduces_s(spans: Sequence[_Span], rank_name: str) -> np.ndarray:
     for span in spans:
         if not _COLLECTIVE.match(span.name):
             continue
+        # Scalars (such as a logged loss), broadcasts and barriers are not averages of gradients.
         if span.elements == 1 or re.search("(?i)broadcast|barrier", span.name):
             continue
         if not re.search("(?i)all_?reduce", span.name):
@@ -292,19 +304,21 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
 
     The clocks are aligned by assuming that an all-reduce ends at the same time on all ranks.
     """
-    sizes = {size for profile in profiles for size in profile.group_sizes if size > 1}
-    if len(sizes) > 1:
+    group_sizes = {size for profile in profiles for size in profile.group_sizes if size > 1}
+    if len(group_sizes) > 1:
         raise Conflict(
             "process groups",
-            f"The profiles have process groups of different sizes, {sorted(sizes)}. {_DATA_PARALLEL}",
+            f"The profiles have process groups of different sizes, {sorted(group_sizes)}. {_DATA_PARALLEL}",
         )
     steps = [_steps(profile) for profile in profiles]
     _drop_incomplete_step(steps)
-    counts = [{name: len(step.all_reduces_s) for name, step in rank_steps.items()} for rank_steps in steps]
-    has_all_reduces = any(counts[0].values())
+    all_reduce_counts = [
+        {name: len(step.all_reduces_s) for name, step in rank_steps.items()} for rank_steps in steps
+    ]
+    has_all_reduces = any(all_reduce_counts[0].values())
     fewest_ranks = 2 if has_all_reduces else 1
-    n_ranks = max(sizes, default=max(len(profiles), fewest_ranks))
-    _check_ranks([profile.rank for profile in profiles], n_ranks, counts)
+    n_ranks = max(group_sizes, default=max(len(profiles), fewest_ranks))
+    _check_ranks([profile.rank for profile in profiles], n_ranks, all_reduce_counts)
 
     ends_s = [
         np.concatenate([step.all_reduces_s[:, 1] for step in rank_steps.values()]) for rank_steps in steps
@@ -316,7 +330,8 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
         if has_all_reduces:
             behind_s = np.median(ends_s[0] - ends_s[rank])
         aligned.append([_Step(*(times_s + behind_s for times_s in step)) for step in steps[rank].values()])
-        starts_s.append(aligned[-1][0].compute_s.min())
+        first_step = aligned[rank][0]
+        starts_s.append(first_step.compute_s.min())
     return aligned, float(min(starts_s))
 
 
@@ -348,7 +363,7 @@ def _check_ranks(ranks: list[int | None], n_ranks: int, counts: list[dict[str, i
             )
 
 
-def _covered_s(intervals_s: np.ndarray, since_s: float, until_s: float) -> float:
+def _union_length_s(intervals_s: np.ndarray, since_s: float, until_s: float) -> float:
     """Return the length in seconds of the union of the given intervals, clipped to ``[since_s, until_s]``."""
     start_s, end_s = intervals_s[np.argsort(intervals_s[:, 0])].clip(since_s, until_s).T
     reached_s = np.maximum.accumulate(np.append(since_s, end_s))
@@ -360,19 +375,21 @@ def _profiled(steps: list[list[_Step]], start_s: float) -> Iterator[_Event]:
 
     ``steps`` holds the steps of each rank on a common clock, on which they begin at ``start_s``.
     """
-    since_s = [start_s] * len(steps)
+    previous_end_s = [start_s] * len(steps)
     carried_over_s = [np.zeros((0, 2))] * len(steps)
     for rank_steps in zip(*steps, strict=True):
+        # The shape is (ranks, all-reduces, 2).
         all_reduces_s = np.array([step.all_reduces_s for step in rank_steps])
         # The rank that arrived last did not wait, so the shortest duration of an all-reduce is its transfer time.
         last_rank = (all_reduces_s[..., 1] - all_reduces_s[..., 0]).argmin(0)
         transfers_s = all_reduces_s[last_rank, np.arange(len(last_rank))]
-        ready_s = max(since_s)
+        ready_s = max(previous_end_s)
         averaged_s = transfers_s.max(initial=ready_s)
         transfers_s = transfers_s.clip(ready_s, None)
-        transfer_s = _covered_s(transfers_s, ready_s, averaged_s)
+        total_transfer_s = _union_length_s(transfers_s, ready_s, averaged_s)
         for rank, step in enumerate(rank_steps):
-            if since_s[rank] > (step.compute_s.min() + step.compute_s.max()) / 2:
+            midpoint_s = (step.compute_s.min() + step.compute_s.max()) / 2
+            if previous_end_s[rank] > midpoint_s:
                 raise Conflict(
                     f"rank {rank}",
                     "An all-reduce in the profile overlaps with the next training step. Delayed averaging cannot be imported, "
@@ -381,14 +398,14 @@ def _profiled(steps: list[list[_Step]], start_s: float) -> Iterator[_Event]:
             # Kernels that run after the last all-reduce of a step count toward the gradient of the next step.
             compute_s = np.concatenate([carried_over_s[rank], step.compute_s])
             until_s = averaged_s if transfers_s.size else compute_s.max()
-            busy_s = _covered_s(compute_s, since_s[rank], until_s)
+            busy_s = _union_length_s(compute_s, previous_end_s[rank], until_s)
             active_s = np.concatenate([compute_s, transfers_s, step.all_reduces_s])
             # The gradient ends when the rank would have finished without communication: at the averaging, minus the time spent
             # in all-reduces without computing. Time in which the GPU waits for the host is not subtracted. The gradient's
             # duration is the total time in which the rank's kernels ran.
-            end_s = until_s - max(_covered_s(active_s, since_s[rank], until_s) - busy_s, 0)
-            yield _Event(max(end_s, since_s[rank]), GRADIENT, [rank], busy_s)
-            since_s[rank] = until_s
+            end_s = until_s - max(_union_length_s(active_s, previous_end_s[rank], until_s) - busy_s, 0)
+            yield _Event(max(end_s, previous_end_s[rank]), GRADIENT, [rank], busy_s)
+            previous_end_s[rank] = until_s
             carried_over_s[rank] = compute_s[compute_s[:, 1] > until_s]
         if transfers_s.size:
-            yield _Event(averaged_s, AVERAGE, range(len(steps)), transfer_s)
+            yield _Event(averaged_s, AVERAGE, range(len(steps)), total_transfer_s)

@@ -2,6 +2,10 @@
 
 An *event* is a tuple (time, op, operands). The op is the type of the event, and the operands are the workers, servers and
 buffer slots that it involves; see :mod:`decentral.trace.ops`. Simultaneous events keep the order in which they were generated.
+
+An op's *code* is its index in ``Trace.ops``, and an operand's *bank* is its kind, such as ``"worker"``. The
+last operand of an all-reduce or a mixing step is the index of a *table* in ``Trace.groups``, whose *entries*
+each have a sender and a receiver, numbered within their replica (seed).
 """
 
 from __future__ import annotations
@@ -207,7 +211,7 @@ class Trace:
             {'gradient': 1, 'exchange': 1}
         """
         check_integer("n_workers", n_workers, 1)
-        table = tuple(op_of(name) for name in ops)
+        event_types = tuple(op_of(name) for name in ops)
         time_s = np.ascontiguousarray(time_s, np.float64)
         if time_s.ndim != 1:
             raise Conflict(
@@ -216,7 +220,7 @@ class Trace:
             )
         op = np.asarray(op)
         if op.dtype.kind in "UO":
-            op = _op_codes(op, table)
+            op = _op_codes(op, event_types)
         operands = np.asarray(operands)
         if operands.ndim == 1:
             operands = operands[:, None]
@@ -226,19 +230,19 @@ class Trace:
                 "The arrays time_s, op and operands must have one entry per event, but their lengths are "
                 f"{len(time_s)}, {len(op)} and {len(operands)}.",
             )
-        if op.size and (op.min() < 0 or op.max() >= len(table)):
-            bad = int(np.flatnonzero((op < 0) | (op >= len(table)))[0])
-            names = [entry.name for entry in table]
-            allowed = f"an index from 0 to {len(table) - 1} into the event types {names}"
+        if op.size and (op.min() < 0 or op.max() >= len(event_types)):
+            bad = int(np.flatnonzero((op < 0) | (op >= len(event_types)))[0])
+            names = [entry.name for entry in event_types]
+            allowed = f"an index from 0 to {len(event_types) - 1} into the event types {names}"
             raise InvalidInput("op", op[bad].item(), allowed, f"This value is in event {bad}.")
-        operands = _padded_operands(operands, op, table)
+        operands = _padded_operands(operands, op, event_types)
         if horizon_s is None:
             horizon_s = float(time_s[-1]) if time_s.size else 0.0
         trace = cls(
             time_s,
             op.astype(np.uint8),
             operands,
-            ops=table,
+            ops=event_types,
             n_workers=int(n_workers),
             replicas=(Replica(seed, float(horizon_s)),),
             groups=groups,
@@ -262,6 +266,7 @@ class Trace:
             self._check_operands(op, np.flatnonzero(self.op == code))
 
     def _check_shapes(self) -> None:
+        """Check that the columns of the events, and those of the group tables, have consistent sizes."""
         groups = self.groups
         for name, column in _event_columns(self).items():
             if len(column) != len(self):
@@ -277,6 +282,7 @@ class Trace:
                 f"event types of this trace, but has the shape {self.operands.shape}. Add columns filled with -1.",
             )
         check_integer("n_workers", self.n_workers, 1)
+        # All columns but the first, `start`, have one value per entry.
         lengths = {len(getattr(groups, name)) for name, _ in GROUP_COLUMNS[1:]}
         if groups.start[0] != 0 or lengths != {int(groups.start[-1])} or (groups.sizes < 0).any():
             raise Conflict(
@@ -307,6 +313,7 @@ class Trace:
             )
 
     def _check_replicas(self) -> None:
+        """Check the end time, the time unit and the worker labels of each replica."""
         time_s = self.time_s
         for replica in self.replicas:
             if not 0 <= replica.horizon_s < math.inf:
@@ -429,13 +436,13 @@ class Trace:
         workers = []
         for code, op in enumerate(self.ops):
             if op.gradients:
-                rows = np.flatnonzero(self.op == code)
-                events.append(rows)
-                workers.append(self.operands[rows, 0])
+                events_of_op = np.flatnonzero(self.op == code)
+                events.append(events_of_op)
+                workers.append(self.operands[events_of_op, 0])
             elif op.is_reduction:
-                rows = np.flatnonzero(self.op == code)
-                tables = self.operands[rows, len(op.operands) - 1]
-                event = np.repeat(rows, self.groups.sizes[tables])
+                events_of_op = np.flatnonzero(self.op == code)
+                tables = self.operands[events_of_op, len(op.operands) - 1]
+                event = np.repeat(events_of_op, self.groups.sizes[tables])
                 sender = self.groups.sender[self.groups.entries_of(tables)]
                 events.append(event)
                 workers.append(self.replica_of_event[event] * self.n_workers + sender)
@@ -669,9 +676,9 @@ class Trace:
         Raises:
             InvalidInput: The file is missing or damaged, has a newer format, or refers to workers that do not exist.
         """
-        blame = "trace file", "a trace written by Trace.save"
-        with files.blaming(path, *blame):
-            arrays = files.read_arrays(path, *blame)
+        name_and_allowed = "trace file", "a trace written by Trace.save"
+        with files.blaming(path, *name_and_allowed):
+            arrays = files.read_arrays(path, *name_and_allowed)
             header = json.loads(str(arrays["header"]))
             if header["version"] > FORMAT_VERSION:
                 raise Conflict(
@@ -682,8 +689,8 @@ class Trace:
             trace = cls._from_file(header, arrays)
             try:
                 trace.validate()
-                idle = trace.total_workers - trace.operands.size
-                if idle > MOST_IDLE:  # Analyses allocate memory for every worker.
+                fewest_idle_workers = trace.total_workers - trace.operands.size
+                if fewest_idle_workers > MOST_IDLE:  # Analyses allocate memory for every worker.
                     raise InvalidInput(
                         "n_workers",
                         trace.n_workers,
@@ -786,7 +793,8 @@ class PairCounts:
                 exchange_pairs[code] = pairs
                 counted.append((pairs, np.ones(len(pairs))))
             elif op.pattern == MIX.pattern:
-                counted.append(_mixed(piece, np.flatnonzero(piece.op == code)))
+                counted.append(_mixing_exchanges(piece, np.flatnonzero(piece.op == code)))
+        # An exchange has two messages, so each lost one takes back half an exchange.
         lost = self._lost_messages(piece, exchange_pairs)
         counted.append((lost, np.full(len(lost), -0.5)))
 
@@ -800,20 +808,22 @@ class PairCounts:
         ``exchange_pairs`` maps the code of each exchange op to the pairs of its events.
         """
         exchanges = [piece.ops[code] for code in exchange_pairs]
-        banks = sorted(
+        message_banks = sorted(
             {op.operands[sent.slot].bank for op in exchanges for sent in op.sends if sent.slot >= 0}
         )
+        # Each message in flight is a column (key, pair), whose key encodes its replica, bank and ID.
+        # self._open carries these columns from one piece to the next.
         opened = [self._open]
         lost = [np.zeros(0, np.int64)]
         delivered = [np.zeros(0, np.int64)]
         for code, op in enumerate(piece.ops):
             for position, operand in enumerate(op.operands):
-                if operand.bank not in banks:
+                if operand.bank not in message_banks:
                     continue
-                rows = np.flatnonzero(piece.op == code)
-                replica = piece.replica_of_event[rows].astype(np.int64)
-                replica_and_bank = replica * len(banks) + banks.index(operand.bank)
-                keys = (replica_and_bank << 32) + piece.operands[rows, position]
+                events = np.flatnonzero(piece.op == code)
+                replica = piece.replica_of_event[events].astype(np.int64)
+                replica_and_bank = replica * len(message_banks) + message_banks.index(operand.bank)
+                keys = (replica_and_bank << 32) + piece.operands[events, position]
                 if code in exchange_pairs:
                     opened.append(np.stack([keys, exchange_pairs[code]]))
                 elif operand.closes and op.discards:
@@ -851,19 +861,23 @@ def _pair_codes(ends: np.ndarray) -> np.ndarray:
     return (lower << 32) + higher
 
 
-def _mixed(trace: Trace, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the pairs of the mixing steps ``rows``, with repeats, and half their numbers of messages."""
+def _mixing_exchanges(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the pairs that communicate in mixing steps, with repeats, and their numbers of exchanges.
+
+    A message counts as half an exchange.
+    """
     groups = trace.groups
-    table = trace.operands[rows, 1]
-    replica = trace.replica_of_event[rows].astype(np.int64)
-    used, times = np.unique(replica * len(groups) + table, return_counts=True)
-    replica, table = np.divmod(used, max(1, len(groups)))
+    table = trace.operands[events, 1]
+    replica = trace.replica_of_event[events].astype(np.int64)
+    # Many steps share a table, so expand each distinct (replica, table) once and count its uses.
+    keys, uses = np.unique(replica * len(groups) + table, return_counts=True)
+    replica, table = np.divmod(keys, max(1, len(groups)))
     sizes = groups.sizes[table]
     entry = groups.entries_of(table)
     ends = np.stack([groups.receiver[entry], groups.sender[entry]], 1).astype(np.int64)
     ends += np.repeat(replica * trace.n_workers, sizes)[:, None]
     is_message = ends[:, 0] != ends[:, 1]
-    return _pair_codes(ends)[is_message], np.repeat(times / 2, sizes)[is_message]
+    return _pair_codes(ends)[is_message], np.repeat(uses / 2, sizes)[is_message]
 
 
 class ColumnHash:
