@@ -37,17 +37,19 @@ def size_classes(shards: Sequence[Shard], batch_size: int) -> list[SizeClass]:
         # Arrays have one shape, whereas a collate function may pad each micro-batch differently.
         reads = per_worker if shard.dataset.array_bytes is None else 1
         order = generator.choice(len(shard), min(len(shard), reads * batch_size), replace=False)
-        for rows in np.resize(order, (reads, batch_size)):
-            batch = shard.read(rows)
+        # np.resize repeats the samples of a shard that is too small.
+        for indices in np.resize(order, (reads, batch_size)):
+            batch = shard.read(indices)
             size = sum(leaf.size for leaf in jax.tree.leaves(batch))
-            exponent = int(math.log(size, SIZE_CLASS_RATIO))
-            if size > max(sizes[exponent], default=0):
-                largest[exponent] = batch
-            sizes[exponent] += [size] * (per_worker // reads)
+            size_class = int(math.log(size, SIZE_CLASS_RATIO))
+            if size > max(sizes[size_class], default=0):
+                largest[size_class] = batch
+            # A single read stands for all batches of its worker, so that the workers count equally.
+            sizes[size_class] += [size] * (per_worker // reads)
 
     classes = []
-    for exponent, members in sorted(sizes.items()):
+    for size_class, members in sorted(sizes.items()):
         frequency = len(members) / (per_worker * len(shards))
         fill = float(np.mean(members)) / max(members)
-        classes.append(SizeClass(largest[exponent], frequency, fill))
+        classes.append(SizeClass(largest[size_class], frequency, fill))
     return classes

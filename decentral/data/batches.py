@@ -67,25 +67,31 @@ class BatchReader:
     def gather(
         self, shards: PyTree, worker: jax.Array, stream: jax.Array, step: jax.Array
     ) -> tuple[PyTree, jax.Array]:
-        """Like :meth:`read`, but take stacked micro-batches from ``ModelProblem.device_shards``."""
+        """Return a gradient's stacked micro-batches and the model's key, inside a compiled program.
+
+        ``shards`` holds each worker's padded ``"samples"`` and their ``"count"``. With a data drift,
+        ``"since"`` is the step from which the worker uses its changed samples.
+        """
 
         def of_worker(leaf: jax.Array) -> jax.Array:
+            # Clipping selects the only shard if all workers share it.
             return leaf.at[worker].get(mode="clip")
 
         has_drift = "since" in shards  # A worker's changed samples then follow its original ones.
         size = of_worker(shards["count"])
+        # A full batch needs only the key, and ignores the drawn indices.
         sampling = "replacement" if self.is_full_batch else self.sampling
-        rows, _, key = _draws(sampling, self.batch_size, self.accumulate, stream, step, size)
+        indices, _, key = _draws(sampling, self.batch_size, self.accumulate, stream, step, size)
         if self.is_full_batch:
             samples = jax.tree.map(of_worker, shards["samples"])
             if not has_drift:
                 return jax.tree.map(lambda leaf: leaf[None], samples), key
             stored_samples = len(jax.tree.leaves(samples)[0])
-            rows = jnp.arange(stored_samples // 2)[None]
+            indices = jnp.arange(stored_samples // 2)[None]
         if has_drift:
             has_changed = jnp.asarray(step, jnp.uint32) >= of_worker(shards["since"])
-            rows += size * has_changed
-        return jax.tree.map(lambda leaf: leaf.at[worker, rows].get(mode="clip"), shards["samples"]), key
+            indices += size * has_changed
+        return jax.tree.map(lambda leaf: leaf.at[worker, indices].get(mode="clip"), shards["samples"]), key
 
 
 def model_key(stream: jax.Array, step: jax.Array) -> jax.Array:

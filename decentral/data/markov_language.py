@@ -65,7 +65,9 @@ class MarkovLanguage(NamedTuple):
         tokens = np.empty((number, length), np.int32)
         tokens[:, :order] = np.stack(np.unravel_index(context, self.contexts.shape), axis=1)
         for t in range(order, length):
+            # Invert the cumulative distribution at a uniform random number.
             drawn = (rng.random((number, 1)) >= cumulative[context, :-1]).sum(1)
             tokens[:, t] = drawn
+            # A context is a number in base vocabulary. Append the new digit, and drop the oldest.
             context = (vocabulary * context + drawn) % size
         return tokens

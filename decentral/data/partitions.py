@@ -99,13 +99,14 @@ def _dirichlet_partition(
         )
     class_indices = [order[labels[order] == label] for label in np.unique(labels)]
     class_sizes = np.array([[len(indices)] for indices in class_indices])
-    worker_sizes = cuts = np.zeros(n, int)
+    worker_sizes = boundaries = np.zeros(n, int)
     for _ in range(DRAWS):
         if worker_sizes.min() >= at_least:
             break
-        shares = np.cumsum(rng.dirichlet(np.full(n, alpha), len(class_indices)), axis=1)
-        cuts = np.round(shares[:, :-1] * class_sizes).astype(int)
-        worker_sizes = np.diff(cuts, axis=1, prepend=0, append=class_sizes).sum(0)
+        cumulative_shares = np.cumsum(rng.dirichlet(np.full(n, alpha), len(class_indices)), axis=1)
+        # boundaries[c, w] is where worker w's piece of class c ends. The last worker gets the rest.
+        boundaries = np.round(cumulative_shares[:, :-1] * class_sizes).astype(int)
+        worker_sizes = np.diff(boundaries, axis=1, prepend=0, append=class_sizes).sum(0)
     check_workers(
         worker_sizes,
         f"The Dirichlet proportions were drawn {DRAWS:,} times. Increase alpha, or use fewer workers.",
@@ -117,5 +118,5 @@ def _dirichlet_partition(
             f"samples among {n} workers achieved this. {advice}, increase alpha, or use fewer workers.",
             got=at_least,
         )
-    pieces = [np.split(indices, points) for indices, points in zip(class_indices, cuts, strict=True)]
+    pieces = [np.split(indices, points) for indices, points in zip(class_indices, boundaries, strict=True)]
     return [np.concatenate(parts) for parts in zip(*pieces, strict=True)]

@@ -90,13 +90,14 @@ class Prefetcher:
 
     def read(self, request: BatchRequest) -> list[PyTree]:
         """Return the micro-batches of a request, whether or not it has been started."""
-        if self._generation != self._current_generation:
+        if self._generation != self._current_generation:  # All caches have been invalidated.
             self._pending.clear()
             self._generation = self._current_generation
         pending = self._pending.pop(request.identity, None)
         batches = request.read() if pending is None else pending.batches.result()
         self._request_bytes = sum(leaf.nbytes for leaf in jax.tree.leaves(batches))
         self._reads += 1
+        # A batch that is never used expires after some reads, so that it does not fill the cache.
         oldest = next(iter(self._pending), None)
         if oldest is not None and self._pending[oldest].expires_at < self._reads:
             del self._pending[oldest]

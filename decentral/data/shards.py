@@ -132,6 +132,7 @@ def merged(shards: Sequence[Shard]) -> Shard:
     if any(shard.dataset is not dataset for shard in shards):
         return Shard(_Concatenated(shards), range(sum(map(len, shards))))
     if isinstance(parts[0], Permuted):
+        # Consecutive workers hold adjacent slices of the same permutation.
         positions = range(parts[0].positions.start, parts[-1].positions.stop)
         return Shard(dataset, replace(parts[0], positions=positions))
     are_ranges = all(isinstance(part, range) and part.step == 1 for part in parts)
@@ -191,6 +192,7 @@ def _is_by_worker(data: Any, n: int | None, partition: Any) -> bool:
         raise Conflict("data", f"{message} {advice}")
     if partition is None and len(data) == n:
         return True
+    # Reject entries that look like whole data sets or paths instead of samples.
     if isinstance(data[0], Dataset | str) or (hasattr(data[0], "__getitem__") and _is_object(data[0])):
         raise Conflict(
             "data",
@@ -219,6 +221,7 @@ def _data_of_workers(data: Any, n: int | None, collate: Callable | None) -> list
             raise InvalidInput("data", jax.tree.map(np.shape, columns), allowed, _PASS_N)
         n_workers = leading.pop()[0]
         return [jax.tree.map(itemgetter(worker), columns) for worker in range(n_workers)]
+    # With n or collate, an entry of vectors counts as a data set of scalars, not as one sample.
     if data and _is_sample(data[0], is_counted=n is not None or collate is not None):
         raise Conflict("data", f"Expected {allowed}, but data is a list of {len(data)} samples. {_PASS_N}")
     return data
@@ -274,6 +277,7 @@ def _check_same_shapes(datasets: Sequence[tuple[str, Dataset]]) -> None:
 
 
 def _parts(size: int, n: int | None, partition: Any, seed: int) -> Sequence[np.ndarray | range | Permuted]:
+    """Return each worker's indices into a data set of ``size`` samples."""
     if callable(partition):
         partition = partition(check_integer("problem.n", n))
     if partition is None or isinstance(partition, str):

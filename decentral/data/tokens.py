@@ -72,7 +72,9 @@ class Tokens(Dataset):
         else:
             array = as_array("source", source, "Concatenate the documents.")
             self._parts = [_check_sequence(array, "the array")]
+        # A part is one file or array. Its last token can only be a target.
         counts = [max(len(part) - 1, 0) // self.sequence_length for part in self._parts]
+        # The index of each part's first sample, followed by the total number of samples.
         self._starts = np.cumsum([0, *counts])
         if not len(self):
             raise Conflict(

@@ -2,6 +2,9 @@
 
 An external call is a JAX primitive that is never compiled. A traced program is cut at these calls, so that Python can run them
 between its compiled parts. Unlike a host callback, this leaves the arrays on their device and the function on the main thread.
+
+*Part* ``k`` is the compiled code before call ``k``, and the last part follows all calls. A value that one part
+computes for a later one is *carried*: it leaves the program as an output, and enters it again as an input.
 """
 
 from __future__ import annotations
@@ -61,6 +64,7 @@ class Callee:
                 f"The model or the data set returned arrays of the shapes {shapes} instead of {expected}. This algorithm "
                 "needs the same shapes in every step, so pad all batches to one length.",
             )
+        # Each result must be a JAX array of its own, so an argument that is returned is copied.
         arguments = set(map(id, leaves))
         arrays = []
         for result, shape in zip(results, self.result_shapes, strict=True):
@@ -119,6 +123,8 @@ def cut_at_calls(jaxpr: Jaxpr) -> tuple[Jaxpr, list[Cut]]:
     equations = needed_equations(jaxpr.eqns, jaxpr.outvars, keep_effects=True)
     calls = [equation for equation in equations if equation.primitive is _external_call_p]
     part_of = _parts(equations, calls)
+    last_part = len(calls)
+    # For each part, the new input variable that stands for each value that it carries.
     carried: list[dict[Var, Var]] = [{} for _ in calls]
 
     def read_in(part: int, atoms: Iterable[Any]) -> list[Any]:
@@ -133,11 +139,12 @@ def cut_at_calls(jaxpr: Jaxpr) -> tuple[Jaxpr, list[Cut]]:
     compiled = []
     for equation in equations:
         if equation.primitive is not _external_call_p:
-            part = min((part_of.get(output, len(calls)) for output in equation.outvars), default=len(calls))
+            part = min((part_of.get(output, last_part) for output in equation.outvars), default=last_part)
             compiled.append(equation.replace(invars=read_in(part, equation.invars)))
     inputs = list(jaxpr.invars)
-    outputs = read_in(len(calls), jaxpr.outvars)
+    outputs = read_in(last_part, jaxpr.outvars)
     arguments = [read_in(part, call.invars) for part, call in enumerate(calls)]
+    # _extend appends to the program's outputs or inputs, and returns the new indices.
     cuts = [
         Cut(
             call.params["callee"],
@@ -162,6 +169,7 @@ def _parts(equations: Sequence[JaxprEqn], calls: Sequence[JaxprEqn]) -> dict[Var
         if equation.primitive is not _external_call_p and not derived.isdisjoint(_variables(equation.invars)):
             derived.update(equation.outvars)
             producers |= dict.fromkeys(equation.outvars, equation)
+    # Walk back from the arguments of each call, and claim the values that no earlier call needs.
     part_of: dict[Var, int] = {}
     for part, call in enumerate(calls):
         pending = _variables(call.invars)

@@ -3,6 +3,9 @@
 An optimizer's step applies the same elementwise operations to every tensor. XLA would compile them once per
 tensor and concatenate the results. On whole buffers, they are one loop that can overwrite its input.
 Likewise, a sum over all tensors, such as a squared norm, becomes one reduction per buffer.
+
+A *split* is the equation that cuts a flat buffer into its tensors, and a *join* concatenates tensors into a
+buffer. An *atom* is a variable or a literal of a jaxpr.
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ def fuse_tensors(jaxpr: Jaxpr) -> Jaxpr:
         return jaxpr
     fusion = _Fusion()
     renamed: dict[Var, Atom] = {}
+    # _inlined is lazy, so it applies each new entry of renamed to all later equations.
     for equation in _inlined(jaxpr, renamed):
         if equation.primitive is join_p:
             renamed[equation.outvars[0]] = fusion.buffer_of(equation.invars).variable
@@ -65,7 +69,19 @@ class _Origin(NamedTuple):
 
 
 class _Fusion:
-    """A program under construction, to which equations on whole buffers are added on demand."""
+    """A program under construction, to which equations on whole buffers are added on demand.
+
+    Attributes:
+        equations: The program so far.
+        _producers: The elementwise equation that computes each variable.
+        _buffers: The buffer that holds each sequence of tensors.
+        _scalars: The first variable that holds each scalar expression.
+        _first_equal: For each scalar variable, the first one with the same expression.
+        _origins: For each variable, the split and the position of the tensor from which it is computed.
+        _reshaped: The operand behind each result of a reshape.
+        _reductions: The equation behind each variable that sums all entries of a tensor.
+        _summands: The terms of each running sum of scalars.
+    """
 
     def __init__(self) -> None:
         self.equations: list[JaxprEqn] = []
@@ -79,7 +95,7 @@ class _Fusion:
         self._summands: dict[Var, list[Atom]] = {}
 
     def add(self, equation: JaxprEqn) -> None:
-        """Append an equation of the original program."""
+        """Append an equation of the original program, and record what later fusion needs to know of it."""
         self.equations.append(equation)
         if equation.primitive is split_p:
             self._buffers[tuple(equation.outvars)] = _Fused(equation.invars[0])
@@ -113,25 +129,28 @@ class _Fusion:
         return None
 
     def sum_of(self, addition: JaxprEqn) -> Atom:
-        """Return a running sum of scalars, regrouped as soon as it has one term for each tensor of a buffer."""
+        """Return the variable for the result of a scalar addition, which extends a running sum.
+
+        Once it has ``sum(a) + sum(b) + ...`` for all tensors of a buffer, one reduction replaces those terms.
+        """
         previous, last = addition.invars
         (total,) = addition.outvars
         earlier = self._summands.get(previous) if isinstance(previous, Var) else None
         summands = [*(earlier or [previous]), last]
         self._summands[total] = summands
         split = self._reduced_split(last)
-        terms = [summand for summand in summands if self._reduced_split(summand) is split]
-        if split is None or len(terms) != len(split.outvars):
+        tensor_sums = [summand for summand in summands if self._reduced_split(summand) is split]
+        if split is None or len(tensor_sums) != len(split.outvars):
             return total
-        terms.sort(key=lambda term: self._origins[term].position)
-        fused = self._fuse_reductions([self._reductions[term] for term in terms])
-        if fused is None:
+        tensor_sums.sort(key=lambda term: self._origins[term].position)
+        buffer_sum = self._fuse_reductions([self._reductions[term] for term in tensor_sums])
+        if buffer_sum is None:
             return total
         others = [summand for summand in summands if self._reduced_split(summand) is not split]
-        total = fused
+        total = buffer_sum
         for summand in others:
-            total = self._append(addition.replace(invars=[total, summand]), ())
-        self._summands[total] = [fused, *others]
+            total = self._append(addition.replace(invars=[total, summand]), shape=())
+        self._summands[total] = [buffer_sum, *others]
         return total
 
     def _fuse_reductions(self, reductions: Sequence[JaxprEqn]) -> Var | None:
@@ -172,15 +191,17 @@ class _Fusion:
             return None
         has_axes = any(map(_shape, tensors))
         operands = []
+        # Each iteration handles one operand of the operation, with one atom per tensor.
         for atoms in zip(*(producer.invars for producer in producers), strict=True):
             if has_axes and not _shape(atoms[0]) and len(set(self._identities(atoms))) == 1:
-                operands.append(_Fused(atoms[0]))
+                operands.append(_Fused(atoms[0]))  # All tensors share this scalar, which is broadcast.
             elif list(map(_shape, atoms)) == list(map(_shape, tensors)):
                 operands.append(self.buffer_of(atoms, depth + 1))
             else:
                 return None
         equation = producers[0].replace(invars=[operand.variable for operand in operands])
         variable = self._append(equation, _flat_shape(tensors))
+        # The result needs every join that one of its operands needs.
         return _Fused(variable, frozenset().union(*(operand.joins for operand in operands)))
 
     def _identities(self, atoms: Iterable[Atom]) -> tuple[Hashable, ...]:
@@ -194,7 +215,10 @@ class _Fusion:
 
 
 def _inlined(jaxpr: Jaxpr, renamed: dict[Var, Atom]) -> Iterator[JaxprEqn]:
-    """Yield the equations with renamed inputs, and with functions such as ``jnp.where`` expanded in place."""
+    """Yield the equations with renamed inputs, and with functions such as ``jnp.where`` expanded in place.
+
+    The results of each expanded call are added to ``renamed``.
+    """
     for equation in jaxpr.eqns:
         inputs = _substituted(equation.invars, renamed)
         if not _is_simple_call(equation):

@@ -84,13 +84,18 @@ class Kernel:
         self._closed = ClosedJaxpr(jaxpr, closed.consts)
         self.input_shapes = shapes_like(self._closed.in_avals)
         self.output_shapes = shapes_like(self._closed.out_avals)
+        self._calls: dict[Any, Call] = {}  # The cache of call().
+        self._find_dependencies()
 
-        masks = {variable: 1 << k for k, variable in enumerate(jaxpr.invars)}
+    def _find_dependencies(self) -> None:
+        """Record the inputs that the outputs and side effects need, and the outputs that are mere copies."""
+        jaxpr = self._closed.jaxpr
+        input_masks = {variable: 1 << k for k, variable in enumerate(jaxpr.invars)}
         # Side effects such as jax.debug.print run in every call that computes results, which thus needs their inputs.
         self.effect_inputs = 0
         for equation in jaxpr.eqns:
-            mask = union(masks.get(v, 0) for v in equation.invars if not isinstance(v, Literal))
-            masks |= dict.fromkeys(equation.outvars, mask)
+            mask = union(input_masks.get(v, 0) for v in equation.invars if not isinstance(v, Literal))
+            input_masks |= dict.fromkeys(equation.outvars, mask)
             if equation.effects:
                 self.effect_inputs |= mask
 
@@ -100,10 +105,9 @@ class Kernel:
         ]
         input_index = {variable: k for k, variable in enumerate(jaxpr.invars)}
         first_output = {}
-        self.dependencies = [masks.get(name, 0) for name in names]
+        self.dependencies = [input_masks.get(name, 0) for name in names]
         self.forwarded = {k: input_index[name] for k, name in enumerate(names) if name in input_index}
         self.first_equal = [first_output.setdefault(name, k) for k, name in enumerate(names)]
-        self._calls: dict[Any, Call] = {}
 
     def inputs_of(self, outputs: Iterable[int]) -> int:
         """Return the inputs on which any of the outputs depends, as a bit mask."""
@@ -134,16 +138,21 @@ class Kernel:
         return self._calls[key]
 
     def _new_call(self, outputs: tuple[int, ...], donors: Sequence[tuple[int, int]], effects: bool) -> Call:
-        needed = self.inputs_of(outputs) | (self.effect_inputs if effects else 0)
+        """Build the function that computes ``outputs``, and the side effects if ``effects`` is set.
+
+        ``donors`` has pairs ``(output, input)`` in which the output may overwrite the input.
+        """
+        input_mask = self.inputs_of(outputs) | (self.effect_inputs if effects else 0)
         wanted = set(outputs)
         donor_of = {}
         for output, donor in donors:
-            if self.first_equal[output] in wanted and needed >> donor & 1:
+            is_donor_read = (input_mask >> donor) & 1
+            if self.first_equal[output] in wanted and is_donor_read:
                 donor_of.setdefault(self.first_equal[output], donor)
         # JAX pairs donated arguments with results of the same shape in order, so both lists begin with the pairs.
         donated = set(donor_of.values())
         outputs = (*donor_of, *(output for output in outputs if output not in donor_of))
-        inputs = (*donor_of.values(), *(k for k in members(needed) if k not in donated))
+        inputs = (*donor_of.values(), *(k for k in members(input_mask) if k not in donated))
 
         def compute(*values: Any) -> list[jax.Array]:
             jaxpr = self._closed.jaxpr
@@ -153,7 +162,7 @@ class Kernel:
             return jaxpr_as_fun(ClosedJaxpr(part, self._closed.consts))(*values)
 
         has_effects = effects and any(equation.effects for equation in self._closed.jaxpr.eqns)
-        return Call(outputs, inputs, len(donated), compute, has_effects, {}, {})
+        return Call(outputs, inputs, len(donated), compute, has_effects, executables={}, temporary_bytes={})
 
     def executable(self, call: Call, device: Any) -> Any:
         """Compile ``call``, which computes some outputs of the traced function, for one device. The result is cached."""

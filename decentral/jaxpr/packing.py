@@ -202,6 +202,7 @@ def _fill_buffers(leaves: Sequence[Any], part: range) -> list[tuple[Segment, ...
     # If most of the work is on large tensors, packing the others would only lengthen the compilation.
     is_worth_packing = not is_few_scalars and sum(sizes.values()) <= largest * len(part)
     buffers: list[list[Segment]] = []
+    # For each dtype, the buffer to which tensors are currently added.
     unfilled: dict[Any, list[Segment]] = {}
     # Tensors of odd sizes come last, so that the others are aligned for vector instructions without padding.
     for index in sorted(part, key=lambda index: -math.gcd(sizes[index], _ALIGNMENT)):
@@ -216,6 +217,7 @@ def _fill_buffers(leaves: Sequence[Any], part: range) -> list[tuple[Segment, ...
         buffer.append(Segment(index, tuple(leaf.shape), start, start + size))
         if is_packed:
             unfilled[leaf.dtype] = buffer
+    # The buffers are ordered by the index of their first leaf.
     return sorted(map(tuple, buffers))
 
 

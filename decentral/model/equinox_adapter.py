@@ -25,16 +25,21 @@ def make_model(
     options["evaluates_objective"] = loss is not None and evaluate is None
     params = _parameters(model)
     # If only some layers are in inference mode, the user has put them there on purpose.
-    flags = [leaf for name, leaf in named_leaves(model).items() if name.split(".")[-1] == "inference"]
-    training = eqx.nn.inference_mode(model, False) if all(flags) else model
-    templates = {True: training, False: eqx.nn.inference_mode(model)}
+    inference_flags = [
+        leaf for name, leaf in named_leaves(model).items() if name.split(".")[-1] == "inference"
+    ]
+    training = eqx.nn.inference_mode(model, False) if all(inference_flags) else model
+    evaluation = eqx.nn.inference_mode(model)
     # The user's State object becomes invalid when it is updated, so the model keeps its own.
     state_template = with_leaves(state, {})
 
     def assemble(params, state, train=True):
-        return with_leaves(templates[train], params, _is_index), with_leaves(state_template, state)
+        """Return the Equinox model and its ``State``, given their arrays by name."""
+        template = training if train else evaluation
+        return with_leaves(template, params, _is_index), with_leaves(state_template, state)
 
     def run(params, state, batch, key, train):
+        """Return the training loss or the evaluation metrics, and the new state by name."""
         module, model_state = assemble(params, state, train)
         function = loss if train else evaluate or loss
         if function is None:

@@ -59,6 +59,8 @@ def model_layers(model: eqx.Module, stages: Any, assemble: Callable) -> Layers |
         has_parameters = [any(map(eqx.is_inexact_array, jax.tree.leaves(layer))) for layer in listed]
     else:
         return None
+    # Listed layers refer to the user's model. They are redirected to its copy in training mode here, and from
+    # there to the copy with the current arrays in apply.
     template, _ = assemble({}, {})
     layers = layer_lists.moved(listed, model, template, eqx.Module)
     axis_name = next((layer.axis_name for layer in _instances(model, eqx.nn.BatchNorm)), "batch")

@@ -1,4 +1,9 @@
-"""The adapter for Flax NNX and Linen modules. Only :mod:`decentral.problem.adapters` imports it, on first use."""
+"""The adapter for Flax NNX and Linen modules. Only :mod:`decentral.problem.adapters` imports it, on first use.
+
+``output(module, batch, key, train)`` returns the training loss or the evaluation metrics of a module.
+``run(params, state, batch, key, train)`` is its pure form, which takes arrays by name and also returns the new
+state. Stages pass their own ``output`` to ``run``, to compute a single layer.
+"""
 
 from __future__ import annotations
 
@@ -115,29 +120,37 @@ def _nnx_arrays(variables: Mapping[str, nnx.Variable]) -> tuple[dict[str, Any], 
     return params, state
 
 
-def _nnx_parts(module: nnx.Module, output: Callable) -> tuple[Callable, dict, dict]:
+def _training_copy(module: nnx.Module) -> nnx.Module:
+    """Return a copy in training mode. If only some layers are in evaluation mode, they stay in it."""
     training = nnx.clone(module)
-    evaluation = nnx.clone(module)
     layers = [node for _, node in nnx.iter_graph(training) if isinstance(node, nnx.Module)]
     flags = [(layer, flag) for layer in layers for flag in _EVALUATION_FLAGS if hasattr(layer, flag)]
-    # If only some layers are in evaluation mode, the user has put them there on purpose.
-    is_mixed = any(getattr(layer, flag) is False for layer, flag in flags)
-    kept = [(layer, flag) for layer, flag in flags if is_mixed and getattr(layer, flag) is True]
+    is_any_training = any(getattr(layer, flag) is False for layer, flag in flags)
+    kept = [(layer, flag) for layer, flag in flags if is_any_training and getattr(layer, flag) is True]
     training.train()
     for layer, flag in kept:
         setattr(layer, flag, True)
+    return training
+
+
+def _nnx_parts(module: nnx.Module, output: Callable) -> tuple[Callable, dict, dict]:
+    """Return ``run``, the parameters and the non-trainable state of an NNX module."""
+    training = _training_copy(module)
+    evaluation = nnx.clone(module)
     evaluation.eval()
-    templates = {True: nnx.split(training), False: nnx.split(evaluation)}
-    streams = sorted({node.tag for _, node in nnx.iter_graph(training) if isinstance(node, nnx.RngKey)})
+    training_template = nnx.split(training)
+    evaluation_template = nnx.split(evaluation)
+    rng_names = sorted({node.tag for _, node in nnx.iter_graph(training) if isinstance(node, nnx.RngKey)})
 
     def run(params, state, batch, key, train, output=output):
-        instance = nnx.merge(*templates[train], copy=True)
+        template = training_template if train else evaluation_template
+        instance = nnx.merge(*template, copy=True)
         variables = _nnx_variables(instance)
         for name, value in (params | state).items():
             variables[name].set_value(value)
-        keys: dict[str, Any] = {name: jax.random.fold_in(key, index) for index, name in enumerate(streams)}
+        keys: dict[str, Any] = {name: jax.random.fold_in(key, index) for index, name in enumerate(rng_names)}
         nnx.reseed(instance, policy="match_shape", **keys)
-        result = output(instance, batch, jax.random.fold_in(key, len(streams)), train)
+        result = output(instance, batch, jax.random.fold_in(key, len(rng_names)), train)
         return result, {name: variables[name].get_value() for name in state}
 
     return run, *_nnx_arrays(_nnx_variables(training))
@@ -159,7 +172,8 @@ def _linen_variables(variables: Any, params: Mapping, state: Mapping) -> Any:
 
 
 def _linen_parts(module: linen.Module, variables: Mapping, output: Callable) -> tuple[Callable, dict, dict]:
-    template = jax.tree.map(lambda _: 0, {"params": variables["params"], **_state_collections(variables)})
+    """Return ``run``, the parameters and the non-trainable state of a Linen module."""
+    structure = jax.tree.map(lambda _: 0, {"params": variables["params"], **_state_collections(variables)})
     mutable = list(_state_collections(variables))
     fields = {field.name for field in dataclasses.fields(module)}
 
@@ -168,15 +182,16 @@ def _linen_parts(module: linen.Module, variables: Mapping, output: Callable) -> 
             name: value for name, value in mode_arguments(train).items() if name in fields
         }
         instance = module.clone(**mode)
-        values = _linen_variables(template, params, state)
+        values = _linen_variables(structure, params, state)
         if train:
             # Linen falls back on the stream "params" for every stream that is not given.
             rngs = {"dropout": key, "params": jax.random.fold_in(key, 0)}
             bound = instance.bind(values, rngs=rngs, mutable=mutable)
-            result = output(bound, batch, jax.random.fold_in(key, 1), True)
-            return result, _linen_arrays(bound.variables)[1]
+            result = output(bound, batch, jax.random.fold_in(key, 1), train)
+            _, new_state = _linen_arrays(bound.variables)
+            return result, new_state
         try:
-            return output(flax_layers.linen_for_evaluation(instance).bind(values), batch, key, False), state
+            return output(flax_layers.linen_for_evaluation(instance).bind(values), batch, key, train), state
         except (errors.ModifyScopeVariableError, errors.InvalidRngError) as error:
             advice = (
                 "Add an argument named train to your loss function and forward it to the module, "

@@ -110,6 +110,7 @@ def linen_layers(module: linen.Module, variables: Mapping, stages: Any, run: Cal
         return Layers(module.layers, _layer_runner(run, _member, is_listed=False), has_parameters)
     if not isinstance(stages, list | tuple):
         raise InvalidInput("stages", stages, "a list of the model's layers, in the order of the forward pass")
+    # Linen creates new submodules whenever variables are bound, so the layers are looked up by name.
     entries = _named_entries(module, stages)
 
     def bound_layers(instance):
@@ -171,6 +172,7 @@ def linen_for_evaluation(layer: Any) -> Any:
         return layer.clone(block=linen_for_evaluation(layer.block))
     if not isinstance(layer, linen.Module):
         return layer
+    # Flip the flags, such as deterministic, that the layer has explicitly set for training.
     mode: dict[str, Any] = {
         name: value
         for name, value in conventions.mode_arguments(False).items()

@@ -75,21 +75,23 @@ def gradient_operations(jaxpr: Any, is_data: Sequence[bool]) -> Operations:
 def count_operations(jaxpr: Any, is_data: Sequence[bool] = ()) -> Operations:
     """Count the operations of a traced JAX program, whose last inputs hold samples where ``is_data`` is True."""
     total = Operations()
-    data = {var for var, flag in zip(reversed(jaxpr.invars), reversed(is_data), strict=False) if flag}
-    counted = set()
+    # The variables that depend on the samples. Those that a product reads or writes are its activations.
+    from_samples = {var for var, flag in zip(reversed(jaxpr.invars), reversed(is_data), strict=False) if flag}
+    counted_variables = set()
     for equation in jaxpr.eqns:
         name = equation.primitive.name
+        # A top-k selection suggests a mixture of experts.
         total.has_routing |= name == "top_k"
-        reads_data = [isinstance(var, Var) and var in data for var in equation.invars]
+        reads_data = [isinstance(var, Var) and var in from_samples for var in equation.invars]
         if any(reads_data):
-            data.update(equation.outvars)
+            from_samples.update(equation.outvars)
         variables = [var for var in (*equation.invars, *equation.outvars) if isinstance(var, Var)]
         if name in ("dot_general", "ragged_dot_general", "conv_general_dilated"):
             product = _product(equation, weights_first=reads_data[1] and not reads_data[0])
             total.products.append(product)
             total.flops += product.flops
-            total.activations += _size(data.intersection(variables) - counted)
-            counted.update(variables)
+            total.activations += _size(from_samples.intersection(variables) - counted_variables)
+            counted_variables.update(variables)
         elif name in _OPAQUE_PRIMITIVES or "attention" in name or "matmul" in name:
             total.unknown.add(name)
             total.flops += UNKNOWN_FLOPS_PER_VALUE * _size(variables)
@@ -119,14 +121,18 @@ def _add_bodies(total: Operations, equation: Any, reads_data: list[bool]) -> Non
 
 
 def _product(equation: Any, *, weights_first: bool) -> Product:
-    """Return the shape of a dense product, a grouped product or a convolution."""
+    """Return the shape of a dense product, a grouped product or a convolution.
+
+    ``weights_first`` means that the weights are the left operand, so a matrix product is transposed.
+    """
     left, right = (var.aval for var in equation.invars[:2])
     result = equation.outvars[0].aval
     options = equation.params
     if not left.size or not right.size:
         return Product(0, 0, 0)
     if equation.primitive.name == "conv_general_dilated":
-        channels = right.shape[options["dimension_numbers"].rhs_spec[0]]
+        output_channel_axis = options["dimension_numbers"].rhs_spec[0]
+        channels = right.shape[output_channel_axis]
         # A transposed convolution does not multiply the zeros that it inserts.
         inputs = right.size / channels / math.prod(options["lhs_dilation"])
         return Product(result.size / channels, inputs, channels)
@@ -137,7 +143,10 @@ def _product(equation: Any, *, weights_first: bool) -> Product:
     else:
         contracted, batched = options["dimension_numbers"]
         groups = ()
-    inputs = math.prod(left.shape[axis] for axis in contracted[0])
+    left_contracted, _ = contracted
+    _, right_batched = batched
+    right_matrices = math.prod(right.shape[axis] for axis in (*right_batched, *groups))
+    inputs = math.prod(left.shape[axis] for axis in left_contracted)
     rows = left.size / inputs
-    outputs = right.size / inputs / math.prod(right.shape[axis] for axis in (*batched[1], *groups))
+    outputs = right.size / inputs / right_matrices
     return Product(outputs, inputs, rows) if weights_first else Product(rows, inputs, outputs)

@@ -63,7 +63,7 @@ class JaxModel(Model):
         self.architecture = architecture
         self.independent_samples = independent_samples and not jax.tree.leaves(state)
         self.evaluates_objective = evaluates_objective
-        self._has_weighted_loss = False
+        self._has_weighted_loss = False  # Tracing the loss shows whether it returns a WeightedMean.
         if state is None and frozen is None:
             loss = _with_state_and_key(loss)
         _check_signature("loss", loss, ("params", "state", "batch", "key"), frozen)
@@ -71,31 +71,37 @@ class JaxModel(Model):
             _check_signature("evaluate", evaluate, ("params", "state", "batch"), frozen)
         self._loss = loss
         self._evaluate = evaluate
+        self._set_params_and_dtypes(params, dtype, compute_dtype)
+        self._state = _cast(jax.tree.map(_as_array, state), self.dtype)
+        self.frozen = _cast(jax.tree.map(_as_array, frozen), self.compute_dtype or self.dtype)
+        self.frozen_parameters = sum(leaf.size for leaf in jax.tree.leaves(self.frozen))
+        self._compiled: dict[Any, Any] = {}
+        self._frozen_on: dict[Any, PyTree] = {}  # The copy of the frozen parameters on each device.
+        self._jit_methods()
+
+    def _set_params_and_dtypes(
+        self, params: PyTree | Callable[[jax.Array], PyTree], dtype: Any, compute_dtype: Any
+    ) -> None:
+        """Store the initial parameters or the function that draws them, and infer the unset dtypes."""
         # A model that is a pytree may be callable too, as in Equinox.
         self._draw = params if callable(params) and jax.tree.leaves(params) == [params] else None
         self.draws_initial_params = self._draw is not None
         if self._draw:
-            shapes = jax.eval_shape(self._draw, jax.random.key(0))
+            arrays_or_shapes = jax.eval_shape(self._draw, jax.random.key(0))
         else:
-            shapes = jax.tree.map(_as_array, params)
-        widest = _widest_dtype(shapes)
+            arrays_or_shapes = jax.tree.map(_as_array, params)
+        widest = _widest_dtype(arrays_or_shapes)
         if compute_dtype is None and widest == jnp.bfloat16:
             compute_dtype = "bfloat16"
         # Small updates would vanish in 16-bit parameters, so the master copy has at least 32 bits.
         default = jax.dtypes.canonicalize_dtype(widest) if widest.itemsize > 2 else np.float32
         self.dtype = check_dtype(dtype or default)
         self.compute_dtype = check_compute_dtype(compute_dtype)
-        self._params = None if self._draw else _cast(shapes, self.dtype)
+        self._params = None if self._draw else _cast(arrays_or_shapes, self.dtype)
         if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(self._params)):
             raise Conflict(
                 "params", "The initial parameters contain NaN or infinity. All values must be finite."
             )
-        self._state = _cast(jax.tree.map(_as_array, state), self.dtype)
-        self.frozen = _cast(jax.tree.map(_as_array, frozen), self.compute_dtype or self.dtype)
-        self.frozen_parameters = sum(leaf.size for leaf in jax.tree.leaves(self.frozen))
-        self._compiled: dict[Any, Any] = {}
-        self._frozen_on: dict[Any, PyTree] = {}
-        self._jit_methods()
 
     def _jit_methods(self) -> None:
         self._jitted_gradient = jax.jit(self.traced_gradient)
@@ -180,20 +186,22 @@ class JaxModel(Model):
             return WeightedMean(zero_if_weightless(loss.value, loss.weight), loss.weight)
 
         if not self.independent_samples:
+            # Padding would affect the other samples, so each possible count gets its own branch.
             sizes = sorted(set(counts))
             branches = [
                 lambda size=size: loss_of(jax.tree.map(lambda leaf: leaf[:size], samples), key).value
                 for size in sizes
             ]
-            return jax.lax.switch(jnp.sum(jnp.array(sizes) < count), branches)
+            index_of_count = jnp.sum(jnp.array(sizes) < count)
+            return jax.lax.switch(index_of_count, branches)
 
         def of_sample(numbered: tuple[jax.Array, PyTree]) -> WeightedMean:
-            row, sample = numbered
-            return loss_of(jax.tree.map(lambda leaf: leaf[None], sample), jax.random.fold_in(key, row))
+            index, sample = numbered
+            return loss_of(jax.tree.map(lambda leaf: leaf[None], sample), jax.random.fold_in(key, index))
 
-        rows = jnp.arange(losses.sample_count(samples), dtype=jnp.int32)
-        loss = in_chunks(jax.vmap(of_sample), (rows, samples))
-        weights = jnp.where(rows < count, loss.weight, 0)
+        indices = jnp.arange(losses.sample_count(samples), dtype=jnp.int32)
+        loss = in_chunks(jax.vmap(of_sample), (indices, samples))
+        weights = jnp.where(indices < count, loss.weight, 0)
         return share_of(jnp.vdot(weights, loss.value), weights.sum())
 
     def _call(self, function: Callable, params: PyTree, state: PyTree, batch: PyTree, *rest: Any) -> Any:
@@ -207,6 +215,7 @@ class JaxModel(Model):
     def _training_loss(
         self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, frozen: PyTree
     ) -> tuple[WeightedMean, PyTree]:
+        """Call the user's loss, check its results, and return the weighted loss and the new state."""
         returned = self._call(self._loss, params, state, batch, key, frozen)
         if not isinstance(returned, tuple | list) or len(returned) != 2:
             advice = "Even for a model without state, end the function with: return loss, state."
@@ -242,6 +251,7 @@ class JaxModel(Model):
     def _metrics(
         self, params: PyTree, state: PyTree, batch: PyTree, frozen: PyTree
     ) -> dict[str, WeightedMean]:
+        """Return the weighted metrics of a batch from ``evaluate``, or else only the training loss."""
         if self._evaluate is None:
             return {"loss": self._training_loss(params, state, batch, jax.random.key(0), frozen)[0]}
         returned = self._call(self._evaluate, params, state, batch, frozen)
@@ -254,6 +264,7 @@ class JaxModel(Model):
                 "evaluate",
                 f"The evaluate function returns {_described(returned)}, but it must return {expected}.",
             )
+        # A metric without its own weight counts by samples, or like a weighted training loss.
         weight = losses.sample_count(batch)
         if self._has_weighted_loss and not isinstance(metrics["loss"], WeightedMean):
             # The compiler removes everything but the weight from this second pass.
@@ -347,6 +358,7 @@ class JaxModel(Model):
             losses.warn_about_ignored_labels(batch)
 
     def _check_functions(self, batch: PyTree) -> None:
+        """Trace the user's functions to raise their errors early, and warn if ``evaluate`` is needed."""
         params, state, batches, key = self._abstract_arguments([batch])
         batch = jax.eval_shape(_first, batches)
         frozen = shapes_like(self.frozen)
@@ -355,8 +367,8 @@ class JaxModel(Model):
             self.traced_metrics.trace(params, state, batch, frozen)
             return
         kernel = Kernel(self._training_loss, params, state, batch, key, frozen)
-        uses_key = kernel.reads(3)
-        keeps_state = kernel.forwards(1)
+        uses_key = kernel.reads(argument=3)  # The arguments are (params, state, batch, key, frozen).
+        keeps_state = kernel.forwards(result=1)  # The results are (loss, state).
         if uses_key or not keeps_state:
             warnings.warn(
                 "The loss draws random numbers or updates a state, but no evaluate function was given. The model is therefore "
@@ -453,6 +465,7 @@ def _with_state_and_key(loss: Callable) -> Callable:
 
 
 def _check_signature(name: str, function: Any, arguments: tuple[str, ...], frozen: PyTree) -> None:
+    """Check that a function accepts ``arguments``, followed by the frozen parameters if there are any."""
     arguments += () if frozen is None else ("frozen",)
     expected = f"a function {name}({', '.join(arguments)})"
     if not callable(function):

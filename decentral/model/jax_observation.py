@@ -1,4 +1,8 @@
-"""Observation of how a JAX function uses its parameters, by interpreting its jaxpr."""
+"""Observation of how a JAX function uses its parameters, by interpreting its jaxpr.
+
+A value's *view* tells which parameter tensor it is, possibly transposed, sliced or cast. Activations have no
+view. *Stored* axes are those of the original tensor, and ``leaf`` is its index among the parameters.
+"""
 
 from __future__ import annotations
 
@@ -49,9 +53,11 @@ def observe(function: Callable[[PyTree], Any], params: PyTree) -> Observation:
 
 
 class _Interpreter:
+    """An evaluator of jaxprs that records uses of parameters, attention and scalar factors."""
+
     def __init__(self) -> None:
         self.observation = Observation()
-        self._pending: Attention | None = None
+        self._candidate: Attention | None = None
         """The last product if both its operands were activations, until a softmax confirms that it is attention."""
 
     def run(self, program: Any, arguments: Sequence[_Value]) -> list[_Value]:
@@ -68,6 +74,7 @@ class _Interpreter:
         return list(map(read, jaxpr.outvars))
 
     def _apply(self, equation: Any, operands: list[_Value]) -> list[_Value]:
+        """Evaluate one equation, and record it unless it only rearranges a parameter."""
         name = equation.primitive.name
         settings = equation.params
         if name in _CALLS:
@@ -78,8 +85,10 @@ class _Interpreter:
         if view:
             return [_Value(result, view) for result in results]
         if name == "scan":
-            sliced = settings["num_consts"] + settings["num_carry"]
-            self.run(settings["jaxpr"], operands[:sliced] + list(map(_first_slice, operands[sliced:])))
+            # The body runs once more, only to record the uses of the first iteration.
+            first_scanned = settings["num_consts"] + settings["num_carry"]
+            first_slices = [_first_slice(operand) for operand in operands[first_scanned:]]
+            self.run(settings["jaxpr"], operands[:first_scanned] + first_slices)
             return list(map(_Value, results))
         uses = [
             _use(equation, position, operand.view, results[0])
@@ -88,21 +97,31 @@ class _Interpreter:
         ]
         self.observation.uses.extend(uses)
         self._track_attention(equation, arrays, results, uses)
+        self._track_scaling(name, arrays, results)
         return list(map(_Value, results))
 
     def _track_attention(self, equation: Any, arrays: list, results: list, uses: list[Use]) -> None:
-        """Record products of activations, the softmax that follows them, and scalar factors."""
+        """Record an attention when a softmax follows a batched product of two activations."""
         name = equation.primitive.name
         if name == "dot_general":
             (summed, _), (batched, _) = equation.params["dimension_numbers"]
-            self._pending = None
+            self._candidate = None
             if not uses and len(summed) == 1 and batched:
                 sizes = tuple(array.size for array in (*arrays, *results))
-                self._pending = Attention(None, arrays[0].shape[summed[0]], len(self.observation.uses), sizes)
-        elif name == "reduce_max" and self._pending and arrays[0].size == self._pending.sizes[-1]:
-            self.observation.attentions.append(dataclasses.replace(self._pending, scores=arrays[0]))
-            self._pending = None
-        elif name in ("mul", "div") and jnp.ndim(arrays[1]) == 0:
+                self._candidate = Attention(
+                    scores=None,
+                    head_size=arrays[0].shape[summed[0]],
+                    position=len(self.observation.uses),
+                    sizes=sizes,
+                )
+        elif name == "reduce_max" and self._candidate and arrays[0].size == self._candidate.sizes[-1]:
+            # A softmax begins with the maximum of its input.
+            self.observation.attentions.append(dataclasses.replace(self._candidate, scores=arrays[0]))
+            self._candidate = None
+
+    def _track_scaling(self, name: str, arrays: list, results: list) -> None:
+        """Record a multiplication or a division by a scalar."""
+        if name in ("mul", "div") and jnp.ndim(arrays[1]) == 0:
             factor = arrays[1] if name == "mul" else jnp.divide(1, arrays[1])
             self.observation.add_scaling(factor, results[0].size)
         elif name == "mul" and jnp.ndim(arrays[0]) == 0:
@@ -137,6 +156,7 @@ def _use(equation: Any, position: int, view: _View, output: Any) -> Use:
     """Describe what an operation does with the parameter that is its operand number ``position``."""
     name = equation.primitive.name
     numbers: Any = equation.params.get("dimension_numbers")
+    # For dot_general, these are (summed axes, batch axes), each with one entry per operand.
     if name == "dot_general" and numbers[0][position]:
         summed, batched = (sides[position] for sides in numbers)
         inputs = tuple(sorted(view.stored(summed)))
@@ -144,9 +164,11 @@ def _use(equation: Any, position: int, view: _View, output: Any) -> Use:
         # In (experts, inputs, outputs), the first axis runs over separate matrices.
         outputs = tuple(axis for axis in free if axis > inputs[0]) or free
         return Use(view.leaf, "product", Layout(view.shape, inputs, outputs), output)
-    if name == "conv_general_dilated" and position == 1:
-        axes = view.stored(numbers.rhs_spec)
-        return Use(view.leaf, "product", Layout(view.shape, axes[1:2], axes[:1], axes[2:]), output)
+    if name == "conv_general_dilated" and position == 1:  # The parameter is the kernel.
+        output_axis, input_axis, *window = view.stored(numbers.rhs_spec)
+        layout = Layout(view.shape, inputs=(input_axis,), outputs=(output_axis,), window=tuple(window))
+        return Use(view.leaf, "product", layout, output)
+    # The axes that the view has lost, as in a scan, are taken to run over layers.
     conventional = Layout.conventional(view.shape, stacked=len(view.shape) - len(view.axes))
     if name in ("gather", "dynamic_slice") and len(view.axes) == 2:
         return Use(view.leaf, "lookup", conventional, output)

@@ -157,6 +157,8 @@ def first_success(attempts: Iterable[Callable[[], Stages]]) -> Stages:
 def _traced_stages(
     model: JaxModel, functions: Sequence[JaxStage], batch: PyTree, entry: Any, output_loss: Callable | None
 ) -> Stages:
+    """Build and check the stages for the input ``batch[entry]``, or the whole batch if ``entry`` is None."""
+
     def cast(tree: PyTree) -> PyTree:
         dtype = model.compute_dtype or model.dtype
         return jax.tree.map(lambda leaf: leaf.astype(dtype) if is_float(leaf) else leaf, tree)
@@ -183,35 +185,19 @@ def _traced_stages(
             partial(output_error, loss),
         )
 
-    return with_loss(_checked_loss(model, with_loss(output_loss), batch, output_loss))
+    # If output_loss is None, the check derives it from the model.
+    unchecked = with_loss(output_loss)
+    return with_loss(_checked_loss(model, unchecked, batch, output_loss))
 
 
 class _ModelPart(JaxStage):
     """A function of a model's whole parameters and state, as a stage that takes only the arrays which it uses."""
 
     def __init__(self, whole: JaxStage, params: PyTree, state: PyTree, x: PyTree, cast: Callable) -> None:
-        def traced(params, state, x, key):
-            y, auxiliary_loss, new_state = whole.forward(cast(params), state, x, key)
-            return new_state, y, auxiliary_loss
-
-        closed, shapes = jax.make_jaxpr(traced, return_shape=True)(params, state, x, key_shape())
-        _, self.output_shapes, _ = shapes
-        jaxpr = closed.jaxpr
-        n_params = len(jax.tree.leaves(params))
-        states = range(len(jax.tree.leaves(state)))
-        # The outputs begin with the state. An array of it that is merely passed through is not used.
-        is_computed = [
-            index not in states or var is not jaxpr.invars[n_params + index]
-            for index, var in enumerate(jaxpr.outvars)
-        ]
-        _, is_read = dce_jaxpr(jaxpr, is_computed)
-        self.param_indices = tuple(index for index in range(n_params) if is_read[index])
-        self.state_indices = tuple(
-            index for index in states if is_read[n_params + index] or is_computed[index]
-        )
-        self.has_frozen_parameters = not self.param_indices and any(map(is_float, closed.consts))
+        self._find_used_arrays(whole, params, state, x, cast)
 
         def filled(stage_params, stage_state):
+            """Return the whole model's arrays, with zeros for those that the stage does not use."""
             all_params = cast(among_zeros(params, self.param_indices, stage_params))
             all_state = among_zeros(state, self.state_indices, stage_state)
             return all_params, all_state
@@ -226,9 +212,40 @@ class _ModelPart(JaxStage):
 
         super().__init__(forward, inverse if whole.is_reversible else None, whole.name)
 
+    def _find_used_arrays(
+        self, whole: JaxStage, params: PyTree, state: PyTree, x: PyTree, cast: Callable
+    ) -> None:
+        """Trace the function to find its output shapes and the indices of the arrays that it uses."""
+
+        def traced(params, state, x, key):
+            y, auxiliary_loss, new_state = whole.forward(cast(params), state, x, key)
+            return new_state, y, auxiliary_loss
+
+        closed, shapes = jax.make_jaxpr(traced, return_shape=True)(params, state, x, key_shape())
+        _, self.output_shapes, _ = shapes
+        jaxpr = closed.jaxpr
+        n_params = len(jax.tree.leaves(params))
+        states = range(len(jax.tree.leaves(state)))
+        # The outputs begin with the state. An array of it that is merely passed through is not used.
+        is_computed = [
+            index not in states or var is not jaxpr.invars[n_params + index]
+            for index, var in enumerate(jaxpr.outvars)
+        ]
+        # Dead-code elimination tells which inputs (the parameters, then the state) those outputs need.
+        _, is_read = dce_jaxpr(jaxpr, is_computed)
+        self.param_indices = tuple(index for index in range(n_params) if is_read[index])
+        self.state_indices = tuple(
+            index for index in states if is_read[n_params + index] or is_computed[index]
+        )
+        # Frozen parameters appear as constants of the traced function.
+        self.has_frozen_parameters = not self.param_indices and any(map(is_float, closed.consts))
+
 
 def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: Callable | None) -> Callable:
-    """Compare the stages with the model on a batch, and return the loss as a function ``(output, batch)``."""
+    """Compare the stages with the model on a batch, and return the loss as a function ``(output, batch)``.
+
+    Without ``output_loss``, this is the part of the model's loss that follows the last stage's output.
+    """
     generator = np.random.default_rng(0)
     # Weights that are initialized to zero could hide a mistake.
     params = jax.tree.map(
@@ -239,27 +256,22 @@ def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: C
     def loss(params, state, batch, key):
         return weighted(model._training_loss(params, state, batch, key, model.frozen)[0], sample_count(batch))
 
-    arguments = (params, model.initial_state(), batch, jax.random.key(0))
-    program = str(jax.make_jaxpr(loss)(*arguments))
-    # Rejection sampling would never end without fresh keys.
+    state = model.initial_state()
+    key = jax.random.key(0)
+    program = str(jax.make_jaxpr(loss)(params, state, batch, key))
+    # With a key that splitting leaves unchanged, the stages and the model draw the same dropout masks.
+    # Rejection sampling, however, would never end without fresh keys.
     if "while[" not in program and "random_gamma" not in program:
-        arguments = (*arguments[:3], jax.random.key(0, impl=_UNSPLITTABLE))
-    size = stages.scores.size
+        key = jax.random.key(0, impl=_UNSPLITTABLE)
+    arguments = (params, state, batch, key)
+    output_size = stages.scores.size
     activations, auxiliary_loss, new_state = _run(stages.forward, *arguments)
     dtype = model.compute_dtype or model.dtype
     tolerance = float(jnp.finfo(dtype).eps) ** 0.5
     _check_inverses(stages, activations, arguments, tolerance)
     if output_loss is None:
-        cuts = _cuts(loss, arguments, size)
-        errors = [_relative_error(value.ravel(), activations[-1].ravel()) for value, _ in cuts]
-        if not min(errors, default=np.inf) <= tolerance:
-            raise Conflict(
-                "stages",
-                "The stages do not reproduce the model's loss on a batch. List every step of the forward pass in stages, in "
-                "order. The loss must depend on the parameters only through the output of the last stage, so move a penalty "
-                "on the weights to the optimizer's weight decay.",
-            )
-        output_loss = cuts[np.argmin(errors)][1]
+        candidates = _output_candidates(loss, arguments, output_size)
+        output_loss = _matching_loss(candidates, activations[-1], tolerance)
     with reporting_errors(
         "output_loss", "output_loss(output, batch) must return the mean loss, but it failed"
     ):
@@ -270,7 +282,23 @@ def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: C
     return output_loss
 
 
-def _cuts(loss: Callable, arguments: tuple, size: int) -> list[tuple[jax.Array, Callable]]:
+def _matching_loss(
+    candidates: list[tuple[jax.Array, Callable]], output: jax.Array, tolerance: float
+) -> Callable:
+    """Return the loss function of the candidate whose value equals the last stage's output."""
+    errors = [_relative_error(value.ravel(), output.ravel()) for value, _ in candidates]
+    if not min(errors, default=np.inf) <= tolerance:
+        raise Conflict(
+            "stages",
+            "The stages do not reproduce the model's loss on a batch. List every step of the forward pass in stages, in "
+            "order. The loss must depend on the parameters only through the output of the last stage, so move a penalty "
+            "on the weights to the optimizer's weight decay.",
+        )
+    _, output_loss = candidates[np.argmin(errors)]
+    return output_loss
+
+
+def _output_candidates(loss: Callable, arguments: tuple, size: int) -> list[tuple[jax.Array, Callable]]:
     """Find the intermediate arrays of the given size from which the loss follows without the parameters, the state or the key.
 
     Each result is the value of such an array, and the loss as a function of that array and the batch.
@@ -278,13 +306,15 @@ def _cuts(loss: Callable, arguments: tuple, size: int) -> list[tuple[jax.Array, 
     with jax.disable_jit():  # This inlines nested programs.
         closed, result = jax.make_jaxpr(lambda *values: loss(*values), return_shape=True)(*arguments)
     jaxpr = closed.jaxpr
-    batch_variables = jax.tree.leaves(jax.tree.structure(arguments).unflatten(jaxpr.invars)[2])
+    _params, _state, batch_inputs, _key = jax.tree.structure(arguments).unflatten(jaxpr.invars)
+    batch_variables = jax.tree.leaves(batch_inputs)
 
     def evaluate(inputs, equations, outputs, *values):
         part = ClosedJaxpr(rewired(jaxpr, inputs, equations, outputs), closed.consts)
         return jaxpr_as_fun(part)(*jax.tree.leaves(values))
 
     def tail(variable, equations, output, batch):
+        """Compute the rest of the loss, with ``output`` as the value of ``variable``."""
         output = output.reshape(variable.aval.shape).astype(variable.aval.dtype)
         return jax.tree.structure(result).unflatten(
             evaluate([variable, *batch_variables], equations, jaxpr.outvars, output, batch)
@@ -295,12 +325,12 @@ def _cuts(loss: Callable, arguments: tuple, size: int) -> list[tuple[jax.Array, 
         for variable in producer.outvars:
             if variable.aval.size != size or not is_float(variable.aval):
                 continue
+            # Without its producer, the variable becomes an input of the remaining program.
             others = [equation for equation in jaxpr.eqns if equation is not producer]
             equations = needed_equations(others, jaxpr.outvars, keep_effects=False)
             read = {atom for equation in equations for atom in equation.invars if isinstance(atom, Var)}
-            if read.intersection([*jaxpr.invars, *producer.outvars]).difference(batch_variables) == {
-                variable
-            }:
+            needed_inputs = read.intersection([*jaxpr.invars, *producer.outvars])
+            if needed_inputs.difference(batch_variables) == {variable}:
                 tails[variable] = partial(tail, variable, equations)
     values = _run(partial(evaluate, jaxpr.invars, jaxpr.eqns, list(tails)), *arguments)
     return list(zip(values, tails.values(), strict=True))

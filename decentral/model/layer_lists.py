@@ -106,8 +106,11 @@ def coupled(block: Callable, x: Any, axis: int, concatenate: Callable, *, invers
 
 
 def moved(layers: Sequence[Any], model: Any, copy: Any, module_type: type) -> list[Any]:
-    """Apply :func:`redirected` for a copy that has the same attributes as the model."""
-    parts = {}
+    """Return layers that refer to the submodules and arrays of ``copy`` instead of those of ``model``.
+
+    The parts of the two models are paired by walking through their attributes together.
+    """
+    copy_by_id = {}
     visited = set()
     pending = [(model, copy)]
     while pending:
@@ -116,14 +119,14 @@ def moved(layers: Sequence[Any], model: Any, copy: Any, module_type: type) -> li
             continue
         visited.add(id(original))
         if isinstance(original, module_type) or hasattr(original, "shape"):
-            parts[id(original)] = copied
-        children = _children(copied, module_type)
+            copy_by_id[id(original)] = copied
+        copied_children = _children(copied, module_type)
         pending += [
-            (child, children[name])
+            (child, copied_children[name])
             for name, child in _children(original, module_type).items()
-            if name in children
+            if name in copied_children
         ]
-    return redirected(layers, parts, module_type)
+    return redirected(layers, copy_by_id, module_type)
 
 
 def redirected(layers: Sequence[Any], replacements: Mapping[int, Any], module_type: type) -> list[Any]:
@@ -146,7 +149,10 @@ def redirected(layers: Sequence[Any], replacements: Mapping[int, Any], module_ty
 
 
 def _children(value: Any, module_type: type) -> Mapping[Any, Any]:
-    """Return the objects to which a module, a container or a function refers."""
+    """Return the objects to which a module, a container or a function refers.
+
+    A function's globals are keyed by name, and the variables of its closure by position.
+    """
     if isinstance(value, module_type):
         return vars(value)
     if isinstance(value, dict):
@@ -175,7 +181,7 @@ def _names(code: types.CodeType) -> set[str]:
 
 
 def _with_children(value: Any, children: dict[Any, Any]) -> Any:
-    """Return a shallow copy of an object that refers to other objects, given as by :func:`_children`."""
+    """Return a shallow copy of ``value`` that refers to ``children``, which are keyed as by ``_children``."""
     if isinstance(value, dict):
         return children
     if type(value) in (list, tuple):
@@ -185,6 +191,7 @@ def _with_children(value: Any, children: dict[Any, Any]) -> Any:
     if isinstance(value, functools.partial):
         return functools.partial(children["func"], *children["args"], **children["keywords"])
     if isinstance(value, types.FunctionType):
+        # Integer keys are the closure's variables. The other keys name globals and default arguments.
         cells = tuple(
             types.CellType(children.pop(index, None)) for index in range(len(value.__closure__ or ()))
         )

@@ -187,18 +187,36 @@ def leaf_names(params: PyTree) -> list[str]:
 
 
 def observed_layouts(uses: Sequence[Use], conventional: PyTree) -> PyTree:
-    """Return the layout of each tensor's first product or lookup. Unused tensors keep their layout in ``conventional``."""
+    """Return the layout of each tensor, as its uses imply. Unused tensors keep the ``conventional`` axes."""
     layouts, structure = jax.tree.flatten(conventional)
-    for use in sorted(reversed(uses), key=lambda use: use.kind != "other"):
-        layouts[use.leaf] = use.layout
+    for leaf, use in _defining_uses(uses).items():
+        layouts[leaf] = use.layout
     for leaf, name in enumerate(leaf_names(conventional)):
         # Biases have several axes in Flax's attention and in Equinox's convolutions.
         if "bias" in name.split(".")[-2:]:
-            layout = layouts[leaf]
-            layouts[leaf] = Layout(
-                layout.shape, outputs=tuple(sorted(layout.window + layout.inputs + layout.outputs))
-            )
-    by_first_use = dict.fromkeys([*(use.leaf for use in uses), *range(len(layouts))])
-    for rank, leaf in enumerate(sorted(by_first_use, key=lambda leaf: layouts[leaf].standard_shape)):
-        layouts[leaf] = dataclasses.replace(layouts[leaf], rank=rank)
-    return structure.unflatten(layouts)
+            layouts[leaf] = _as_vector(layouts[leaf])
+    return structure.unflatten(_ranked(layouts, uses))
+
+
+def _defining_uses(uses: Sequence[Use]) -> dict[int, Use]:
+    """Map each used tensor's index to its first product or lookup, or else to its first use."""
+    products_and_lookups = [use for use in uses if use.kind != "other"]
+    defining = {}
+    for use in [*products_and_lookups, *uses]:
+        defining.setdefault(use.leaf, use)
+    return defining
+
+
+def _as_vector(layout: Layout) -> Layout:
+    """Return the layout in which the window and the inputs count as outputs too."""
+    axes = sorted(layout.window + layout.inputs + layout.outputs)
+    return Layout(layout.shape, outputs=tuple(axes))
+
+
+def _ranked(layouts: Sequence[Layout], uses: Sequence[Use]) -> list[Layout]:
+    """Set each ``rank`` to the tensor's position when sorted by standard shape, and then by first use."""
+    used_leaves = [use.leaf for use in uses]
+    by_first_use = dict.fromkeys([*used_leaves, *range(len(layouts))])  # Unused tensors come last.
+    by_shape = sorted(by_first_use, key=lambda leaf: layouts[leaf].standard_shape)
+    rank_of = {leaf: rank for rank, leaf in enumerate(by_shape)}
+    return [dataclasses.replace(layout, rank=rank_of[leaf]) for leaf, layout in enumerate(layouts)]

@@ -3,6 +3,9 @@
 The forward pass is never changed. Where µP multiplies a tensor by a constant, the constant is folded into the tensor's initial
 value and into its updates, which is equivalent (Yang et al. 2022, "Tensor Programs V"). Trained weights therefore work in the
 original model.
+
+A *leaf* is the index of a parameter tensor. A *use* is an operation that reads one, and a *position* counts the
+uses in a forward pass. A *growth* is the ratio of a fan-in or fan-out to that of the narrower *base* model.
 """
 
 from __future__ import annotations
@@ -44,6 +47,15 @@ def convert_to_mup(model: Model, base: Model, batch: PyTree) -> None:
 
 
 class _Conversion:
+    """The µP roles and initial scales of a model's tensors, while they are being inferred.
+
+    Attributes:
+        wide: The observed forward pass of the model. ``_narrow`` is that of the base model.
+        layouts: The input and output axes of each tensor.
+        roles: How each tensor grows with the width, and the constant that is folded into it.
+        corrections: The factor that gives each tensor the initial size that µP prescribes.
+    """
+
     def __init__(self, model: Model, base: Model, batch: PyTree) -> None:
         self.model = model
         self.base = base
@@ -126,17 +138,20 @@ class _Conversion:
         for index, (wide, base) in enumerate(zip(self.wide.attentions, self._narrow.attentions, strict=True)):
             if wide.head_size == base.head_size:
                 continue
-            distance, parts = self._queries(index)
-            actual = self.wide.multiplier(wide.position - distance, wide.position, wide.sizes)
-            at_base = self._narrow.multiplier(base.position - distance, base.position, base.sizes)
-            scale = round(at_base * base.head_size / wide.head_size / actual, 6)
+            uses_since_queries, query_tensors = self._queries(index)
+            # These are the scalars that each model already applies between its queries and its softmax.
+            multiplier = self.wide.multiplier(wide.position - uses_since_queries, wide.position, wide.sizes)
+            base_multiplier = self._narrow.multiplier(
+                base.position - uses_since_queries, base.position, base.sizes
+            )
+            scale = round(base_multiplier * base.head_size / wide.head_size / multiplier, 6)
             if math.isclose(scale, 1, rel_tol=1e-2):
                 continue
-            if not parts:
+            if not query_tensors:
                 message = "The model is not in µP, because the weights of its attention queries could not be identified."
                 warnings.warn(f"{message} {_ATTENTION_ADVICE}", stacklevel=6)
                 return
-            self.roles = self._scaled(parts, scale)
+            self.roles = self._scaled(query_tensors, scale)
 
     def _queries(self, index: int) -> tuple[int, _Parts]:
         """Return how many uses lie between an attention and its queries, and the tensors that compute them if they are found."""
@@ -174,24 +189,28 @@ class _Conversion:
         use = self.wide.uses[position]
         role = self.roles[use.leaf]
         is_tied = role.kind == "input" and use.layout.inputs == self.layouts[use.leaf].outputs
-        before, after = _output_multipliers(self.wide)
+        input_multiplier, logit_multiplier = _output_multipliers(self.wide)
+        multiplier = input_multiplier * logit_multiplier
         relative_multiplier = 1.0
-        if before * after != 1 and self._narrow is not None:
-            relative_multiplier = before * after / math.prod(_output_multipliers(self._narrow))
-        # A constant may equal the fan-in by chance, as in a mean over as many tokens.
-        is_constant = (
-            relative_multiplier == 1
-            and role.input_growth != 1
-            and before * after != 1
-            and self._narrow is not None
-        )
-        if role.kind == "output" and np.isclose([before, after], 1 / role.fan_in).any() and not is_constant:
-            # The layer is written in µP with absolute widths.
+        is_constant = False  # Whether the multiplier is known to stay the same while the fan-in grows.
+        if multiplier != 1 and self._narrow is not None:
+            relative_multiplier = multiplier / math.prod(_output_multipliers(self._narrow))
+            is_constant = relative_multiplier == 1 and role.input_growth != 1
+        # A constant may equal 1 / fan-in by chance, as in a mean over as many tokens.
+        if (
+            role.kind == "output"
+            and np.isclose([input_multiplier, logit_multiplier], 1 / role.fan_in).any()
+            and not is_constant
+        ):
+            # The layer already divides by its fan-in, so it needs no scaling relative to the base model.
             self.corrections[use.leaf] *= role.input_growth
             self.roles[use.leaf] = Role("output", role.fan_in, role.fan_out)
         elif role.kind == "output":
-            self.roles = self._scaled({use.leaf: None}, round(1 / relative_multiplier, 6))
+            # Cancel the dependence of the model's own multiplier on the width.
+            whole_weight: _Parts = {use.leaf: None}
+            self.roles = self._scaled(whole_weight, round(1 / relative_multiplier, 6))
         elif is_tied and not math.isclose(relative_multiplier * role.output_growth, 1, rel_tol=1e-2):
+            # Scaling the shared weight would also scale the embedding, so the layer before it is scaled.
             self.roles = self._scaled(
                 self._normalization_before(position), 1 / relative_multiplier / role.output_growth
             )
@@ -243,6 +262,10 @@ def _check_same_tensors(params: PyTree, base_params: PyTree) -> None:
 
 
 def _role(layout: Layout, base_shape: tuple[int, ...], is_multiplied: bool) -> Role:
+    """Infer a tensor's role from the dimensions that differ from the base model's.
+
+    ``is_multiplied`` tells whether a matrix product or a convolution reads the tensor.
+    """
     base = dataclasses.replace(layout, shape=base_shape)
     if not layout.inputs:
         kind = "vector"
@@ -254,7 +277,13 @@ def _role(layout: Layout, base_shape: tuple[int, ...], is_multiplied: bool) -> R
         kind = "hidden"
     if kind == "output" and not is_multiplied and (layout.window or layout.fan_out == 1):
         # This is a scale or a shift with the channels first, such as one of shape (channels, 1, 1).
-        return Role("vector", 1, math.prod(layout.shape), 1, math.prod(base_shape))
+        return Role(
+            "vector",
+            fan_in=1,
+            fan_out=math.prod(layout.shape),
+            base_fan_in=1,
+            base_fan_out=math.prod(base_shape),
+        )
     return Role(kind, layout.fan_in, layout.fan_out, base.fan_in, base.fan_out)
 
 

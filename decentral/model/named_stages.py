@@ -37,11 +37,6 @@ def with_stages(model: JaxModel, layers: Layers | None) -> JaxModel:
     """Let a model derive its stages from its layers when they are needed, and return the model."""
     if layers is None:
         return model
-    starts = range(len(layers.layers))
-    if layers.has_parameters is not None:
-        pairs = zip(layers.layers, layers.has_parameters, strict=True)
-        has_weights = [flag and not layer_lists.is_normalization(layer) for layer, flag in pairs]
-        starts = layer_lists.stage_starts(layers.layers, has_weights)
 
     def apply(index, params, state, x, key, inverse=False):
         return layers.apply(index, params | model.frozen, state or {}, x, key, inverse)
@@ -56,13 +51,24 @@ def with_stages(model: JaxModel, layers: Layers | None) -> JaxModel:
         return x, auxiliary_loss, state or None
 
     def inverse(index, params, state, y, key):
-        return apply(index, params, state, y, jax.random.fold_in(key, 0), inverse=True)[0]
+        # A reversible stage has a single layer, whose key in forward is that of position 0.
+        x, _ = apply(index, params, state, y, jax.random.fold_in(key, 0), inverse=True)
+        return x
 
     stages = []
-    for start, end in itertools.pairwise([*starts, len(layers.layers)]):
+    for start, end in itertools.pairwise([*_stage_starts(layers), len(layers.layers)]):
         is_reversible = end == start + 1 and layer_lists.is_reversible(layers.layers[start])
         stage_inverse = partial(inverse, start) if is_reversible else None
         stages.append(JaxStage(partial(forward, range(start, end)), stage_inverse))
-    model.declares_stages = layers.has_parameters is None
+    model.declares_stages = layers.has_parameters is None  # The user has listed the layers.
     model.find_stages = partial(traced_stages, model, stages)
     return model
+
+
+def _stage_starts(layers: Layers) -> Sequence[int]:
+    """Return the index of each stage's first layer. In the user's own list, every layer is a stage."""
+    if layers.has_parameters is None:
+        return range(len(layers.layers))
+    pairs = zip(layers.layers, layers.has_parameters, strict=True)
+    has_weights = [flag and not layer_lists.is_normalization(layer) for layer, flag in pairs]
+    return layer_lists.stage_starts(layers.layers, has_weights)

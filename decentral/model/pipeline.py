@@ -85,39 +85,61 @@ class StagePass:
         self,
         problem: Any,
         kind: str,
-        position: Any,
+        position: int | jax.Array,
         state: TrainingState,
         read: Callable,
-        stream: jax.Array,
+        worker_key: jax.Array,
         count: jax.Array,
-        unit_key: Any,
+        feedback_key: jax.Array | None,
     ) -> None:
-        stages = self._stages = problem.stages
-        self._example = stages.kinds.index(kind)
-        self._stage = stages[self._example]
-        self.is_first = self._example == 0
+        """Prepare the pass. The simulator calls this constructor.
+
+        Args:
+            problem: The pipelined ``ModelProblem``.
+            kind: The name that all stages which compute the same function share.
+            position: The stage's index in its pipeline. It is traced, since a kind is compiled only once.
+            state: What the stage stores before this pass.
+            read: The function ``(worker_key, count) -> stacked micro-batches``.
+            worker_key: The worker's random key for all gradients of the run.
+            count: The index of the batch.
+            feedback_key: The random key of the matrices of direct feedback alignment, if it is used.
+        """
+        self._stages = problem.stages
+        self._first_of_kind = self._stages.kinds.index(kind)
+        self._stage = self._stages[self._first_of_kind]
+        self.is_first = self._first_of_kind == 0  # The first stage is the only one of its kind.
         self.is_reversible = self._stage.is_reversible and not self.is_first
         self.count = count
         self._position = position
         self._state = state
         self._read = read
-        self._stream = stream
-        self._unit_key = unit_key
-        self._weights = jnp.ones(problem.accumulate, problem.dtype)
-        self._indices = jnp.arange(problem.accumulate, dtype=jnp.uint32)
+        self._worker_key = worker_key
+        self._feedback_key = feedback_key
         self._scan = partial(scan_batches, is_traceable=problem.model.is_traceable)
-        # The position is traced, because all stages of a kind run the same program.
+        # The micro-batches count equally until the last stage has computed their losses.
+        self._loss_weights = jnp.ones(problem.accumulate, problem.dtype)
+        self._micro_batch_indices = jnp.arange(problem.accumulate, dtype=jnp.uint32)
+        self._dropout_keys = self._derive_dropout_keys(problem.model_key, kind)
+
+    def _derive_dropout_keys(self, model_key: Callable, kind: str) -> PyTree:
+        """Return this stage's random keys, stacked over the micro-batches."""
+        # A traced position needs a table whose entries have one structure, so other kinds get a filler.
+        filler = self._stages.streams[self._first_of_kind]
         table = [
-            stages.streams[j if other == kind else self._example] for j, other in enumerate(stages.kinds)
+            self._stages.streams[j] if other == kind else filler for j, other in enumerate(self._stages.kinds)
         ]
-        streams = jax.tree.map(lambda *numbers: jnp.array(numbers)[position], *table)
-        key = problem.model_key(stream, count)
-        self._keys = jax.vmap(lambda index: stage_key(micro_batch_key(key, index), streams))(self._indices)
+        streams = jax.tree.map(lambda *numbers: jnp.array(numbers)[self._position], *table)
+        batch_key = model_key(self._worker_key, self.count)
+
+        def keys_of(index):
+            return stage_key(micro_batch_key(batch_key, index), streams)
+
+        return jax.vmap(keys_of)(self._micro_batch_indices)
 
     @property
     def weight(self) -> jax.Array:
         """The weight of the batch's loss, such as its number of labeled tokens. It is known once the error has been computed."""
-        return self._weights.sum()
+        return self._loss_weights.sum()
 
     def forward(self, params: PyTree, inputs: PyTree) -> PyTree:
         """Return the stage's output. The running statistics do not change."""
@@ -126,32 +148,34 @@ class StagePass:
             output, _, state = self._stage.forward(params, state, *row)
             return state, output
 
-        return self._scan(step, self._state.model_state, (self._inputs(inputs), self._keys))[1]
+        return self._scan(step, self._state.model_state, (self._inputs(inputs), self._dropout_keys))[1]
 
     def inverse(self, params: PyTree, outputs: PyTree) -> PyTree:
         """Reconstruct the input of a reversible stage from its output."""
-        return self._map(partial(self._stage.inverse, params, self._state.model_state), outputs, self._keys)
+        return self._map(
+            partial(self._stage.inverse, params, self._state.model_state), outputs, self._dropout_keys
+        )
 
     def error(self, outputs: jax.Array) -> jax.Array:
         """Return the gradient of the loss with respect to the output of the last stage."""
         losses, weights, error = self._map(self._stages.error, outputs, self._batches)
-        self._weights = weights.astype(self._weights.dtype)
-        self._log(loss=jnp.vdot(share_of(self._weights, self.weight), losses))
+        self._loss_weights = weights.astype(self._loss_weights.dtype)
+        self._log(loss=jnp.vdot(share_of(self._loss_weights, self.weight), losses))
         return error
 
     def project(self, feedback: Any, error: jax.Array) -> PyTree:
         """Return the random projection of the error that replaces the gradient at this stage's output, unless it is the last."""
-        if self._example == len(self._stages) - 1:
+        if self._first_of_kind == len(self._stages) - 1:
             return error
-        noise_key = feedback.noise_key(self._stream, self.count)
-        shapes = self._stages.boundaries[self._example]
+        noise_key = feedback.noise_key(self._worker_key, self.count)
+        shapes = self._stages.boundaries[self._first_of_kind]
 
         def project(error, index):
             return feedback.cotangent(
-                error, shapes, self._position, self._unit_key, micro_batch_key(noise_key, index)
+                error, shapes, self._position, self._feedback_key, micro_batch_key(noise_key, index)
             )
 
-        return self._map(project, error, self._indices)
+        return self._map(project, error, self._micro_batch_indices)
 
     def backward(
         self, params: PyTree, inputs: PyTree, cotangent: PyTree, auxiliary_weight: float = 1.0
@@ -161,17 +185,22 @@ class StagePass:
         ``cotangent`` is the gradient at the output, and ``auxiliary_weight`` multiplies the stage's auxiliary loss.
         """
 
-        def step(carry, row):
+        def step(carry, micro_batch):
             total, state = carry
-            share, *arguments = row
+            share, x, key, output_gradient = micro_batch
             gradient, input_gradient, state = self._stage.backward(
-                params, state, *arguments, auxiliary_weight
+                params, state, x, key, output_gradient, auxiliary_weight
             )
             return (add_weighted(total, gradient, share), state), input_gradient
 
         start = (jax.tree.map(jnp.zeros_like, params), self._state.model_state)
-        rows = (share_of(self._weights, self.weight), self._inputs(inputs), self._keys, cotangent)
-        (gradient, model_state), input_gradient = self._scan(step, start, rows)
+        micro_batches = (
+            share_of(self._loss_weights, self.weight),
+            self._inputs(inputs),
+            self._dropout_keys,
+            cotangent,
+        )
+        (gradient, model_state), input_gradient = self._scan(step, start, micro_batches)
         self._state = self._state._replace(model_state=model_state)
         self._log(
             gradient_norm=jnp.sqrt(sum(jnp.vdot(leaf, leaf) for leaf in jax.tree.leaves(gradient))),
@@ -181,11 +210,11 @@ class StagePass:
 
     def send(self, message: Any) -> WithLoss:
         """Attach the loss weights to a message for earlier stages. The simulator calls this method."""
-        return WithLoss(message, self._weights, self._state.log.loss)
+        return WithLoss(message, self._loss_weights, self._state.log.loss)
 
     def receive(self, sent: WithLoss) -> Any:
         """Undo :meth:`send` at an earlier stage. The simulator calls this method."""
-        self._weights = sent.weights
+        self._loss_weights = sent.weights
         self._log(loss=sent.loss)
         return sent.message
 
@@ -195,7 +224,7 @@ class StagePass:
 
     @cached_property
     def _batches(self) -> PyTree:
-        return self._read(self._stream, self.count)
+        return self._read(self._worker_key, self.count)
 
     def _inputs(self, inputs: PyTree) -> PyTree:
         return self._map(self._stages.inputs, self._batches) if self.is_first else inputs

@@ -26,15 +26,16 @@ def local_arrays(model: Model, patterns: Any, model_state: str) -> LocalArrays:
     """Interpret the arguments ``local`` and ``model_state`` of a :class:`~decentral.problem.ModelProblem`."""
     if patterns is None and model_state != "local":
         return LocalArrays()
-    params = list(named_leaves(jax.eval_shape(model.initial_params, jax.random.key(0))))
-    state = model.state_paths or list(named_leaves(model.initial_state()))
-    state = [name.removeprefix("batch_stats.") for name in state]
+    param_names = list(named_leaves(jax.eval_shape(model.initial_params, jax.random.key(0))))
+    state_names = model.state_paths or list(named_leaves(model.initial_state()))
+    state_names = [name.removeprefix("batch_stats.") for name in state_names]
     if patterns is None:
-        layers = {_layer(name) for name in state if name.rpartition(".")[2] in _RUNNING_MEANS} - {""}
-        names = {name for name in params if _layer(name) in layers}
+        # By default, the parameters of BatchNorm layers stay local. A running mean marks such a layer.
+        layers = {_layer(name) for name in state_names if name.rpartition(".")[2] in _RUNNING_MEANS} - {""}
+        local_names = {name for name in param_names if _layer(name) in layers}
     else:
-        names = matching("problem.local", patterns, [*params, *state])
-    is_local = tuple(name in names for name in params)
+        local_names = matching("problem.local", patterns, [*param_names, *state_names])
+    is_local = tuple(name in local_names for name in param_names)
     if all(is_local):
         raise Conflict(
             "problem.local",
@@ -42,7 +43,7 @@ def local_arrays(model: Model, patterns: Any, model_state: str) -> LocalArrays:
         )
     return LocalArrays(
         LocalParameters(is_local) if any(is_local) else None,
-        tuple(index for index, name in enumerate(state) if name in names),
+        tuple(index for index, name in enumerate(state_names) if name in local_names),
     )
 
 

@@ -60,12 +60,12 @@ def reversible(branch: Callable, init: Callable[[jax.Array], PyTree] | None = No
         first, second = x if is_pair else jnp.split(x, 2, axis=-1)
         bound.arguments[name] = second if is_inverse else first
         returned = branch(*bound.args, **bound.kwargs)
-        change, *rest = returned if isinstance(returned, tuple) else (returned,)
+        change, *loss_and_state = returned if isinstance(returned, tuple) else (returned,)
         halves = (second, first - change) if is_inverse else (second + change, first)
         y = type(x)(halves) if is_pair else jnp.concatenate(halves, axis=-1)
-        if is_inverse or not rest:
+        if is_inverse or not loss_and_state:
             return y
-        return StageOutput(y, *rest) if isinstance(returned, StageOutput) else (y, *rest)
+        return StageOutput(y, *loss_and_state) if isinstance(returned, StageOutput) else (y, *loss_and_state)
 
     apply: Any = partial(couple, False)
     inverse: Any = partial(couple, True)
@@ -84,6 +84,7 @@ def declare_stages(model: JaxModel, functions: Any, params: Any, output_loss: Ca
         is_function = callable(params) and jax.tree.leaves(params) == [params]
         tree = params(jax.random.key(0)) if is_function else params
         paired = list(_with_paths(functions, tree, ()))
+        # A function may expect its own entry of the parameters or all of them, so both forms are tried.
         on_entries = [_whole_model_stage(function, path, model.frozen) for function, path in paired]
         on_all_params = [_whole_model_stage(function, (), model.frozen) for function, _ in paired]
         return first_success(
@@ -105,10 +106,12 @@ def _with_paths(functions: Any, params: PyTree, path: tuple) -> Iterator[tuple[C
         return
     paths = [(name,) for name in _names(params)]
     takes_params = [not callable(function) or len(_data_arguments(function)) > 1 for function in functions]
+    # With too few entries for the functions, a list of blocks counts as one entry per block.
     if len(paths) < sum(takes_params):
         paths = list(_paths_of_blocks(params))
     remaining = iter(paths)
     for function, has_entry in zip(functions, takes_params, strict=True):
+        # A function of x alone consumes an entry only if there is exactly one entry per function.
         inner = next(remaining, ()) if has_entry or len(paths) == len(functions) else ()
         yield from _with_paths(function, _entry(params, inner), (*path, *inner))
 
@@ -141,17 +144,20 @@ def _whole_model_stage(function: Callable, path: tuple, frozen: PyTree) -> JaxSt
     stage = function if isinstance(function, Stage) else Stage(None, function)
 
     def call(function, params, state, x, key):
-        own_params = _entry(params, path, _entry(frozen, path))
-        return call_stage(function, own_params, x, state=_entry(state, path, state), key=key, frozen=frozen)
+        own_params = _entry(params, path, default=_entry(frozen, path))
+        return call_stage(
+            function, own_params, x, state=_entry(state, path, default=state), key=key, frozen=frozen
+        )
 
     def forward(params, state, x, key):
         returned = call(stage.apply, params, state, x, key)
         if "state" not in inspect.signature(stage.apply).parameters:
             return as_output(returned)._replace(state=state)
         y, *auxiliary_loss, new_state = returned
+        # Write the stage's new state into the whole state. A pytree of leaf indices shows where it belongs.
         leaves, structure = jax.tree.flatten(state)
         indices = structure.unflatten(range(len(leaves)))
-        stage_indices = jax.tree.leaves(_entry(indices, path, indices))
+        stage_indices = jax.tree.leaves(_entry(indices, path, default=indices))
         for index, leaf in zip(stage_indices, jax.tree.leaves(new_state), strict=True):
             leaves[index] = leaf
         return y, sum(auxiliary_loss, 0.0), structure.unflatten(leaves)

@@ -341,7 +341,7 @@ class Stages:
             if 0 < j < len(self) - 1:
                 identity = (
                     stage.name,
-                    *self.labels[j : j + 1],
+                    *self.labels[j : j + 1],  # The slice is empty if there are no labels.
                     _signature(arguments),
                     stage.program(*arguments),
                 )
@@ -406,6 +406,7 @@ class Stages:
         """Return the model in ``count`` groups of stages, such that the largest has as few FLOPs as possible."""
         if count == len(self):
             return self
+        # One extra FLOP per stage also spreads the stages that have no products.
         flops_before = np.cumsum([0, *(operations.flops + 1 for operations in self.operations)])
         # best[end] holds the descending loads and the starts of the best grouping of the stages before ``end``.
         best: dict[int, tuple[list[float], list[int]]] = {0: ([], [])}
@@ -417,9 +418,11 @@ class Stages:
                     if start < end:
                         load = flops_before[end] - flops_before[start]
                         candidates.append((sorted([*loads, load], reverse=True), [*starts, start]))
+                # Lists compare in order, so this minimizes the largest load, then the next, and so on.
                 extended[end] = min(candidates)
             best = extended
-        return self.grouped(best[len(self)][1])
+        _, starts = best[len(self)]
+        return self.grouped(starts)
 
 
 def check_same_loss(of_stages: Any, of_model: Any, compute_dtype: Any) -> None:

@@ -245,14 +245,18 @@ class WithModelState:
     def init(self, params, key):  # noqa: D102
         zero = jnp.zeros((), jax.tree.leaves(params)[0].dtype)
         algorithm = self.inner.init(self.shared(params), key)
-        state = TrainingState(algorithm, self.initial, BatchLog(zero, zero, jnp.asarray(False)))
+        state = TrainingState(
+            algorithm, self.initial, BatchLog(loss=zero, gradient_norm=zero, is_set=jnp.asarray(False))
+        )
         if hasattr(self.algorithm, "serve"):
+            # With a server, changes of the model state are measured from the last synchronized one.
             state = state._replace(synchronized=self.sent_state(self.initial))
         if self.rule.local_parameters is None:
             return state
         local = self._local(params)
         optimizer = self._local_optimizer(algorithm)
         optimizer_state = optimizer.transformation().init(local)
+        # Some optimizers evaluate other parameters than those that they train.
         if optimizer.eval_params(local, optimizer_state) is not local:
             message = (
                 "Local parameters do not support schedule-free, lookahead or SAM. Use another optimizer."
@@ -517,16 +521,17 @@ def accumulated_gradients(
         return jax.tree.map(lambda leaf: leaf[index], states)
 
     def accumulate(states, term):
-        sender, count, row = term
+        sender, count, destination = term
         gradient = oracle(point._replace(model_state=select(states, sender)), sender, count)
         states = jax.tree.map(
-            lambda leaf, new: leaf.at[row].set(new, mode="drop"), states, gradient.model_state
+            lambda leaf, new: leaf.at[destination].set(new, mode="drop"), states, gradient.model_state
         )
         return states, gradient._replace(model_state=None)
 
     states = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (n_workers, *leaf.shape)), point.model_state)
-    rows = jnp.where(is_real, senders, n_workers)
-    states, gradients = jax.lax.scan(accumulate, states, (senders, counts, rows))
+    # Padding writes its state beyond the last worker, where mode="drop" discards it.
+    destinations = jnp.where(is_real, senders, n_workers)
+    states, gradients = jax.lax.scan(accumulate, states, (senders, counts, destinations))
     return gradients._replace(model_state=select(states, jnp.where(is_real, senders, senders[0])))
 
 

@@ -95,22 +95,12 @@ class TorchModel(Model):
         torch_devices.check_placement(module)
         self._loss = loss
         self._evaluate = evaluate
-        dtypes = {parameter.dtype for parameter in module.parameters()}
-        self.dtype = check_dtype("float64" if torch.float64 in dtypes else "float32")
-        self._float = torch.float64 if torch.float64 in dtypes else torch.float32
-        if compute_dtype is None and torch.bfloat16 in dtypes:
-            compute_dtype = "bfloat16"
-        self.compute_dtype = check_compute_dtype(compute_dtype)
-        if self.compute_dtype is not None and self.dtype == np.float64:
-            message = (
-                f"compute_dtype = {compute_dtype!r} cannot be used with a module whose parameters are float64. "
-                "Remove compute_dtype, or call module.float()."
-            )
-            raise Conflict("problem.compute_dtype", message, got=compute_dtype)
+        self._set_dtypes(module, compute_dtype)
 
         self._module = private_copy(module)
+        # The part of a Hugging Face model before its head, in which no loss needs to be observed.
         self._backbone = backbone_of(self._module)
-        self._modes = [(layer, layer.training) for layer in self._module.modules()]
+        self._training_flags = [(layer, layer.training) for layer in self._module.modules()]
         self._take_parameters()
         torch_devices.warn_of_preallocation(default_device())
 
@@ -126,10 +116,27 @@ class TorchModel(Model):
         self._take_buffers()
         self._state_names = conventions.matching("state_buffers", state_buffers, self._buffers)
         self._state: dict[str, jax.Array] = {}
+        # The frozen parameters and the buffers, copied once to each device.
         self._constants_on: dict[torch.device, tuple[dict, dict]] = {}
-        self._probes: dict[Any, _Probe] = {}
-        self._evaluation_operators = ""
+        # The trial runs of check() fill in the remaining attributes.
+        self._probes: dict[Any, _Probe] = {}  # The measurements of a gradient, by the shapes of its batch.
+        self._evaluation_operators = ""  # A hash of the operators that an evaluation runs.
         self._has_weighted_loss = False
+
+    def _set_dtypes(self, module: Any, compute_dtype: Any) -> None:
+        """Choose the precision in which parameters are stored, and that of the computation."""
+        dtypes = {parameter.dtype for parameter in module.parameters()}
+        self.dtype = check_dtype("float64" if torch.float64 in dtypes else "float32")
+        self._float = torch.float64 if torch.float64 in dtypes else torch.float32
+        if compute_dtype is None and torch.bfloat16 in dtypes:
+            compute_dtype = "bfloat16"
+        self.compute_dtype = check_compute_dtype(compute_dtype)
+        if self.compute_dtype is not None and self.dtype == np.float64:
+            message = (
+                f"compute_dtype = {compute_dtype!r} cannot be used with a module whose parameters are float64. "
+                "Remove compute_dtype, or call module.float()."
+            )
+            raise Conflict("problem.compute_dtype", message, got=compute_dtype)
 
     def _take_parameters(self) -> None:
         """Move the trainable values to JAX arrays, leaving those parameters empty."""
@@ -151,12 +158,12 @@ class TorchModel(Model):
             parameter.data = torch.empty(0, dtype=self._float)
 
     def _take_buffers(self) -> None:
-        # A buffer that several layers share has one name, and several places (layer, attribute).
+        # A buffer that several layers share has one name, and several owners (layer, attribute).
         names = {id(buffer): name for name, buffer in self._module.named_buffers()}
-        self._places: dict[str, list[tuple[Any, str]]] = {name: [] for name in names.values()}
+        self._buffer_owners: dict[str, list[tuple[Any, str]]] = {name: [] for name in names.values()}
         for layer in self._module.modules():
             for attribute, buffer in layer.named_buffers(recurse=False, remove_duplicate=False):
-                self._places[names[id(buffer)]].append((layer, attribute))
+                self._buffer_owners[names[id(buffer)]].append((layer, attribute))
         self._buffers = {
             name: buffer.detach().to(self._float if buffer.dtype == torch.bfloat16 else buffer.dtype)
             for name, buffer in self._module.named_buffers()
@@ -320,31 +327,32 @@ class TorchModel(Model):
             torch.set_grad_enabled(training),
             seeded(seed, target),
         ):
-            frozen, constants = self._constants(target)
+            frozen, shared_buffers = self._constants(target)
             if state is None:
-                worker_buffers = {name: buffer.clone() for name, buffer in constants.items()}
+                worker_buffers = {name: buffer.clone() for name, buffer in shared_buffers.items()}
             else:
                 # Without .data, autograd would take a change of one view for a change of all of them.
                 worker_buffers = {
-                    name: view.data.to(target, constants[name].dtype)
+                    name: view.data.to(target, shared_buffers[name].dtype)
                     for name, view in tensors_by_name(state, copy=True).items()
                 }
-            buffers = constants | worker_buffers
-            versions = {
-                name: buffer._version for name, buffer in constants.items() if name not in worker_buffers
+            buffers = shared_buffers | worker_buffers
+            # PyTorch counts a tensor's in-place changes in _version. Shared buffers must have none.
+            shared_versions = {
+                name: buffer._version for name, buffer in shared_buffers.items() if name not in worker_buffers
             }
             try:
                 self._load_parameters(params)
                 for name, tensor in frozen.items():
                     self._frozen[name].data = tensor
                 for name, buffer in buffers.items():
-                    for layer, attribute in self._places[name]:
+                    for layer, attribute in self._buffer_owners[name]:
                         layer._buffers[attribute] = buffer
                 # The flags are set directly, because an overridden train() may modify weights.
-                for layer, mode in self._modes:
-                    vars(layer)["training"] = training and mode
+                for layer, is_training in self._training_flags:
+                    vars(layer)["training"] = training and is_training
                 yield target
-                self._check_unchanged(buffers, versions)
+                self._check_unchanged(buffers, shared_versions)
             finally:
                 empty = torch.empty(0, dtype=self._float)
                 for parameter in self._trainable.values():
@@ -374,12 +382,12 @@ class TorchModel(Model):
         return self._constants_on[device]
 
     def _buffer(self, name: str) -> Any:
-        layer, attribute = self._places[name][0]
+        layer, attribute = self._buffer_owners[name][0]
         return layer._buffers.get(attribute)
 
     def _is_cache(self, name: str) -> bool:
         """Return whether a buffer is non-persistent, so that the module may replace it."""
-        layer, attribute = self._places[name][0]
+        layer, attribute = self._buffer_owners[name][0]
         return attribute in layer._non_persistent_buffers_set
 
     def _checked_buffer(self, name: str, buffer: Any) -> torch.Tensor:
@@ -407,43 +415,65 @@ class TorchModel(Model):
 
     # -- examining the module ------------------------------------------------------------------------------------------
 
-    def check(self, batch: PyTree) -> None:  # noqa: D102
+    def check(self, batch: PyTree) -> None:
+        """Try a gradient and an evaluation, and make the buffers that training changes the workers' state."""
         if self._loss is None:
             check_causal(self._module, batch)
         try:
-            small = _head(batch, PROBE_SAMPLES)
-            try:
-                probe = self._probe(small)
-            except InvalidInput:
-                raise
-            except Exception:  # The module may need a complete batch.
-                if small is batch:
-                    raise
-                small = batch
-                probe = self._probe(batch)
-            with (
-                self._bound(self._params, None, default_device(), 0, training=False) as device,
-                self._profile() as profile,
-            ):
-                self._metrics(self._tensors(small, device), device)
+            trial_batch, trial = self._probe_few_samples(batch)
+            self._evaluation_operators = self._hash_evaluation(trial_batch)
+        except InvalidInput:
+            raise
         except (RuntimeError, TypeError, IndexError, KeyError, ValueError) as error:
-            if isinstance(error, InvalidInput):
-                raise
             raise Conflict(
                 "loss",
                 f"The {'default loss' if self._loss is None else 'loss'} failed on the first batch. Pass a "
                 f"loss(module, batch) that fits the module and the data. The error was {type(error).__name__}: {error}",
             ) from error
-        if not self._has_weighted_loss:
+        if not self._has_weighted_loss:  # The trial gradient has set this flag.
             warn_about_ignored_labels(batch)
-        self._evaluation_operators = profile.operators.hexdigest()
-        # The first batch may skip a normalization layer, whose kernel does not report that it writes its statistics.
-        self._state_names |= probe.changed_buffers | {
-            name
-            for name, places in self._places.items()
-            for layer, mode in self._modes
-            if layer is places[0][0] and mode and getattr(layer, "track_running_stats", False)
+        # The trial can miss running statistics, for example if the batch skips their layer.
+        self._add_to_state(trial.changed_buffers | self._running_statistics())
+
+    def _probe_few_samples(self, batch: PyTree) -> tuple[PyTree, _Probe]:
+        """Return the first samples, or all if the module fails on so few, and their trial gradient."""
+        small = _head(batch, PROBE_SAMPLES)
+        try:
+            return small, self._probe(small)
+        except InvalidInput:
+            raise
+        except Exception:
+            if small is batch:
+                raise
+            return batch, self._probe(batch)
+
+    def _hash_evaluation(self, batch: PyTree) -> str:
+        """Evaluate the initial model, and return a hash of the operators that ran."""
+        with self._bound_initial(training=False) as device, self._profile() as profile:
+            self._metrics(self._tensors(batch, device), device)
+        return profile.operators.hexdigest()
+
+    def _bound_initial(self, *, training: bool) -> contextlib.AbstractContextManager[torch.device]:
+        """Return a context in which the module holds the initial parameters and buffers."""
+        return self._bound(self._params, state=None, device=default_device(), seed=0, training=training)
+
+    def _running_statistics(self) -> set[str]:
+        """Return the names of the buffers of the layers that track statistics during training."""
+        tracking_layers = {
+            id(layer)
+            for layer, is_training in self._training_flags
+            if is_training and getattr(layer, "track_running_stats", False)
         }
+        names = set()
+        for name, owners in self._buffer_owners.items():
+            first_layer, _ = owners[0]
+            if id(first_layer) in tracking_layers:
+                names.add(name)
+        return names
+
+    def _add_to_state(self, buffer_names: set[str]) -> None:
+        """Give every worker its own copy of these buffers."""
+        self._state_names |= buffer_names
         self._state = {
             name: jnp.array(self._stored(name, self._buffers[name])) for name in sorted(self._state_names)
         }
@@ -474,44 +504,56 @@ class TorchModel(Model):
         return torch_profile.Profile({address: name for name, (_, address) in self._addresses().items()})
 
     def _probe(self, batch: PyTree) -> _Probe:
-        """Measure one trial gradient at the initial parameters, once per shape of a batch."""
+        """Measure one trial gradient at the initial parameters, once per shape of a batch.
+
+        The trial also rejects a loss that modifies the parameters or uses those of another module.
+        """
         shapes = tuple(leaf.shape for leaf in jax.tree.leaves(batch))
         if shapes in self._probes:
             return self._probes[shapes]
         with contextlib.ExitStack() as stack:
-            device = stack.enter_context(self._bound(self._params, None, default_device(), 0, training=True))
+            device = stack.enter_context(self._bound_initial(training=True))
             buffers = {name: self._buffer(name) for name in self._buffers}
-            before = self._addresses()
-            counters = counters_of(self._module)
+            parameter_addresses = self._addresses()
+            python_counters = counters_of(self._module)
             tensors = self._tensors(batch, device)
             profile = self._profile()
             for parameter in self._trainable.values():
                 stack.enter_context(parameter.register_post_accumulate_grad_hook(profile.count_gradient))
             with profile:
                 loss = self._training_loss(tensors, device).value
-                after = self._addresses()
-                for name in before | after:
-                    if before.get(name) != after.get(name):
-                        raise torch_profile.modified_parameter(name)
+                self._check_parameters_not_replaced(parameter_addresses)
                 check_graph(loss, list(self._trainable.values()))
                 profile.is_forward = False
                 loss.backward()
             changed = self._changed_buffers(buffers, profile.written, device)
-        counted = [
-            name for name, value in counters_of(self._module).items() if counters.get(name) == value - 1
-        ]
-        if counted and not self._probes:
+        if not self._probes:
+            self._warn_of_incremented_attributes(python_counters)
+        self._probes[shapes] = _Probe(
+            operations=profile.operations,
+            memory=np.array(profile.memory, float),
+            gradients=np.array(profile.gradients, float),
+            operators=profile.operators.hexdigest(),
+            changed_buffers=changed,
+        )
+        return self._probes[shapes]
+
+    def _check_parameters_not_replaced(self, before: dict[str, tuple[int, int]]) -> None:
+        """Raise an error if ``_addresses`` no longer returns ``before``."""
+        after = self._addresses()
+        for name in before | after:
+            if before.get(name) != after.get(name):
+                raise torch_profile.modified_parameter(name)
+
+    def _warn_of_incremented_attributes(self, before: Mapping[str, Any]) -> None:
+        """Warn if a Python attribute of the module has grown by one."""
+        counted = [name for name, value in counters_of(self._module).items() if before.get(name) == value - 1]
+        if counted:
             warnings.warn(
                 f"The forward pass increments the Python attribute {counted[0]}. All workers and runs share it, and it is not "
                 "saved. Register it as a buffer so that every worker has its own.",
-                stacklevel=5,
+                stacklevel=7,
             )
-        memory = np.array(profile.memory, float)
-        gradients = np.array(profile.gradients, float)
-        self._probes[shapes] = _Probe(
-            profile.operations, memory, gradients, profile.operators.hexdigest(), changed
-        )
-        return self._probes[shapes]
 
     def _changed_buffers(
         self, buffers: Mapping[str, torch.Tensor], written: set[int], device: torch.device
@@ -533,6 +575,7 @@ class TorchModel(Model):
         small = _head(batch, PROBE_SAMPLES)
         larger = _head(batch, PROBE_SAMPLES + 1)
         is_known = tuple(leaf.shape for leaf in jax.tree.leaves(batch)) in self._probes
+        # _head returns the batch itself if it cannot be shortened.
         if larger is batch or is_known:
             return float(measure(self._probe(batch)).max())
         first = measure(self._probe(small))

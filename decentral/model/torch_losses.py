@@ -31,7 +31,15 @@ _SIGNATURES = {loss: inspect.signature(loss) for loss in (functional.cross_entro
 
 
 class _CrossEntropies(TorchFunctionMode):
-    """A context that adds up the statistics of all reduced cross-entropies with integer labels."""
+    """A context that adds up the statistics of all reduced cross-entropies with integer labels.
+
+    Attributes:
+        denominator: The total weight by which the calls with a mean have divided, or None if there were none.
+        sizes: The number of labels of each call, including ignored ones.
+        labeled: The number of labels that are not ignored.
+        correct: The number of correct predictions, if ``with_scores`` is set.
+        nats: The summed cross-entropy without class weights, if ``with_scores`` is set.
+    """
 
     def __init__(self, *, with_scores: bool) -> None:
         super().__init__()
@@ -51,6 +59,7 @@ class _CrossEntropies(TorchFunctionMode):
         return result
 
     def _add(self, call: Mapping[str, Any]) -> None:
+        """Add the statistics of one cross-entropy, given its arguments by name."""
         labels = call["target"]
         # The caller may mask or reweight unreduced losses in any way.
         if labels.is_floating_point() or call["reduction"] == "none":
@@ -65,7 +74,8 @@ class _CrossEntropies(TorchFunctionMode):
             self.denominator = (self.denominator or 0.0) + float(weight)
         if self._with_scores:
             logits = call["input"].to(torch.promote_types(call["input"].dtype, torch.float32))
-            predictions = logits.argmax(min(1, logits.ndim - 1))
+            class_axis = min(1, logits.ndim - 1)  # A single sample has no batch axis.
+            predictions = logits.argmax(class_axis)
             self.correct += int(((predictions == labels) & is_labeled).sum())
             self.nats += float(
                 functional.cross_entropy(logits, labels, ignore_index=call["ignore_index"], reduction="sum")
@@ -126,18 +136,21 @@ def with_weight(loss: torch.Tensor | WeightedMean, batch: PyTree) -> WeightedMea
 def batch_metrics(
     compute: Callable[[], Any], batch: PyTree, *, with_accuracy: bool
 ) -> dict[str, WeightedMean]:
-    """Call an evaluation function, and return its metrics and their weights as Python floats."""
-    with _CrossEntropies(with_scores=True) as seen:
+    """Call an evaluation function, and return its metrics and their weights as Python floats.
+
+    The cross-entropies that it computes supply missing weights, the perplexity and the accuracy.
+    """
+    with _CrossEntropies(with_scores=True) as cross_entropies:
         returned = compute()
     metrics = dict(returned) if isinstance(returned, Mapping) else {"loss": returned}
     if "loss" not in metrics or not all(_is_scalar(weighted(mean, None).value) for mean in metrics.values()):
         allowed = 'a return value that is either the mean loss of the batch or a dictionary of batch means with a "loss" key'
         raise InvalidInput("evaluate", returned, allowed)
-    if seen.denominator is not None and not isinstance(metrics["loss"], WeightedMean):
+    if cross_entropies.denominator is not None and not isinstance(metrics["loss"], WeightedMean):
         # Class weights apply only to the loss.
-        metrics["loss"] = WeightedMean(metrics["loss"], seen.denominator)
-        metrics = {name: weighted(mean, seen.labeled) for name, mean in metrics.items()}
-    scores = seen.scores(batch)
+        metrics["loss"] = WeightedMean(metrics["loss"], cross_entropies.denominator)
+        metrics = {name: weighted(mean, cross_entropies.labeled) for name, mean in metrics.items()}
+    scores = cross_entropies.scores(batch)
     if scores:
         metrics.setdefault(LOG_PERPLEXITY, scores[LOG_PERPLEXITY])
     if scores and with_accuracy:

@@ -46,6 +46,7 @@ def _check_layers(module: torch.nn.Module) -> None:
 
 
 def _check_tensors(module: torch.nn.Module) -> None:
+    """Reject a module with unsupported parameters or buffers, or with nothing to train."""
     owners: dict[Any, str] = {}
     for name, tensor in (*module.named_parameters(), *module.named_buffers()):
         is_parameter = isinstance(tensor, torch.nn.Parameter)

@@ -1,4 +1,8 @@
-"""Observation of how a PyTorch module uses its parameters, operator by operator."""
+"""Observation of how a PyTorch module uses its parameters, operator by operator.
+
+A *leaf* is the index of a parameter tensor, which is recognized by its memory address. ``PRODUCTS`` maps each
+matrix product to the position of its left factor among the operator's arguments.
+"""
 
 from __future__ import annotations
 
@@ -54,67 +58,80 @@ def observe(
 
 
 class _Observer(TorchDispatchMode):
+    """A context that records uses of parameters, attention and scalar factors."""
+
     def __init__(self, parameters: list[torch.Tensor], conventional: list[Layout]) -> None:
         super().__init__()
         self.observation = Observation()
         self._parameters = parameters
         self._conventional = conventional
-        self._leaves = {address(tensor): leaf for leaf, tensor in enumerate(parameters) if tensor.numel()}
+        self._leaf_at = {address(tensor): leaf for leaf, tensor in enumerate(parameters) if tensor.numel()}
         self._casts: list[torch.Tensor] = []
-        self._pending: Attention | None = None
+        self._candidate: Attention | None = None
         """The last product if both its operands were activations, until a softmax confirms that it is attention."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
+        """Run one operator, and record what it does. A cast of a parameter counts as that parameter."""
         result = func(*args, **(kwargs or {}))
         name = func.overloadpacket.__name__.removesuffix("_")
         if func.is_view:
             return result
-        read = [
+        read_parameters = [
             tensor
             for tensor in jax.tree.leaves(args)
-            if isinstance(tensor, torch.Tensor) and address(tensor) in self._leaves
+            if isinstance(tensor, torch.Tensor) and address(tensor) in self._leaf_at
         ]
-        if name == "_to_copy" and read:
-            self._leaves[address(result)] = self._leaves[address(read[0])]
+        if name == "_to_copy" and read_parameters:
+            self._leaf_at[address(result)] = self._leaf_at[address(read_parameters[0])]
             self._casts.append(result)  # This keeps its address from being reused.
             return result
-        uses = [self._use(name, args, tensor, result) for tensor in read]
+        uses = [self._use(name, args, tensor, result) for tensor in read_parameters]
+        # If one operator reads a weight and a bias, the weight is recorded first.
         self.observation.uses.extend(sorted(uses, key=lambda use: use.kind == "other"))
         self._track_attention(name, args, kwargs or {}, result, uses)
+        self._track_scaling(name, args, result)
         return result
 
     def _track_attention(self, name: str, args: tuple, kwargs: dict, result: Any, uses: list[Use]) -> None:
-        """Record products of activations, the softmax that follows them, and scalar factors."""
+        """Record an attention when a softmax follows a batched product of two activations."""
         if name in PRODUCTS:
-            self._pending = None
+            self._candidate = None
             if not uses and result.ndim == 3:
                 queries, keys = args[PRODUCTS[name] :][:2]
                 sizes = (queries.numel(), keys.numel(), result.numel())
-                self._pending = Attention(None, queries.shape[-1], len(self.observation.uses), sizes)
+                self._candidate = Attention(
+                    scores=None, head_size=queries.shape[-1], position=len(self.observation.uses), sizes=sizes
+                )
+                # An operator such as baddbmm multiplies its product by alpha.
                 self.observation.add_scaling(kwargs.get("alpha", 1), result.numel())
         elif (
             name in ("_softmax", "_safe_softmax")
-            and self._pending
-            and result.numel() == self._pending.sizes[-1]
+            and self._candidate
+            and result.numel() == self._candidate.sizes[-1]
         ):
-            self.observation.attentions.append(dataclasses.replace(self._pending, scores=_copy(args[0])))
-            self._pending = None
-        elif name in ("mul", "div") and result.is_floating_point():
+            self.observation.attentions.append(dataclasses.replace(self._candidate, scores=_copy(args[0])))
+            self._candidate = None
+
+    def _track_scaling(self, name: str, args: tuple, result: Any) -> None:
+        """Record a multiplication or a division by a nonzero scalar."""
+        if name in ("mul", "div") and result.is_floating_point():
             for operand in args[:2] if name == "mul" else args[1:2]:
                 if (not isinstance(operand, torch.Tensor) or operand.numel() == 1) and operand:
                     exponent = 1 if name == "mul" else -1
                     self.observation.add_scaling(float(operand) ** exponent, result.numel())
 
     def _use(self, name: str, args: tuple, tensor: torch.Tensor, result: Any) -> Use:
-        leaf = self._leaves[address(tensor)]
+        """Describe what the operator ``name`` does with the parameter ``tensor``."""
+        leaf = self._leaf_at[address(tensor)]
         layout = self._conventional[leaf]
         if name in PRODUCTS and any(tensor is operand for operand in args[PRODUCTS[name] :]):
-            matrix = tensor.mT if tensor is args[PRODUCTS[name]] and tensor.ndim > 1 else tensor
+            is_left_factor = tensor is args[PRODUCTS[name]]
+            matrix = tensor.mT if is_left_factor and tensor.ndim > 1 else tensor
             return Use(
                 leaf, "product", _product_layout(self._parameters[leaf], matrix) or layout, _copy(result)
             )
         if name == "convolution" and tensor is args[1] and tensor.shape == layout.shape:
-            return Use(leaf, "product", _channels_first(layout.shape, args[6]), _copy(result))
+            return Use(leaf, "product", _channels_first(layout.shape, is_transposed=args[6]), _copy(result))
         if "rnn" in name and tensor.ndim == 2:
             return Use(leaf, "product", layout, _copy(result[0]))
         if name == "embedding":

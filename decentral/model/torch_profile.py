@@ -71,9 +71,9 @@ class Profile(TorchDispatchMode):
         super().__init__()
         self.operations = Operations()
         self.is_forward = True
-        self._weights = set(parameters)
-        self._activations: set[int] = set()
-        self._has_scores = False
+        self._weight_addresses = set(parameters)
+        self._activation_addresses: set[int] = set()
+        self._skip_next_product = False  # Set if that product was already counted as attention.
         self.memory = []
         self.gradients = []
         self.written = set()
@@ -81,32 +81,21 @@ class Profile(TorchDispatchMode):
         self._parameters = parameters
         self._live_bytes = 0
         self._gradient_bytes = 0
-        aten = torch.ops.aten
-        formulas = FlopCounterMode(display=False).flop_registry
-        # FlopCounterMode has no formulas for the fused CPU kernels.
-        self._formulas = formulas | {
-            aten._scaled_dot_product_flash_attention_for_cpu: formulas[
-                aten._scaled_dot_product_flash_attention
-            ],
-            aten._scaled_dot_product_flash_attention_for_cpu_backward: formulas[
-                aten._scaled_dot_product_flash_attention_backward
-            ],
-            aten.mkldnn_rnn_layer: _recurrent_flops,
-            aten.mkldnn_rnn_layer_backward: lambda *args, **kwargs: 2 * _recurrent_flops(*args),
-        }
+        self._formulas = _flop_formulas()
 
     def count_gradient(self, parameter: torch.Tensor) -> None:
         """Count the memory of a parameter's gradient. PyTorch calls this when it is complete."""
         self._gradient_bytes += parameter.nbytes
 
     def __torch_dispatch__(self, func: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
+        """Run one operator, and record its writes, its FLOPs, its memory and its hash."""
         kwargs = kwargs or {}
         self._record_writes(func, args, kwargs)
         result = func(*args, **kwargs)
         self._count(func, args, kwargs, result)
         operands = _addresses(args)
-        if operands and operands <= self._weights:  # Such as a cast of weights under autocast.
-            self._weights |= _addresses(result)
+        if operands and operands <= self._weight_addresses:  # Such as a cast of weights under autocast.
+            self._weight_addresses |= _addresses(result)
         self._record_allocations(args, kwargs, result)
         self.memory.append(self._live_bytes)
         self.gradients.append(self._gradient_bytes)
@@ -137,9 +126,11 @@ class Profile(TorchDispatchMode):
         name = func.overloadpacket.__name__.removesuffix("_")
         operations = self.operations
         formula = self._formulas.get(func.overloadpacket)
+        # A top-k selection suggests a mixture of experts.
         operations.has_routing |= name == "topk"
         if func.namespace == "aten" and name in PRODUCTS:
-            left, right = args[PRODUCTS[name] :][:2]
+            first_factor = PRODUCTS[name]  # A bias may precede the factors.
+            left, right = args[first_factor : first_factor + 2]
             outputs = right.shape[-1] if right.ndim > 1 else 1
             product = Product(left.shape[:-1].numel(), left.shape[-1], outputs)
             if name == "_grouped_mm" and left.ndim > right.ndim:  # Each column meets only its group's matrix.
@@ -151,15 +142,22 @@ class Profile(TorchDispatchMode):
             operations.flops += flops
             self._count_fused(name, flops, func, args, kwargs, result)
         elif name == "_safe_softmax" and self.is_forward and operations.products:
-            # With dropout, scaled_dot_product_attention is unfused on a CPU but fused on a GPU.
-            scores = operations.products.pop()
-            operations.attention_flops += 2 * scores.flops
-            operations.activations -= scores.rows * (scores.outputs + 2 * scores.inputs)
-            self._has_scores = True
+            self._recount_as_fused_attention()
         elif func.namespace not in ("aten", "prim", "profiler") or _COSTLY.search(name):
+            # A custom or expensive operator without a formula gets a lower estimate from its size.
             tensors = [leaf for leaf in jax.tree.leaves((args, result)) if isinstance(leaf, torch.Tensor)]
             operations.flops += UNKNOWN_FLOPS_PER_VALUE * sum(tensor.numel() for tensor in tensors)
             operations.unknown.add(str(func.overloadpacket))
+
+    def _recount_as_fused_attention(self) -> None:
+        """Count the products before and after an attention's softmax as one fused kernel.
+
+        With dropout, ``scaled_dot_product_attention`` is unfused on a CPU but fused on a GPU.
+        """
+        scores = self.operations.products.pop()
+        self.operations.attention_flops += 2 * scores.flops
+        self.operations.activations -= scores.rows * (scores.outputs + 2 * scores.inputs)
+        self._skip_next_product = True
 
     def _count_fused(
         self, name: str, flops: float, func: Any, args: tuple, kwargs: dict, result: Any
@@ -172,34 +170,56 @@ class Profile(TorchDispatchMode):
             required = flops / 2 if is_causal else flops
             # One of the five products of the backward pass recomputes the scores.
             operations.redundant_flops += flops - required * (0.8 if "backward" in name else 1.0)
-            operations.attention_flops += required * self.is_forward
+            if self.is_forward:
+                operations.attention_flops += required
         elif name == "mkldnn_rnn_layer":
-            steps, rows, inputs = args[0].shape
-            gates, hidden = args[2].shape
-            self._count_forward(Product(rows, inputs + hidden, gates, steps), (args[0], result[0]))
-            operations.activations += steps * rows * gates * self.is_forward
+            sequence, _, recurrent_weight = args[:3]
+            steps, samples, inputs = sequence.shape
+            gates, hidden = recurrent_weight.shape
+            product = Product(rows=samples, inputs=inputs + hidden, outputs=gates, calls=steps)
+            self._count_forward(product, (sequence, result[0]))
+            if self.is_forward:
+                operations.activations += steps * samples * gates
         elif name == "convolution" and flops:
             channels = result.shape[1]
             self._count_forward(
-                Product(result.numel() / channels, flops / 2 / result.numel(), channels),
+                Product(rows=result.numel() / channels, inputs=flops / 2 / result.numel(), outputs=channels),
                 (args[0], result),
             )
 
     def _count_forward(self, product: Product, tensors: tuple[torch.Tensor, ...]) -> None:
         """Record a product of the forward pass, and those of its operands and results that are new activations."""
-        if self._has_scores or not self.is_forward:
-            self._has_scores = False
+        if self._skip_next_product or not self.is_forward:
+            self._skip_next_product = False
             return
         self.operations.products.append(product)
         for tensor in tensors:
-            if address(tensor) not in self._weights and address(tensor) not in self._activations:
-                self._activations.add(address(tensor))
+            if (
+                address(tensor) not in self._weight_addresses
+                and address(tensor) not in self._activation_addresses
+            ):
+                self._activation_addresses.add(address(tensor))
                 self.operations.activations += tensor.numel()
 
     def _release(self, start: int, size: int) -> None:
-        self._weights.discard(start)
-        self._activations.discard(start)
+        self._weight_addresses.discard(start)
+        self._activation_addresses.discard(start)
         self._live_bytes -= size
+
+
+def _flop_formulas() -> dict[Any, Any]:
+    """Return the function that counts the FLOPs of each operator that has one."""
+    aten = torch.ops.aten
+    formulas = FlopCounterMode(display=False).flop_registry
+    # FlopCounterMode has no formulas for the fused CPU kernels.
+    return formulas | {
+        aten._scaled_dot_product_flash_attention_for_cpu: formulas[aten._scaled_dot_product_flash_attention],
+        aten._scaled_dot_product_flash_attention_for_cpu_backward: formulas[
+            aten._scaled_dot_product_flash_attention_backward
+        ],
+        aten.mkldnn_rnn_layer: _recurrent_flops,
+        aten.mkldnn_rnn_layer_backward: lambda *args, **kwargs: 2 * _recurrent_flops(*args),
+    }
 
 
 def _addresses(tree: Any) -> set[int]:

@@ -69,38 +69,44 @@ class StagedTorchModel(TorchModel):
             layers = layer_lists.listed_layers(stages, module)
             self._layers = layer_lists.redirected(layers, replacements, torch.nn.Module)
 
-    def stages(self, batch: PyTree) -> Stages | None:  # noqa: D102
+    def stages(self, batch: PyTree) -> Stages | None:
+        """Group the layers into stages, each with the named tensors that it reads.
+
+        The layers are the user's list, or those of a ``Sequential`` or a Hugging Face decoder. Without any,
+        the result is None.
+        """
         is_sequential = self._layers is None and isinstance(self._module, torch.nn.Sequential)
         layers = list(self._module) if is_sequential else self._layers or decoder_stages(self._module)
         if layers is None:
             return None
         layers = [part for layer in layers for part in _reversible_parts(layer)]
         with jax.ensure_compile_time_eval():
-            uses, returned = self._checked_uses(layers, batch)
+            names_by_layer, as_module_output = self._checked_uses(layers, batch)
             input_shapes = shapes_like(self._inputs(batch))
         has_weights = [
             bool(names - self._buffers.keys()) and not (is_sequential and layer_lists.is_normalization(layer))
-            for layer, names in zip(layers, uses, strict=True)
+            for layer, names in zip(layers, names_by_layer, strict=True)
         ]
         stages = []
-        owned = []
+        names_by_stage = []
         for start, end in itertools.pairwise([*layer_lists.stage_starts(layers, has_weights), len(layers)]):
-            owned.append(set().union(*uses[start:end]))
+            names_by_stage.append(set().union(*names_by_layer[start:end]))
             stages.append(
-                _TorchStage(self, layers[start:end], is_first=not start, is_last=end == len(layers))
+                _TorchStage(self, layers[start:end], is_first=start == 0, is_last=end == len(layers))
             )
-            stages[-1].has_frozen_parameters = not owned[-1].isdisjoint(self._frozen)
+            stages[-1].has_frozen_parameters = not names_by_stage[-1].isdisjoint(self._frozen)
 
         def split(arrays: Mapping[str, Any] | None) -> list[dict[str, Any]]:
             return [
-                {name: array for name, array in (arrays or {}).items() if name in names} for names in owned
+                {name: array for name, array in (arrays or {}).items() if name in names}
+                for names in names_by_stage
             ]
 
         def error(output: jax.Array, batch: PyTree) -> OutputError:
             scalar = jax.ShapeDtypeStruct((), self.dtype)
-            shapes = (scalar, scalar, output)
+            shapes = (scalar, scalar, output)  # The loss, its weight and its gradient at the output.
             return OutputError(
-                *external_call(functools.partial(self._error, returned), shapes, output, batch)
+                *external_call(functools.partial(self._error, as_module_output), shapes, output, batch)
             )
 
         inputs = functools.partial(external_call, self._inputs, input_shapes)
@@ -209,16 +215,14 @@ class StagedTorchModel(TorchModel):
             name: np.asarray(array) + 0.01 * generator.standard_normal(array.shape, np.float32)
             for name, array in self._params.items()
         }
-        outputs = []
-        uses = []
+        module_output, expected_loss, expected_state = self._run_whole(params, batch)
+        as_module_output = functools.partial(_as_returned, self._module, _form_of(module_output))
+        last_layer_outputs = []
+        names_by_layer = []
         auxiliary_losses = []
 
-        def whole(call: _ModuleCall) -> Any:
-            with reads.separately():
-                outputs.append(call.forward(*call.arguments, **call.keywords))
-            return outputs[-1]
-
         def in_stages(call: _ModuleCall) -> Any:
+            """Replace the module's forward pass. ``device`` and ``reads`` come from the context below."""
             x = call.inputs
             for j, layer in enumerate(layers):
                 failure = reporting_errors(f"stages[{j}]", f"The stage failed for the input {shown(x)}")
@@ -227,32 +231,49 @@ class StagedTorchModel(TorchModel):
                         self._check_inverse(layer, x, device)
                     x, auxiliary_loss = self.apply([layer], x, device)
                 _check_stage(j, x, names, is_last=j == len(layers) - 1)
-                uses.append(names)
+                names_by_layer.append(names)
                 auxiliary_losses.append(auxiliary_loss)
-            outputs.append(x)
-            return returned(x, call)
+            last_layer_outputs.append(x)
+            return as_module_output(x, call)
 
-        with self.holding(params, self._state, 0) as device, torch.no_grad(), _Reads(self._module) as reads:
-            expected = self._loss_with(whole, batch, device).value
-            expected_state = self.new_state(self._state)
-        if len(outputs) != 1 or not reads.names.isdisjoint(self._params):
-            raise Conflict("loss", _CALL_ONCE)
-        returned = functools.partial(_as_returned, self._module, _form_of(outputs[0]))
         with (
-            self.holding(params, self._state, 0) as device,
+            self.holding(params, self._state, seed=0) as device,
             torch.no_grad(),
             _Reads(self._module) as reads,
             reporting_errors("stages", "The loss failed on the output of the last stage"),
         ):
             loss = self._loss_with(in_stages, batch, device).value + sum(auxiliary_losses)
             new_state = self.new_state(self._state)
-        check_same_loss(loss, expected, self.compute_dtype or self.dtype)
+        check_same_loss(loss, expected_loss, self.compute_dtype or self.dtype)
         if self.compute_dtype is not None:
             # In 16 bits, any two untrained classifiers have the same loss up to rounding.
-            _check_same_output(outputs[-1], outputs[0], self.compute_dtype)
+            _check_same_output(last_layer_outputs[-1], module_output, self.compute_dtype)
         warn_of_stale_state(self._state, new_state, expected_state)
-        self._add_unread(layers, uses)
-        return uses, returned
+        self._add_unread(layers, names_by_layer)
+        return names_by_layer, as_module_output
+
+    def _run_whole(self, params: Mapping[str, Any], batch: PyTree) -> tuple[Any, Any, PyTree]:
+        """Return the undivided module's output, its loss and its new state.
+
+        The loss must call the module exactly once, and read no trainable parameter outside that call.
+        """
+        outputs = []
+
+        def whole(call: _ModuleCall) -> Any:
+            with reads.separately():  # This keeps the reads of the call out of reads.names.
+                outputs.append(call.forward(*call.arguments, **call.keywords))
+            return outputs[-1]
+
+        with (
+            self.holding(params, self._state, seed=0) as device,
+            torch.no_grad(),
+            _Reads(self._module) as reads,
+        ):
+            loss = self._loss_with(whole, batch, device).value
+            new_state = self.new_state(self._state)
+        if len(outputs) != 1 or not reads.names.isdisjoint(self._params):
+            raise Conflict("loss", _CALL_ONCE)
+        return outputs[0], loss, new_state
 
     def _check_inverse(self, layer: Any, x: PyTree, device: torch.device) -> None:
         rebuilt = jax.tree.map(torch.clone, x)
@@ -326,6 +347,7 @@ class _TorchStage(AbstractStage):
         return external_call(compute, (*self._shapes[signature], state), params, state, x, seed_of(key))
 
     def backward(self, params, state, x, key, cotangent, auxiliary_weight):
+        """Repeat the forward pass, and return the gradients of ``params`` and ``x``, and the new state."""
         model = self._model
 
         def compute(params, state, x, seed, cotangent, auxiliary_weight):
@@ -402,7 +424,11 @@ def _form_of(result: Any) -> Any:
 
 
 def _as_returned(module: Any, form: Any, output: torch.Tensor, call: _ModuleCall) -> Any:
-    """Return what the module would return if its last layer gave ``output``. A scalar in ``form`` is the module's own loss."""
+    """Return what the module would return if its last layer gave ``output``.
+
+    ``form`` is an example of the module's result. Its tensors of the output's size become the output, and its
+    scalars become the loss that the module would compute from the labels in ``call``.
+    """
 
     def entry(example: torch.Tensor | None) -> torch.Tensor | None:
         if example is None:
@@ -413,6 +439,7 @@ def _as_returned(module: Any, form: Any, output: torch.Tensor, call: _ModuleCall
         if labels is None:  # This is an auxiliary loss, which the stages add themselves.
             return output.new_zeros(())
         if labels.ndim == 2 and hasattr(module, "can_generate") and module.can_generate():
+            # A Hugging Face language model shifts the labels in its own loss function.
             return module.loss_function(output, labels, vocab_size=output.shape[-1])
         labels = labels.where(labels >= 0, IGNORED_LABEL)
         return torch.nn.functional.cross_entropy(output.flatten(0, -2), labels.flatten())

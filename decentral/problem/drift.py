@@ -161,24 +161,27 @@ def _check_can_drift(inner: Problem) -> FiniteSum | ModelProblem:
 
 
 def _drifting_finite_sum(inner: FiniteSum, drift: _Drift) -> Drifting:
-    row = drift.worker // inner.workers_per_model
+    """Return a copy of ``inner`` that stores each shard in two versions: before and after the drift."""
+    shard = drift.worker // inner.workers_per_model
     samples = inner.shards["samples"]
-    count = int(inner.shards["count"][row])
-    before = jax.tree.map(lambda leaf: np.asarray(leaf[row, :count]), samples)
+    count = int(inner.shards["count"][shard])
+    before = jax.tree.map(lambda leaf: np.asarray(leaf[shard, :count]), samples)
     changed = drift.applied_to(before, samples)
 
     def stack_versions(leaf, new):
         twice = np.repeat(np.asarray(leaf)[:, None], 2, axis=1)
-        twice[row, 1] = pad(new, twice.shape[2])
+        twice[shard, 1] = pad(new, twice.shape[2])
         return jnp.asarray(twice)
 
     data = {
         "samples": jax.tree.map(stack_versions, samples, changed),
         "count": jnp.repeat(inner.shards["count"][:, None], 2, axis=1),
     }
+    # The number of gradients after which each shard switches versions. Only one ever does.
     since = np.full(len(inner.shards["count"]), np.iinfo(np.uint32).max, np.uint32)
-    since[row] = drift.after
+    since[shard] = drift.after
     shards = {"data": data, "since": jnp.asarray(since)}
+    # The class derives from Drifting and from inner's class. Its fields are copied without __init__.
     problem = object.__new__(_drifting(type(inner)))
     fields = {field.name: getattr(inner, field.name) for field in dataclasses.fields(inner)}
     vars(problem).update(fields, name=f"drifting_{inner.name}", shards=shards, inner=inner)
@@ -229,9 +232,14 @@ class _Drift:
 
 
 def _changed(samples: PyTree, change: str, all_samples: PyTree, rng: np.random.Generator) -> PyTree:
+    """Return one worker's samples with changed labels or features.
+
+    ``all_samples`` determines the classes and the scale of the features.
+    """
     if isinstance(samples, tuple) and len(samples) == 2:
-        named = [dict(zip("xy", pair, strict=True)) for pair in (samples, all_samples)]
-        changed = _changed(named[0], change, named[1], rng)
+        named_samples = dict(zip(("x", "y"), samples, strict=True))
+        all_named_samples = dict(zip(("x", "y"), all_samples, strict=True))
+        changed = _changed(named_samples, change, all_named_samples, rng)
         return jax.tree.structure(samples).unflatten(jax.tree.leaves(changed))
     names = ("target", "y", "labels", "label") if change == "labels" else ("features", "x")
     field = next((name for name in names if isinstance(samples, dict) and name in samples), names[0])

@@ -1,4 +1,9 @@
-"""The evaluation of a model on fixed samples, in one compiled call where the model and the data allow it."""
+"""The evaluation of a model on fixed samples, in one compiled call where the model and the data allow it.
+
+A *split*, such as the validation set, consists of weighted *sources*, each with samples (*rows*) of one shard.
+A *stack* holds batches of one shape along a leading axis, and a *column* holds one metric of all batches. In a
+job of several processes (*ranks*), each evaluates its *share* of the batches.
+"""
 
 from __future__ import annotations
 
@@ -175,7 +180,7 @@ class Evaluator:
         """Add the metrics that are functions of means, and prefix the names with their split."""
         metrics = {}
         for split, unordered in means_of_splits.items():
-            means = {"loss": unordered["loss"]} | unordered
+            means = {"loss": unordered["loss"]} | unordered  # The loss is reported first.
             log_perplexity = means.pop(LOG_PERPLEXITY, None)
             if self.has_perplexity and log_perplexity is not None:
                 means.setdefault("perplexity", exp(log_perplexity))
@@ -218,6 +223,7 @@ class Evaluator:
         batch_means = []
         for source, rows in batches[share.of(len(batches))]:
             batch = self.sources[split][source].shard.read(rows)
+            # Wait for the previous batch, if any, so that reading does not run further ahead.
             jax.block_until_ready(batch_means[-1:])
             batch_means.append(self.model.evaluate(params, state, batch, device))
         local_results = [
@@ -227,6 +233,7 @@ class Evaluator:
         results = list(itertools.chain(*share.exchange(local_results)))
         columns = {}
         for name in {name for result in results for name in result}:
+            # A batch that lacks a metric has the weight zero in it.
             means = [WeightedMean(*result.get(name, (0.0, 0.0))) for result in results]
             columns[name] = jax.tree.map(lambda *values: np.array(values, self.model.dtype), *means)
         return _combined_quickly(columns, np.array(source_of, np.int32), self._weights(split))
@@ -241,6 +248,7 @@ class Evaluator:
             return {split: self._on_device[split, device] for split in splits}, self.model.frozen_on(device)
 
     def _stacked(self, model: JaxModel, split: str) -> _Split:
+        """Read all samples of a split into stacks, and note the source of each sample or batch."""
         sources = self.sources[split]
         if model.independent_samples:
             # The shapes then depend only on the total number of samples, so all partitions share the compiled code.
@@ -320,14 +328,16 @@ def _combined(
     # Perplexities of batches combine by their geometric mean.
     values = [jnp.log(mean.value) if name == "perplexity" else mean.value for name, mean in columns.items()]
     weights = jnp.stack([mean.weight for mean in columns.values()])
+    # The numerators and the denominators, of shape (2, metrics, batches). Weightless values may be NaN.
     terms = jnp.stack([weights * jnp.where(weights == 0, 0, jnp.stack(values)), weights])
     if len(source_weights) > 1:
+        # Replace the axis of batches with one of sources. source_of holds the source of each batch.
         zeros = jnp.zeros((*terms.shape[:2], len(source_weights)), terms.dtype)
-        sums, totals = zeros.at[..., source_of].add(terms)
-        weights = jnp.where(totals == 0, 0, source_weights)
-        terms = jnp.stack([weights * share_of(sums, totals), weights])
-    sums, totals = terms.sum(-1)
-    means = zip(columns, sums / totals, strict=True)
+        sums, total_weights = zeros.at[..., source_of].add(terms)
+        weights = jnp.where(total_weights == 0, 0, source_weights)
+        terms = jnp.stack([weights * share_of(sums, total_weights), weights])
+    sums, total_weights = terms.sum(-1)
+    means = zip(columns, sums / total_weights, strict=True)
     return {name: jnp.exp(mean) if name == "perplexity" else mean for name, mean in means}
 
 

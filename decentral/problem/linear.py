@@ -239,10 +239,12 @@ def _linear(
     start, per_worker = starting_point(initial, (d, columns) if has_classes else (d,), dtype)
 
     def constants() -> tuple[Any, Any]:
+        """Return the strong convexity constant mu and the smoothness constant L."""
         # Use the host arrays, because a closure over the shards would keep them in device memory.
         smallest, largest = gram_eigenvalues(features)
         # Only a quadratic loss contributes to mu. The curvature of the classification losses vanishes for large margins.
-        convexity = curvature * smallest if accuracy is None else 0.0
+        is_least_squares = accuracy is None
+        convexity = curvature * smallest if is_least_squares else 0.0
         return convexity + l2, curvature * largest + l2
 
     return FiniteSum(

@@ -46,11 +46,11 @@ def gradient_noise(
     chosen = jax.random.permutation(jax.random.fold_in(key, n), n)[: min(workers, n)].astype(jnp.int32)
 
     def noise(params: PyTree, shards: PyTree, chosen: jax.Array, key: jax.Array) -> jax.Array:
-        rows = jax.tree.leaves(shards)[0].shape[0]  # This is 1 if all workers share their data.
+        n_shards = jax.tree.leaves(shards)[0].shape[0]  # This is 1 if all workers share their data.
         weights = problem.worker_weights(shards)
         share = 1.0 if weights is None else weights[chosen] / weights[chosen].mean()
         # The full gradients are computed one at a time, because a single one may fill the memory.
-        exact = jax.lax.map(lambda i: problem.full_gradient(params, take(shards, i)), chosen[:rows])
+        exact = jax.lax.map(lambda i: problem.full_gradient(params, take(shards, i)), chosen[:n_shards])
 
         def squares(draw: jax.Array) -> jax.Array:
             keys = jax.vmap(lambda i: jax.random.fold_in(key, i))(chosen)
@@ -92,13 +92,13 @@ def heterogeneity(problem: Problem, params: PyTree) -> float:
             squares += weight * _sum(jax.tree.map(lambda u, v: jnp.sum(u * v), from_old_mean, from_new_mean))
             return (mean, squares, total_weight), None
 
-        rows = jax.tree.leaves(shards)[0].shape[0]  # This is 1 if all workers share their data.
+        n_shards = jax.tree.leaves(shards)[0].shape[0]  # This is 1 if all workers share their data.
         weights = problem.worker_weights(shards)
-        weights = jnp.ones(rows, problem.dtype) if weights is None else weights.astype(problem.dtype)
+        weights = jnp.ones(n_shards, problem.dtype) if weights is None else weights.astype(problem.dtype)
         zero = jnp.zeros((), problem.dtype)
         initial = (jax.tree.map(jnp.zeros_like, params), zero, zero)
         (_, squares, _), _ = jax.lax.scan(add, initial, (weights, shards))
-        return squares / rows
+        return squares / n_shards
 
     return float(_compiled(problem, "heterogeneity", spread)(params, problem.device_shards))
 

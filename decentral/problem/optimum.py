@@ -37,7 +37,7 @@ class Minimizer:
 
     def __init__(self, loss: Callable[[PyTree, PyTree], jax.Array], like: PyTree, shards: PyTree) -> None:
         self._shards = shards
-        self._factors = {}
+        self._factors = {}  # The latest Cholesky factor of a Hessian, with which BFGS starts.
         with jax.enable_x64(True):
             flat, unravel = ravel_pytree(to_float64(like))
             self._unravel = unravel
@@ -45,6 +45,7 @@ class Minimizer:
             shards = to_float64(shards)
             leaves = jax.tree.leaves(shards)
             program = self._mean.lower(flat, shards, np.ones(len(leaves[0])), order=0).as_text()
+        # A cached minimum is valid for this solver, this loss (as a lowered program) and these data.
         digest = hashlib.sha256(Path(__file__).read_bytes() + program.encode())
         for leaf in leaves:
             digest.update(leaf.tobytes())
@@ -72,6 +73,7 @@ class Minimizer:
 
             arguments = [array.tobytes().hex() for array in (x, weights, start_weights) if array is not None]
             solution = kept(" ".join([self._key, *arguments]), solve)
+            # The solution is [minimum value, *minimizer], or empty if there is no unique minimizer.
             if not solution.size:
                 return None
             params = jax.tree.map(np.asarray, self._unravel(jnp.asarray(solution[1:])))
@@ -96,6 +98,7 @@ def _bfgs(evaluate: Callable, x: np.ndarray, factor: tuple[np.ndarray, bool]) ->
     import scipy.linalg
 
     value, gradient = map(np.asarray, evaluate(x))
+    # Each entry is a step s and the change y of the gradient over that step.
     history = []
     for _ in range(ITERATIONS):
         step = -gradient
@@ -147,7 +150,7 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
         return no_minimum
     # A Hessian costs as much as hundreds of gradients, so L-BFGS gets close to the minimum first.
     near = scipy.optimize.minimize(
-        evaluate, x, args=1, jac=True, method="L-BFGS-B", options={"ftol": 0.0, "gtol": 1e-9}
+        partial(evaluate, order=1), x, jac=True, method="L-BFGS-B", options={"ftol": 0.0, "gtol": 1e-9}
     ).x
     if np.all(np.isfinite(near)):
         x = near
@@ -162,7 +165,7 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
         if decrement <= 1e-9 * max(abs(value), initial_magnitude):
             # Differences of f are now lost in rounding, so take full steps until the gradient stops shrinking.
             while True:
-                _, next_gradient = evaluate(x + step, 1)
+                _, next_gradient = evaluate(x + step, order=1)
                 if not np.linalg.norm(next_gradient) < np.linalg.norm(gradient):
                     break
                 x = x + step
@@ -170,11 +173,12 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
                 step = -scipy.linalg.cho_solve(factor, gradient)
             if singular(hessian):
                 return no_minimum
-            value, _ = evaluate(x, 1)
+            value, _ = evaluate(x, order=1)
             return np.append(value, x)
         for size in 0.5 ** np.arange(30):
             trial = evaluate(x + size * step)
-            if trial[0] <= value - 1e-4 * size * decrement:
+            trial_value, _, _ = trial
+            if trial_value <= value - 1e-4 * size * decrement:  # Armijo's condition of sufficient decrease.
                 break
         else:
             return no_minimum
@@ -197,7 +201,8 @@ def _mean(loss: Callable) -> Callable:
             if order == 1:
                 return value_and_grad(x)
             value_and_gradient, derivative = jax.linearize(value_and_grad, x)
-            return *value_and_gradient, jax.vmap(derivative)(jnp.eye(x.size, dtype=x.dtype))[1]
+            _, hessian = jax.vmap(derivative)(jnp.eye(x.size, dtype=x.dtype))
+            return *value_and_gradient, hessian
 
         n = jax.tree.leaves(shards)[0].shape[0]
         first = jax.tree.map(lambda leaf: leaf[0], shards)

@@ -242,6 +242,7 @@ def _noise_shards(
                 "problem.noise_table",
                 f"The table must have shape ({n}, K, {d}) for K gradients per worker, but its shape is {noise_table.shape}.",
             )
+        # A vector of NaN marks the end of each worker's noise.
         end = np.full((n, 1, d), np.nan)
         shards["noise_table"] = jnp.asarray(np.concatenate([noise_table, end], axis=1), dtype)
     elif scale.any():

@@ -1,4 +1,8 @@
-"""The problem of training a model on mini-batches, with a random key and non-trainable state."""
+"""The problem of training a model on mini-batches, with a random key and non-trainable state.
+
+A *shard* is one worker's data. A worker's ``stream`` is its random key for the whole run, and ``step`` counts
+its previous gradients. A ``point`` holds the parameters and the model state at which a gradient is computed.
+"""
 
 from __future__ import annotations
 
@@ -208,6 +212,7 @@ class ModelProblem(Problem):
             self.stages = self._model_stages()
 
     def _set_batch_size(self, batch_size: int | str | None) -> None:
+        """Resolve ``"full"`` and the default to a number, and check that every worker can fill a batch."""
         if self.is_full_batch and self.accumulate > 1:
             message = (
                 'With batch_size="full" there is only one batch. Remove accumulate, or give a batch size.'
@@ -338,6 +343,7 @@ class ModelProblem(Problem):
             InvalidInput: The model has no stages, two stages share a tensor, or the workers cannot form such pipelines.
         """
         if self.workers_per_model > 1 and stages in (None, self.workers_per_model):
+            # The pipelines already have this length, and change only if equal stages must be separated.
             if not distinct or (self.stages and len(set(self.stages.kinds)) == len(self.stages)):
                 return self
             stages = self.workers_per_model
@@ -355,6 +361,7 @@ class ModelProblem(Problem):
             )
             problem.workers_per_model = stages
             problem._unpipelined = whole
+            # The cached workload describes the stages before they were grouped.
             vars(problem).pop("_workload", None)
             whole._pipelines[stages, distinct] = problem
         return whole._pipelines[stages, distinct]
@@ -568,6 +575,7 @@ class ModelProblem(Problem):
 
         def oracle(point, shards, worker, stream, step):
             if not isinstance(model, JaxModel) or not self._has_one_batch_shape():
+                # The first point only gives the shapes of the result.
                 return external_call(compute, point, point, worker, stream, step)
             # Pytree classes from a notebook may not survive pickling, so a JAX model is compiled whenever possible.
             shapes = [model.as_input(self._example_batch)] * self.accumulate, stream
@@ -665,6 +673,10 @@ class ModelProblem(Problem):
         return self.shards if "samples" in self.shards else self._stacked_data()
 
     def _stacked_data(self) -> PyTree:
+        """Return all shards on the device, padded to one length and stacked, with their sample counts.
+
+        With a data drift, a shard's changed samples follow its original ones, and apply from step ``since``.
+        """
         model = self._traced_model()
         shards = self._counts()
         length = self.shard_sizes.max()
@@ -710,19 +722,23 @@ class ModelProblem(Problem):
     def _traced_gradient(
         self, point: ModelTensors, shards: PyTree, worker: jax.Array, stream: jax.Array, step: jax.Array
     ) -> ModelTensors:
+        """Compute a worker's gradient, new model state and loss from the stacked data on the device."""
         model = self._traced_model()
         one = jnp.ones((), self.dtype)
         if self.is_full_batch and model.independent_samples:
             batches, key = self._gathered(shards, worker, stream, step)
+            # The only micro-batch is the padded shard, of which the first count samples are real.
             samples = jax.tree.map(lambda leaf: leaf[0], batches)
             count = take(jnp.asarray(shards["count"]), worker)
-            loss, gradient = jax.value_and_grad(model.loss_of_first)(point.tensors, samples, count, key, ())
-            return ModelTensors(gradient, point.model_state, loss, one)
+            loss, gradient = jax.value_and_grad(model.loss_of_first)(
+                point.tensors, samples, count, key, counts=()
+            )
+            return ModelTensors(gradient, point.model_state, loss, weight=one)
         batches, key = self.traced_batches(shards, worker, stream, step)
         loss, gradient, state = model.traced_gradient(
             point.tensors, point.model_state, batches, key, model.frozen
         )
-        return ModelTensors(gradient, state, loss, one)
+        return ModelTensors(gradient, state, loss, weight=one)
 
     def traced_batches(
         self, shards: PyTree, worker: jax.Array, stream: jax.Array, step: jax.Array

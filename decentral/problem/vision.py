@@ -187,7 +187,10 @@ def _channel_statistics(dataset: Dataset) -> tuple[np.ndarray, np.ndarray]:
 def _labeled_images(
     name: str, path: str | None, labels_name: str, labels_path: str | None
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Load images ``(samples, height, width, colors)`` and their int32 labels."""
+    """Load images ``(samples, height, width, colors)`` and their int32 labels.
+
+    ``name`` and ``labels_name`` are the settings that errors blame for the two paths.
+    """
     allowed = "an .npz file with the arrays images and labels, or a .npy file of images"
     suffix = os.path.splitext(path or "")[1].lower()
     if path is None or suffix not in (".npz", ".npy"):
@@ -240,6 +243,7 @@ def _checked_images(name: str, array: np.ndarray) -> np.ndarray:
 
 
 def _checked_labels(name: str, labels: np.ndarray, count: int) -> np.ndarray:
+    """Check that there is one class index for each of ``count`` images, and return them as int32."""
     if labels.shape not in ((count,), (count, 1)) or labels.dtype.kind not in "biuf":
         description = f"{labels.dtype} with the shape {labels.shape}"
         raise Conflict(

@@ -91,13 +91,14 @@ def product_flops(problem: Problem) -> float:
 def _measured(problem: Problem, mean: Operations, largest: Operations) -> Measured:
     """Describe a model by the operations of its gradient on the average and on the largest sample."""
     gradient_flops = product_flops(problem) / computed_samples(problem) - mean.redundant_flops
+    # Merge the matrix products of equal shape, and drop empty ones.
     calls: dict[tuple[float, float, float], float] = defaultdict(float)
     for product in mean.products:
-        calls[product[:3]] += product.calls
+        calls[product.rows, product.inputs, product.outputs] += product.calls
     products = tuple(Product(*shape, count) for shape, count in calls.items() if all(shape))
     forward_flops = sum(product.flops for product in products) + mean.attention_flops
     if not 0 < forward_flops < gradient_flops:  # The gradient is a formula that has no forward pass.
-        forward_flops = gradient_flops / 3
+        forward_flops = gradient_flops / 3  # A backward pass usually costs two forward passes.
         products = ()
     frozen = problem.model.frozen_parameters if isinstance(problem, ModelProblem) else 0
     return Measured(
@@ -120,11 +121,11 @@ def _sample_operations(problem: Problem) -> tuple[Operations, Operations]:
     """Return the operations per sample of the average and of the largest micro-batch."""
     mean = Operations()
     if isinstance(problem, ModelProblem):
+        # The factor rows rescales the batch, here to a single sample.
         mean.add(problem.operations, rows=1 / computed_samples(problem))
         largest = Operations()
-        largest.add(
-            problem.model.operations(problem.typical_batches[-1].largest), rows=1 / problem.batch_size
-        )
+        largest_batch = problem.typical_batches[-1].largest  # The size classes are in ascending order.
+        largest.add(problem.model.operations(largest_batch), rows=1 / problem.batch_size)
         return mean, largest
     if isinstance(problem, FiniteSum) and not problem.is_stochastic and computed_samples(problem) > AT_ONCE:
         # The simulator splits a full gradient into chunks, which is not a property of the model.
@@ -172,7 +173,7 @@ def stage_workloads(problem: Problem) -> tuple[StageWorkload, ...]:
     outputs = [_size(output) for output in stages.activations[1:]]
     # A stage without products, such as an embedding, still writes its output in each pass.
     flops = [
-        operations.flops - operations.redundant_flops or 3 * values
+        (operations.flops - operations.redundant_flops) or 3 * values
         for operations, values in zip(stages.operations, outputs, strict=True)
     ]
     workloads = []
@@ -200,7 +201,8 @@ def _as_transformer(problem: Problem, measured: Measured) -> Transformer | None:
         or not measured.tokens_per_sample
     ):
         return None
-    if any(frequency * scale != 1 for _, frequency, scale in problem.typical_batches):
+    lengths_vary = any(frequency * fill != 1 for _, frequency, fill in problem.typical_batches)
+    if lengths_vary:
         return None  # A Transformer has a single sequence length.
     try:
         table = translate_config(problem.model.config).table
@@ -213,8 +215,10 @@ def _as_transformer(problem: Problem, measured: Measured) -> Transformer | None:
     model = Transformer(**table)
     if measured.frozen_parameters:
         # Adapters on only some matrices are priced as thinner adapters on all, with as many parameters.
-        per_rank = dataclasses.replace(model, lora_rank=1).trainable_parameters
-        model = dataclasses.replace(model, lora_rank=float(measured.trainable_parameters / per_rank))
+        parameters_per_lora_rank = dataclasses.replace(model, lora_rank=1).trainable_parameters
+        model = dataclasses.replace(
+            model, lora_rank=float(measured.trainable_parameters / parameters_per_lora_rank)
+        )
     return model if _agrees(model, measured) else None
 
 

@@ -121,18 +121,21 @@ def product(precision: str) -> Callable[[jax.Array, jax.Array], jax.Array]:
     """
     if check_choice("problem.precision", precision, PRECISIONS) == "float32":
         return jnp.matmul
-    values, gradients = ROUNDINGS[precision]
+    # Both take an array and the axis over which the product sums.
+    round_value, round_gradient = ROUNDINGS[precision]
 
     @jax.custom_vjp
     def multiply(x: jax.Array, weight: jax.Array) -> jax.Array:
-        return values(x, -1) @ values(weight, -2)
+        return round_value(x, -1) @ round_value(weight, -2)
 
     def forward(x: jax.Array, weight: jax.Array) -> tuple[jax.Array, tuple[jax.Array, jax.Array]]:
         return multiply(x, weight), (x, weight)
 
     def backward(kept: tuple[jax.Array, jax.Array], cotangent: jax.Array) -> tuple[jax.Array, jax.Array]:
         x, weight = kept
-        return gradients(cotangent, -1) @ values(weight, -1).T, values(x, -2).T @ gradients(cotangent, -2)
+        return round_gradient(cotangent, -1) @ round_value(weight, -1).T, round_value(
+            x, -2
+        ).T @ round_gradient(cotangent, -2)
 
     multiply.defvjp(forward, backward)
 

@@ -196,12 +196,14 @@ class CausalTransformer(Network):
         """Return the sum of the attention and the feed-forward layer, which together form one residual branch."""
         linear = self._linear
         # With two axes, the gradients of the weights are plain matrix products, which XLA computes faster.
-        rows = x.reshape(-1, self.width)
-        mixed = linear.apply(params["mix"], layer_norm(params["norm_1"], rows)).reshape(*x.shape[:-1], -1)
-        scores = attention_scores(mixed, self.heads, -1.0 if self.is_mup else -0.5)
-        values = attended(at_least_float32(scores), mixed, self.heads).reshape(rows.shape).astype(x.dtype)
+        tokens = x.reshape(-1, self.width)
+        # The layer "mix" computes the queries, keys and values together.
+        qkv = linear.apply(params["mix"], layer_norm(params["norm_1"], tokens)).reshape(*x.shape[:-1], -1)
+        head_size_exponent = -1.0 if self.is_mup else -0.5
+        scores = attention_scores(qkv, self.heads, head_size_exponent)
+        values = attended(at_least_float32(scores), qkv, self.heads).reshape(tokens.shape).astype(x.dtype)
         attention = dropout(linear.apply(params["out"], values), self.dropout, key)
-        normalized = layer_norm(params["norm_2"], rows + attention)
+        normalized = layer_norm(params["norm_2"], tokens + attention)
         if self.experts is None:
             feed_forward = Output(_mlp(params["feed_forward"], linear, normalized))
         else:
@@ -267,6 +269,7 @@ class CausalTransformer(Network):
         return params
 
     def _init_like_gpt2(self, key: jax.Array) -> list[PyTree]:
+        """Return each stage's parameters. The weights are drawn at once, and used in the order of ``shapes``."""
         width = self.width
         shapes = [
             (self.vocabulary_size, self._embedding_width),
