@@ -291,27 +291,31 @@ def other_states() -> InvalidInput:
 
 
 def cut_into_pieces(
-    window: Window, rows: np.ndarray, segments: Sequence[int], capacity: int, group_capacity: int
+    window: Window,
+    section_rows: np.ndarray,
+    segment_sections: Sequence[int],
+    capacity: int,
+    group_capacity: int,
 ) -> list[Piece]:
-    """Divide a window into steps of at most ``capacity`` rows and ``group_capacity`` sections.
+    """Divide a window into pieces of at most ``capacity`` rows and ``group_capacity`` sections.
 
-    ``rows`` has the first row of each section, and then the number of rows. ``segments`` has the sections at the start, at
-    each evaluation and at the end.
+    No piece crosses an evaluation (a *barrier*). The barriers divide the window into *segments*. ``section_rows`` has the
+    first row of each section, and ``segment_sections`` the first section of each segment. Both end with the total.
     """
     pieces = []
-    records = len(window.barriers)
-    for segment, (section, end) in enumerate(itertools.pairwise(segments)):
-        barrier = window.first_barrier + segment if segment < records else -1
-        row = int(rows[section])
+    n_evaluations = len(window.barriers)
+    for segment, (section, end_section) in enumerate(itertools.pairwise(segment_sections)):
+        barrier = window.first_barrier + segment if segment < n_evaluations else -1
+        row = int(section_rows[section])
         while True:
-            # A step has as many whole sections as fit. A section that does not fit is cut between its rows.
-            fitting_section = int(np.searchsorted(rows, row + capacity, side="right")) - 1
-            reached_section = min(fitting_section, section + group_capacity, end)
-            if reached_section >= end:
-                pieces.append(Piece(row, int(rows[end]), section, end, barrier))
+            # A piece has as many whole sections as fit. A section that does not fit is cut between its rows.
+            fitting_section = int(np.searchsorted(section_rows, row + capacity, side="right")) - 1
+            reached_section = min(fitting_section, section + group_capacity, end_section)
+            if reached_section >= end_section:
+                pieces.append(Piece(row, int(section_rows[end_section]), section, end_section, barrier))
                 break
             if reached_section > section:
-                piece = Piece(row, int(rows[reached_section]), section, reached_section)
+                piece = Piece(row, int(section_rows[reached_section]), section, reached_section)
             else:
                 piece = Piece(row, row + capacity, section, section)
             pieces.append(piece)

@@ -20,7 +20,7 @@ For such a model, batching saves no time, and stacking the workers' states costs
 
 def choose_executor(requested: str, problems: Sequence[Problem], devices: Devices | None) -> str:
     """Return ``"batched"`` or ``"sequential"``. With ``"auto"``, small models are batched if possible."""
-    reason = _needs_sequential(problems, devices)
+    reason = _reason_against_batching(problems, devices)
     if check_choice("executor", requested, EXECUTORS) == "batched" and reason:
         message = (
             f"The run cannot be batched, because {reason}. Use 'auto' or 'sequential' instead of 'batched'."
@@ -31,13 +31,15 @@ def choose_executor(requested: str, problems: Sequence[Problem], devices: Device
     if reason:
         return "sequential"
     problem = problems[0]
-    if problem.workers_per_model > 1:
+    is_pipeline = problem.workers_per_model > 1
+    if is_pipeline:
         return "batched"
     is_large = parameters_of(problem) >= LARGE_PARAMETERS or problem.has_costly_gradient
     return "sequential" if is_large else "batched"
 
 
-def _needs_sequential(problems: Sequence[Problem], devices: Devices | None) -> str:
+def _reason_against_batching(problems: Sequence[Problem], devices: Devices | None) -> str:
+    """Return why the run cannot be batched, or an empty string if it can. There is one problem per seed."""
     if ranks.count() > 1:
         return f"it is divided among {ranks.count()} ranks"
     if devices is not None and devices.memory_gib is not None:

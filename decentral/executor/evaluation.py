@@ -6,6 +6,10 @@ direction and a title in :mod:`decentral.metrics`.
 A *recorder* is called with ``(banks, elapsed, context, targets)``, where ``elapsed`` is the time since each model's last update.
 It is built for the ``bank`` that holds the models. ``per_problem`` is true if each seed has its own data, ``evaluate`` adds
 losses and accuracies, and ``norm`` adds the squared gradient norm.
+
+A *replica* is the workers of one seed, and a *shard* is one worker's training data. ``members`` is a mask of the workers
+that are up, and ``recorded`` selects those that are evaluated individually. *Stored* parameters are those after the
+last update, and *flowed* ones have been advanced to the time of the evaluation by the algorithm's ``flow``.
 """
 
 from __future__ import annotations
@@ -123,38 +127,44 @@ def measures(program: Program, bank: str, per_problem: bool, evaluate: bool):
     return measure
 
 
+def _data_metrics(
+    problem: Any, shards: PyTree, validation: PyTree, params: PyTree, is_worker: bool = False
+) -> dict[str, jax.Array]:
+    """Return the loss and the training and validation metrics of one worker's model or of the average model."""
+    samples_per_shard = max((leaf.shape[1] for leaf in jax.tree.leaves(shards) if leaf.ndim > 1), default=1)
+
+    def map_shards(function):
+        if problem.is_deep:
+            # Evaluating a few shards at a time avoids storing the activations of the whole data set.
+            return jax.lax.map(function, shards, batch_size=max(1, AT_ONCE // samples_per_shard))
+        return jax.vmap(function)(shards)
+
+    metrics = {}
+    scores_by_split = {}
+    only_validates = is_worker and problem.is_deep and validation is not None
+    if not only_validates:
+        losses = map_shards(lambda shard: problem.loss(params, shard))
+        metrics["loss"] = problem.mean(losses, shards)
+        totals_and_counts = map_shards(lambda shard: problem.train_metrics(params, shard))
+        scores_by_split["train"] = _weighed(totals_and_counts, problem.worker_weights(shards))
+    if validation is not None:
+        scores_by_split["validation"] = problem.evaluate(params, validation)
+    for split, scores in scores_by_split.items():
+        metrics |= {f"{split}_{name}": score for name, score in scores.items()}
+    return metrics
+
+
 def _of_models(problem: Any, per_problem: bool, norm: bool = False):
-    """Return the uncompiled :func:`loss_recorder`, whose metrics are a dictionary."""
+    """Return an uncompiled function that evaluates each seed's :class:`Models` on the data."""
 
     def of_replica(models: Models, shards, validation, optimal_value):
-        # Deep models evaluate a few shards at a time, to avoid storing the activations of the whole data set.
-        samples = max((leaf.shape[1] for leaf in jax.tree.leaves(shards) if leaf.ndim > 1), default=1)
-        at_once = max(1, AT_ONCE // samples) if problem.is_deep else 0
-
-        def each_shard(function, shards):
-            if at_once:
-                return jax.lax.map(function, shards, batch_size=at_once)
-            return jax.vmap(function)(shards)
-
-        def measured(model, is_worker=False):
-            values = {}
-            scores = {}
-            if not (is_worker and problem.is_deep and validation is not None):
-                losses = each_shard(lambda shard: problem.loss(model, shard), shards)
-                values["loss"] = problem.mean(losses, shards)
-                parts = each_shard(lambda shard: problem.train_metrics(model, shard), shards)
-                scores["train"] = _weighed(parts, problem.worker_weights(shards))
-            if validation is not None:
-                scores["validation"] = problem.evaluate(model, validation)
-            for split, of_split in scores.items():
-                values |= {f"{split}_{name}": score for name, score in of_split.items()}
-            return values
-
+        measured = partial(_data_metrics, problem, shards, validation)
         # The map over workers encloses the map over shards, so that both fuse into one matrix product for a linear model.
         # The average model is evaluated separately, because 16 columns fill whole SIMD vectors and 17 cost a third more.
         # Deep models are evaluated one at a time, because their activations do not fuse.
         measure_worker = partial(measured, is_worker=True)
-        if not len(jax.tree.leaves(models.recorded)[0]):
+        n_recorded = len(jax.tree.leaves(models.recorded)[0])
+        if not n_recorded:
             of_workers = {}
         elif problem.is_deep:
             of_workers = jax.lax.map(measure_worker, models.recorded)
@@ -193,6 +203,7 @@ def with_worker_metrics(
         metrics[f"{name}_workers"] = values.mean() if is_up is None else values.mean(where=is_up)
         direction = better_direction(name)
         if direction:
+            # If higher values are better, the worst is the smallest.
             sign = -1 if direction == "above" else 1
             metrics[f"{name}_worst"] = sign * _largest(sign * values, is_up)
     return metrics
@@ -259,7 +270,7 @@ def algorithm_metrics(sent: Any, reported: dict[str, Any], members: Any) -> dict
 
 
 def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
-    """Return the uncompiled :func:`state_recorder`, whose metrics are a dictionary."""
+    """Return an uncompiled recorder of the metrics that need no data, and of the :class:`Models` to evaluate."""
 
     def of_replica(stored, flowed, recorded, optimum, weighted_optimum, members):
         stored = _Stacked(stored, members)
@@ -271,21 +282,24 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
         return distance_metrics(stored, flowed, optimum, weighted_optimum), models
 
     def measure(banks, elapsed, context: ExecutionContext, targets) -> tuple[dict[str, jax.Array], Any]:
-        states = held(program, context, banks, bank, elapsed.shape[0])
+        n_models = elapsed.shape[0]
+        states = held(program, context, banks, bank, n_models)
         replicas = context.replica_of.shape[0] // program.n_workers
 
         def estimates(state, elapsed, replica):
             return model_view(program.algorithm_of(context, replica), state, elapsed)
 
-        replica = jnp.repeat(jnp.arange(replicas), elapsed.shape[0] // replicas)
+        replica = jnp.repeat(jnp.arange(replicas), n_models // replicas)
         views = jax.vmap(estimates)(states, elapsed, replica)
-        stored, flowed, sent, reported = jax.tree.map(lambda leaf: _split(leaf, replicas), views)
+        stored, flowed, messages_sent, algorithm_values = jax.tree.map(
+            lambda leaf: _split(leaf, replicas), views
+        )
         optimum_axis = 0 if per_problem else None
-        metrics, models = jax.vmap(of_replica, (0, 0, 0, optimum_axis, 0, 0))(
+        metrics, models = jax.vmap(of_replica, in_axes=(0, 0, 0, optimum_axis, 0, 0))(
             stored, flowed, targets.recorded, targets.optimum, targets.weighted_optimum, targets.members
         )
-        reported = {name: values.astype(elapsed.dtype) for name, values in reported.items()}
-        metrics |= algorithm_metrics(sent, reported, targets.members)
+        algorithm_values = {name: values.astype(elapsed.dtype) for name, values in algorithm_values.items()}
+        metrics |= algorithm_metrics(messages_sent, algorithm_values, targets.members)
         metrics["finite"] = _are_finite(states, replicas)
         return metrics, models
 

@@ -53,13 +53,14 @@ def _alignments(layout: RunLayout, replica: int, params: PyTree, state: PyTree) 
     feedback = layout.context.algorithm.feedback
     if layout.context.feedback_keys is None or not feedback.is_random or layout.holder == "stage":
         return {}
-    workers = np.asarray(layout.targets.recorded)[replica]
-    if feedback.units != "private" or not len(workers):
-        workers = [0]
+    recorded_workers = np.asarray(layout.targets.recorded)[replica]
+    # Workers with private feedback matrices are averaged. Otherwise, the first worker stands for all.
+    if feedback.units != "private" or not len(recorded_workers):
+        recorded_workers = [0]
     keys = layout.context.feedback_keys.reshape(layout.replicas, -1)[replica]
     batch = example_batch(layout.problems[replica], AT_ONCE)
     alignment = _alignment(feedback, layout.program.problem.stages)
-    cosines = np.mean([alignment(params, state, batch, keys[worker]) for worker in workers], axis=0)
+    cosines = np.mean([alignment(params, state, batch, keys[worker]) for worker in recorded_workers], axis=0)
     return {f"alignment_{layer}": cosine for layer, cosine in enumerate(cosines)}
 
 

@@ -124,9 +124,10 @@ class Program:
     def actor(
         self, context: ExecutionContext, state, worker, elapsed, count, kind: str = "", replica=None
     ) -> Actor:
-        """Return the :class:`Actor` of a state, with the data and the random key of ``worker``.
+        """Return an event's participant: a state with its algorithm, and the gradient oracle and key of ``worker``.
 
-        ``kind`` is that of a pipeline stage. The hyperparameters are those of ``replica``, by default the worker's.
+        ``elapsed`` is the time since the state's last write, and ``count`` the number of earlier such events on it. ``kind``
+        is that of a pipeline stage, or empty. The hyperparameters are those of ``replica``, by default the worker's.
         """
         if replica is None:
             replica = context.replica_of[worker]
@@ -134,21 +135,28 @@ class Program:
         if context.update_weights is not None:
             algorithm = algorithm.with_update_weight(context.update_weights[worker])
         oracle = self._oracle(context, algorithm, worker)
-        number = worker - context.replica_of[worker] * self.n_workers
-        start = None
+        worker_in_replica = worker - context.replica_of[worker] * self.n_workers
+        reset_state = None
         if context.start is not None:
-            start = jax.tree.map(lambda leaf: leaf[worker], context.start)
-        actor = Actor(state, elapsed, count, algorithm, oracle, context.keys[worker], start, number)
+            reset_state = jax.tree.map(lambda leaf: leaf[worker], context.start)
+        actor = Actor(
+            state, elapsed, count, algorithm, oracle, context.keys[worker], reset_state, worker_in_replica
+        )
         if context.exchange_weights is not None:
             actor = actor._replace(weight_to=partial(context.exchange_weights.between, worker))
         if not kind or state is None:
             return actor
-        read = partial(read_batches, self.readers or [self.problem], context.shards, context.shard_of[worker])
-        position = number % self.problem.workers_per_model
-        unit_key = None if context.feedback_keys is None else context.feedback_keys[worker]
-        stream = actor.stream(Draw.GRADIENT)
+        # A pipeline stage also needs the means to compute its part of the model on a batch.
+        batch_reader = partial(
+            read_batches, self.readers or [self.problem], context.shards, context.shard_of[worker]
+        )
+        stage_index = worker_in_replica % self.problem.workers_per_model
+        feedback_key = None if context.feedback_keys is None else context.feedback_keys[worker]
+        gradient_key = actor.stream(Draw.GRADIENT)
         return actor._replace(
-            stage=StagePass(self.problem, kind, position, state, read, stream, count, unit_key)
+            stage=StagePass(
+                self.problem, kind, stage_index, state, batch_reader, gradient_key, count, feedback_key
+            )
         )
 
     def _oracle(self, context: ExecutionContext, algorithm: Any, worker) -> Callable:
@@ -223,10 +231,10 @@ def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm,
             )
             raise Conflict("algorithm", message, other)
     # A scalar is broadcast if another replica has an array in its place, such as one step size per edge.
-    columns = []
+    stacked_leaves = []
     for values in zip(*map(jax.tree.leaves, algorithms), strict=True):
         arrays = [np.asarray(value, dtype) for value in values]
-        columns.append(np.stack(np.broadcast_arrays(*arrays)))
-    varies = any((column != column[:1]).any() for column in columns)
-    leaves = [jnp.asarray(column if varies else column[0]) for column in columns]
+        stacked_leaves.append(np.stack(np.broadcast_arrays(*arrays)))
+    varies = any((by_seed != by_seed[:1]).any() for by_seed in stacked_leaves)
+    leaves = [jnp.asarray(by_seed if varies else by_seed[0]) for by_seed in stacked_leaves]
     return jax.tree.unflatten(structure, leaves), varies

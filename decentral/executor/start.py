@@ -59,7 +59,8 @@ class Start:
             )
 
         def checked(given, leaf):
-            array = np.asarray(as_array("initial", given) if hasattr(given, "detach") else given, leaf.dtype)
+            is_torch_tensor = hasattr(given, "detach")
+            array = np.asarray(as_array("initial", given) if is_torch_tensor else given, leaf.dtype)
             if array.shape not in (leaf.shape, (n, *leaf.shape)):
                 message = (
                     f"An initial parameter has the shape {array.shape}, but the problem needs {leaf.shape}, or "
@@ -95,11 +96,11 @@ class Start:
         n = self.trace.n_workers
         if self.initial is not None:
 
-            def widen(array, leaf):
+            def for_all_workers(array, leaf):
                 copies = np.broadcast_to(array, (n, *leaf.shape))
                 return np.tile(copies, (len(self.trace.replicas),) + (1,) * leaf.ndim)
 
-            return jax.tree.map(widen, self._user_params, self._shapes)
+            return jax.tree.map(for_all_workers, self._user_params, self._shapes)
         parts = []
         for root, problem in zip(roots, self.problems, strict=True):
             if problem.initial_per_worker:
@@ -175,7 +176,12 @@ def checked_states(given: PyTree, like: PyTree) -> PyTree:
 
 @lru_cache(maxsize=KEPT_PROGRAMS)
 def _starter(program: Program, models: int, servers: int) -> Callable:
-    n = program.n_workers
+    """Return a compiled function from the stacked parameters of all workers to the initial states.
+
+    ``models`` and ``servers`` are numbers per seed (replica). Without servers there is one state per model. With them,
+    the result has the states of all workers and of all servers.
+    """
+    n_workers = program.n_workers
 
     def states_at(params: PyTree, context: ExecutionContext) -> PyTree:
         def initialized(name: str, workers: slice | np.ndarray, keys: jax.Array) -> PyTree:
@@ -185,11 +191,13 @@ def _starter(program: Program, models: int, servers: int) -> Callable:
             selected = jax.tree.map(lambda leaf: leaf[workers], params)
             return jax.vmap(start)(selected, keys, context.replica_of[workers])
 
-        workers = slice(None) if servers else slice(None, None, n // models)
+        # A model that several workers share starts from the first of them.
+        workers = slice(None) if servers else slice(None, None, n_workers // models)
         states = initialized("init", workers, context.keys[workers])
         if not servers:
             return states
-        first_workers = np.repeat(np.arange(0, len(context.keys), n), servers)
+        # Each server starts from the first worker of its seed, and derives its key from that worker's.
+        first_workers = np.repeat(np.arange(0, len(context.keys), n_workers), servers)
         keys = jax.vmap(server_key)(context.keys[first_workers], np.arange(len(first_workers)) % servers)
         return {"worker": states, "server": initialized("init_server", first_workers, keys)}
 

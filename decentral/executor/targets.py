@@ -49,13 +49,16 @@ def targets_of(
 ) -> Targets:
     """Collect the reference values, and draw up to ``workers`` of each seed's ``models`` to evaluate.
 
-    If relative gradient ``rates`` are given, they define the weighted optimum.
+    If relative gradient ``rates`` are given, they define the weighted optimum. ``per_problem`` is true if the
+    seeds have different problems.
     """
     dtype = problems[0].dtype
     recorded = []
     for replica in trace.replicas:
+        # One uniform number per model, which depends only on the seed.
         draws = uniforms(replica.seed or 0, int(Purpose.RECORDED_WORKERS), (0, 0), 0, models)
-        recorded.append(np.sort(np.argsort(draws)[:workers]))
+        shuffled_models = np.argsort(draws)
+        recorded.append(np.sort(shuffled_models[:workers]))
 
     def stacked(items: Sequence[Any], per_seed: bool = per_problem, dtype: Any = dtype) -> Any:
         """Stack one pytree per seed, or take the first unless ``per_seed``. Any None gives None."""

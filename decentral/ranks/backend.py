@@ -72,6 +72,7 @@ def _surviving_deaths() -> Iterator[None]:
     if _RECOVERABILITY in jax.config.values:
         jax.config.update(_RECOVERABILITY, True)
     # JAX warns that the ranks must then synchronize their exit, which the watchdog does.
+    # That warning is hidden while the ranks connect, unless the user has chosen a log level.
     has_default_level = os.environ.get("TF_CPP_MIN_LOG_LEVEL") == str(_LOG_WARNINGS)
     with contextlib.ExitStack() as stack:
         if has_default_level and jax.config.values["jax_logging_level"] in (None, "NOTSET"):

@@ -122,7 +122,9 @@ def on_first(function: Callable[[], Value], name: str = "a decision of rank 0") 
     outcome: dict[str, Any] = broadcast({}, name)
     if "value" in outcome:
         return outcome["value"]
-    if setting := outcome["setting"]:
+    setting = outcome["setting"]
+    if setting:
+        # Rank 0 has rejected this setting. Conflict puts its name before the message again.
         raise Conflict(setting, outcome["error"].removeprefix(f"{setting}: "))
     raise RunFailed(outcome["error"])
 

@@ -144,6 +144,7 @@ def _is_independent(environment: Mapping[str, str]) -> bool:
 
 
 def _read_launch(environment: Mapping[str, str], names: _Variables) -> Launch | None:
+    """Read one launcher's variables, and return None unless this process is one of several ranks."""
     count = _read_integer(environment, names.count)
     # In the shell of salloc or srun --pty, only one task runs the commands that the user types.
     is_shell = names.launcher == "srun" and "SLURM_PTY_PORT" in environment
@@ -154,7 +155,8 @@ def _read_launch(environment: Mapping[str, str], names: _Variables) -> Launch | 
         raise InvalidInput(names.rank, rank, f"an integer below {names.count}, which is {count}")
     gpu = _read_integer(environment, names.local_rank)
     # A launcher that binds GPUs to tasks shows each process only its own.
-    if visible := environment.get("CUDA_VISIBLE_DEVICES") or environment.get("ROCR_VISIBLE_DEVICES"):
+    visible = environment.get("CUDA_VISIBLE_DEVICES") or environment.get("ROCR_VISIBLE_DEVICES")
+    if visible:
         gpu %= len(visible.split(","))
     return Launch(names.launcher, rank, count, gpu, _coordinator(environment, names))
 

@@ -71,7 +71,15 @@ _SIGNALS: dict[int, Failure] = {
 
 
 class _Watchdog:
-    """The threads and the handlers that watch over the job in one rank."""
+    """The threads and the handlers that watch over the job in one rank.
+
+    The ranks communicate through these keys of the store: ``failure``, ``printed`` (rank 0 has explained it), ``ended/RANK``
+    (a rank leaves after it), and ``exited/RANK`` (a rank exits normally, with its ``collectives`` as the value).
+
+    Attributes:
+        collectives: How many operations that need all ranks this rank has begun.
+        handlers: The functions that rank 0 calls after a failure. Each returns advice for the message.
+    """
 
     def __init__(self, connection: Any, detects_deaths: bool) -> None:
         self.rank: int = connection.process_id
@@ -80,9 +88,12 @@ class _Watchdog:
         self._connection = connection
         self._count: int = connection.num_processes
         self._detects_deaths = detects_deaths
+        # The first failure that this rank has reported itself.
         self._failure: Failure | None = None
         self._has_failed = threading.Event()
+        # The failures of any rank. The first one starts the deadline by which this process ends.
         self._known_failures: queue.SimpleQueue[Failure] = queue.SimpleQueue()
+        # This is set at a normal exit, and stops the thread that watches for signals.
         self._is_finished = threading.Event()
         self._threads: list[threading.Thread] = []
 
@@ -115,6 +126,7 @@ class _Watchdog:
         self.wait_until_ended()
         self._is_finished.set()
         if self._detects_deaths and self.rank > 0:
+            # This releases the previous rank, which watches this one by blocking in the same call.
             client.get_live_nodes([self.rank - 1, self.rank])
         for thread in self._threads:
             thread.join()
@@ -184,7 +196,7 @@ class _Watchdog:
 
     def _end(self, failure: Failure) -> None:
         """Exit in an order in which rank 0 prints before a launcher reacts, and leaves last."""
-        self._known_failures.put(failure)
+        self._known_failures.put(failure)  # This starts the deadline, in case a step below hangs.
         with contextlib.suppress(OSError, ValueError):
             sys.stdout.flush()
         if self.rank == 0:

@@ -1,4 +1,10 @@
-"""The batched executor of a simulation, which stacks the states of all workers and computes independent events together."""
+"""The batched executor of a simulation, which stacks the states of all workers and computes independent events together.
+
+A *row* is a batch of independent events, and its *widths* are the number of events of each type (*op*) that it holds.
+A *window* is the part of the events that is in memory. A stored trace is one window, and a *stream* is a long trace that
+is generated window by window. A *barrier* is the number of events before an evaluation. A *bank* stacks the states or
+the *slots* (gradients and messages in flight) of one kind. A *replica* is the workers of one seed.
+"""
 
 from __future__ import annotations
 
@@ -83,11 +89,16 @@ class BatchedExecutor(Executor):
         for evaluator in evaluators[1:]:
             evaluator.share_code_of(evaluators[0])
 
-    def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:  # noqa: D102
+    def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:
+        """Schedule a window's events into rows, and divide these into pieces for :meth:`advance`.
+
+        The first window also sets the widths, capacities and slots of the run. ``events`` has all barriers of the run.
+        """
         if is_first:
             self._widths = self._fixed_widths(trace, events)
             self._carry = None
             if self._stream is not None:
+                # The carry passes the counters and the occupied slots from one window to the next.
                 self._carry = Carry.start(self._stream.sample, self._stream.slots, self._stream.group_entries)
         self.plan = make_plan(
             trace, window.barriers, self._widths, self._event_bytes(), self.layout.unit_s, self._carry
@@ -99,25 +110,30 @@ class BatchedExecutor(Executor):
         segments = self.plan.segment_sections.tolist()
         return cut_into_pieces(window, self.plan.section_rows, segments, self.capacity, self.group_capacity)
 
-    def _fixed_widths(self, trace: Trace, events: np.ndarray) -> tuple[int, ...] | None:
+    def _fixed_widths(self, trace: Trace, actual_barriers: np.ndarray) -> tuple[int, ...] | None:
         """Return the widths that the rows must have, or None if the plan may choose them."""
         layout = self.layout
         # An extended run batches its events as an uninterrupted one does, because the widths affect the rounding.
         horizons_s = np.array([replica.horizon_s for replica in layout.trace.replicas])
-        marks = layout.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
+        evaluation_points = layout.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
         if self._stream is not None:
-            sample = self._stream.sample
-            return choose_widths(sample, self._event_bytes(), marks.before(sample, 0), self._stream.counts)
+            first_events = self._stream.sample
+            return choose_widths(
+                first_events,
+                self._event_bytes(),
+                evaluation_points.before(first_events, first=0),
+                self._stream.counts,
+            )
         earlier = self._earlier_shapes()
         if earlier is not None and earlier.widths:
             return earlier.widths
-        barriers = marks.before(layout.trace, 0)
-        if np.array_equal(barriers, events):
+        uninterrupted_barriers = evaluation_points.before(layout.trace, first=0)
+        if np.array_equal(uninterrupted_barriers, actual_barriers):
             return None
-        return choose_widths(trace, self._event_bytes(), barriers)
+        return choose_widths(trace, self._event_bytes(), uninterrupted_barriers)
 
     def _adopt_earlier_sizes(self) -> None:
-        """Take an earlier run's capacities and slots. If those are too few, leave room for later runs."""
+        """Take an earlier run's capacities and numbers of slots, in order to reuse its compiled code."""
         earlier = self._earlier_shapes()
         if earlier is None:
             return
@@ -129,6 +145,7 @@ class BatchedExecutor(Executor):
             if bank in earlier_slots and size <= earlier_slots[bank]:
                 slots[bank] = earlier_slots[bank]
             else:
+                # The code has to be compiled again, so leave room for later runs.
                 slots[bank] = max(2 * size, self.plan.trace.total_workers)
         self.plan = dataclasses.replace(self.plan, slots=slots)
 
@@ -159,7 +176,9 @@ class BatchedExecutor(Executor):
         for op in self.layout.trace.ops:
             accessed = [operand.bank for operand in op.operands if operand.reads or operand.writes]
             total = scale * sum(sizes.get(bank, 0) for bank in accessed)
-            if op.computes == "before" and not (op.kind or op.is_mark):
+            # Ops with a kind belong to pipeline stages, and markers are not executed.
+            reads_data = op.computes == "before" and not (op.kind or op.is_mark)
+            if reads_data:
                 total += scale * data_bytes
             event_bytes.append(total)
         return event_bytes
@@ -208,25 +227,27 @@ class BatchedExecutor(Executor):
 
     def compile(self) -> None:  # noqa: D102
         if len(self.layout.trace):
-            self._launch(0, 0, 0, 0)
+            self._launch(first_row=0, end_row=0, first_section=0, end_section=0)
 
     def advance(self, first: int, last: int, section: int, end: int) -> None:  # noqa: D102
         self._launch(first, last, section, end)
         jax.block_until_ready(self.banks)
 
-    def _launch(self, first: int, last: int, section: int, end: int) -> None:
+    def _launch(self, first_row: int, end_row: int, first_section: int, end_section: int) -> None:
+        """Start the compiled loop over a range of rows, and over the collectives that end the given sections."""
         plan = self.plan
         dtype = self.layout.dtype
         loops = row_loops(self.program)
-        rows = plan.rows(first, last, self.capacity, dtype)
+        rows = plan.rows(first_row, end_row, self.capacity, dtype)
         if not self.program.active_groups():
-            self.banks = loops.run_rows(self.banks, rows, 0, last - first, self.context)
+            self.banks = loops.run_rows(self.banks, rows, 0, end_row - first_row, self.context)
             return
-        groups = plan.group_rows(section, end, self.group_capacity, dtype)
-        ends = np.zeros(self.group_capacity, np.int32)
-        ends[: end - section] = plan.section_rows[section + 1 : end + 1] - first
+        groups = plan.group_rows(first_section, end_section, self.group_capacity, dtype)
+        n_sections = end_section - first_section
+        section_ends = np.zeros(self.group_capacity, np.int32)
+        section_ends[:n_sections] = plan.section_rows[first_section + 1 : end_section + 1] - first_row
         self.banks = loops.run_sections(
-            self.banks, rows, groups, ends, end - section, last - first, self.context
+            self.banks, rows, groups, section_ends, n_sections, end_row - first_row, self.context
         )
 
     def last_write_s(self, record: int | None) -> np.ndarray:  # noqa: D102
@@ -241,12 +262,17 @@ class BatchedExecutor(Executor):
         is_model = self.program.model_state is not None
         return state_recorder(*arguments) if is_model else recorder(*arguments, record.gradient_norm)
 
-    def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:  # noqa: D102
+    def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:
+        """Return the metrics by name, with one value per seed.
+
+        ``elapsed`` is the time since each model's last update, and ``members`` is a mask of the workers that are up.
+        """
         targets = self.layout.targets.among(self.layout.among_models(members))
         recorded = self.recorder(self.banks, elapsed, self.context, targets)
         if self.program.model_state is None:
             return recorded.as_dict()
         layout = self.layout
+        # For a ModelProblem, the compiled recorder returns the models instead of their losses.
         distances, models = recorded
         metrics = distances.as_dict()
         if layout.record.evaluate:
@@ -261,26 +287,37 @@ class BatchedExecutor(Executor):
         return metrics | batch_metrics(layout, self.states(log_of, layout.log_bank), members)
 
     def _model_losses(
-        self, replica: int, models: Models, states: PyTree, workers: np.ndarray, members: np.ndarray | None
+        self,
+        replica: int,
+        models: Models,
+        model_states: PyTree,
+        recorded_workers: np.ndarray,
+        members: np.ndarray | None,
     ) -> dict[str, Any]:
-        """Evaluate one seed of a ``ModelProblem``, given its non-trainable states and the mask of those that count."""
+        """Evaluate one seed's average model and its ``recorded_workers``, for a ``ModelProblem``.
+
+        ``model_states`` stacks the non-trainable states. The average model gets the mean of those in the mask ``members``.
+        """
         layout = self.layout
         problem: Any = layout.problems[replica]
         device = jax.local_devices()[0]
-        like = layout.state_shapes.model_state
-        mean_state = jax.tree.map(partial(average, members=members), states)
-        state = wrap_keys(mean_state, like)
-        of_mean = problem.evaluator.metrics(models.mean, state, problem.evaluated_splits(), device)
-        of_mean |= gradient_metrics(layout, replica, models.mean, state, device)
-        if not len(workers):
-            return of_mean
+        state_shapes = layout.state_shapes.model_state
+        mean_state = jax.tree.map(partial(average, members=members), model_states)
+        state = wrap_keys(mean_state, state_shapes)
+        mean_metrics = problem.evaluator.metrics(models.mean, state, problem.evaluated_splits(), device)
+        mean_metrics |= gradient_metrics(layout, replica, models.mean, state, device)
+        if not len(recorded_workers):
+            return mean_metrics
         if layout.holder == "server":
-            states = jax.tree.map(lambda leaf: leaf[None], mean_state)
-        state = wrap_keys(jax.tree.map(itemgetter(workers), states), like)
+            # The global model is the only one to record, and it uses the mean state.
+            model_states = jax.tree.map(lambda leaf: leaf[None], mean_state)
+        state = wrap_keys(jax.tree.map(itemgetter(recorded_workers), model_states), state_shapes)
         splits = problem.evaluated_splits(of_workers=True)
-        of_workers = problem.evaluator.metrics(models.recorded, state, splits, device, is_stacked=True)
-        is_up = ... if models.is_up is None else models.is_up
-        return with_worker_metrics(of_mean, {name: values[is_up] for name, values in of_workers.items()})
+        worker_metrics = problem.evaluator.metrics(models.recorded, state, splits, device, is_stacked=True)
+        is_up = slice(None) if models.is_up is None else models.is_up
+        return with_worker_metrics(
+            mean_metrics, {name: values[is_up] for name, values in worker_metrics.items()}
+        )
 
     def metric_names(self, elapsed: np.ndarray) -> Iterable[str]:  # noqa: D102
         if self.program.model_state is not None:
@@ -319,7 +356,8 @@ class BatchedExecutor(Executor):
     def arrays(self) -> dict[str, np.ndarray]:  # noqa: D102
         return {f"state_{number}": leaf for number, leaf in enumerate(jax.tree.leaves(fetched(self.banks)))}
 
-    def load(self, arrays: Mapping[str, np.ndarray], *, grow: bool) -> None:  # noqa: D102
+    def load(self, arrays: Mapping[str, np.ndarray], *, grow: bool) -> None:
+        """Restore the banks from a checkpoint. With ``grow``, banks that are too short are padded with zeros."""
         leaves, structure = jax.tree.flatten(unwrap_keys(self.banks))
         stored = []
         for number, leaf in enumerate(leaves):
@@ -348,17 +386,20 @@ class BatchedExecutor(Executor):
 def _final_models(
     algorithms: Sequence[Algorithm], states: PyTree, like: PyTree, elapsed: np.ndarray
 ) -> FinalModels:
-    """Return the parameters of fetched states after their last flow. ``like`` restores their keys."""
-    count = len(elapsed) // len(algorithms)
+    """Return each seed's parameters, after the algorithm's flow has advanced the states by ``elapsed``.
+
+    ``states`` is stacked on the host, with random keys as raw data. ``like`` shows which leaves are keys.
+    """
+    models_per_seed = len(elapsed) // len(algorithms)
     of_seeds = []
     # The result may be read outside the context in which the run had 64 bits.
     has_64_bits = any(np.dtype(leaf.dtype).itemsize == 8 for leaf in jax.tree.leaves((states, elapsed)))
     with jax.enable_x64(has_64_bits):
         for seed, algorithm in enumerate(algorithms):
-            models = slice(seed * count, (seed + 1) * count)
+            models = slice(seed * models_per_seed, (seed + 1) * models_per_seed)
             seed_states = wrap_keys(jax.tree.map(itemgetter(models), states), like)
-            traced, _ = stack_algorithms([algorithm], elapsed.dtype)
-            of_seeds.append(fetched(_parameters(traced, seed_states, elapsed[models])))
+            array_algorithm, _ = stack_algorithms([algorithm], elapsed.dtype)
+            of_seeds.append(fetched(_parameters(array_algorithm, seed_states, elapsed[models])))
     return FinalModels.of(of_seeds)
 
 

@@ -4,6 +4,10 @@ The state is stored in *banks*, which are arrays with one element per worker, se
 is a pure function of the banks, a row and the context, so it supports ``vmap`` and differentiation.
 
 A *place* such as ``("exchange", 1)`` stands for the second operand of every exchange in a row.
+
+A *replica* is the workers of one seed. A *group op* (an all-reduce or a mixing step) computes weighted sums over a replica.
+Its inputs, ``group``, have a leading replica axis: whether it takes place (``active``), the time since each state's last
+write (``elapsed``), the number of earlier such ops (``count``), and each term's ``sender``, ``receiver`` and ``weight``.
 """
 
 from __future__ import annotations
@@ -130,39 +134,45 @@ def scan_rows(program: Program, banks: Banks, rows: dict, context: ExecutionCont
 
 
 def group_step(program: Program, banks: Banks, row: dict, context: ExecutionContext) -> Banks:
-    """Execute one entry of ``BatchPlan.group_rows`` in all seeds for which it is active."""
+    """Execute the group ops whose inputs ``row`` has by name. Replicas in which they are inactive do not change."""
     banks = dict(banks)
     for op in program.active_groups():
         group = row[op.name]
         if op.is_reduction:
             bank = "server"
-            loaded = next((banks[operand.bank] for operand in op.operands if operand.closes), None)
-            new = _step(program, banks[bank], group, context, loaded)
+            # An overlapped all-reduce frees (closes) a slot with the parameters that it loaded earlier.
+            stale_points = next((banks[operand.bank] for operand in op.operands if operand.closes), None)
+            new_states = _step(program, banks[bank], group, context, stale_points)
         else:
             bank = "worker"
-            new = _communicate(op, program, banks[bank], group, context)
+            new_states = _communicate(op, program, banks[bank], group, context)
 
-        def kept(leaf, value, active=group["active"]):
+        def where_active(leaf, value, active=group["active"]):
             mask = jnp.repeat(active, leaf.shape[0] // active.shape[0])
             return jnp.where(mask.reshape(-1, *(1,) * (leaf.ndim - 1)), value, leaf)
 
-        new = jax.vmap(partial(as_stored, element=element_of(banks[bank]), op=op.name, bank=bank))(new)
-        banks[bank] = jax.tree.map(kept, banks[bank], new)
+        new_states = jax.vmap(partial(as_stored, element=element_of(banks[bank]), op=op.name, bank=bank))(
+            new_states
+        )
+        banks[bank] = jax.tree.map(where_active, banks[bank], new_states)
     return banks
 
 
-def _step(program: Program, states, group: dict, context: ExecutionContext, loaded):
+def _step(program: Program, states, group: dict, context: ExecutionContext, stale_points):
     """Update each seed's global model with the weighted mean of its workers' gradients.
 
-    If the bank ``loaded`` is given, they are computed at its older parameters.
+    If the bank ``stale_points`` is given, they are computed at the older parameters in its element ``group["slot"]``.
+    ``group["entry_count"]`` has, for each term, the number of gradients that its sender has computed before.
     """
 
     def of_replica(state, replica, elapsed, count, slot, sender, weight, entry_count):
         def mean_gradient(point):
-            def gradient_of(point, member, number):
+            def gradient_of(point, member, gradient_count):
                 worker = replica * program.n_workers + member
-                actor = program.actor(context, None, worker, elapsed[0], number)
-                return actor.oracle(point, actor.stream(Draw.GRADIENT), number)
+                actor = program.actor(
+                    context, state=None, worker=worker, elapsed=elapsed[0], count=gradient_count
+                )
+                return actor.oracle(point, actor.stream(Draw.GRADIENT), gradient_count)
 
             def mean(leaf):
                 if not jnp.issubdtype(leaf.dtype, jnp.inexact):
@@ -175,11 +185,12 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, load
             return jax.tree.map(mean, gradients)
 
         server = program.actor(context, state, replica * program.n_workers, elapsed[0], count)
-        if loaded is None:
+        if stale_points is None:
             return step(mean_gradient, server)
-        point = jax.tree.map(lambda leaf: leaf.at[slot].get(mode="clip"), loaded)
+        point = jax.tree.map(lambda leaf: leaf.at[slot].get(mode="clip"), stale_points)
         # Padding has no gradients and changes nothing, but differentiating through it must not divide by 0.
-        return reduce(mean_gradient, server, jnp.maximum(jnp.sum(weight > 0), 1), point)
+        n_gradients = jnp.maximum(jnp.sum(weight > 0), 1)
+        return reduce(mean_gradient, server, n_gradients, point)
 
     replicas = jnp.arange(group["active"].shape[0])
     columns = (group[name] for name in ("elapsed", "count", "slot", "sender", "weight", "entry_count"))
@@ -188,32 +199,38 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, load
 
 def _communicate(op: Op, program: Program, states, group: dict, context: ExecutionContext):
     """Let all workers send their messages, and apply the weighted sum that each of them receives."""
-    n = program.n_workers
+    n_workers = program.n_workers
     replicas = group["active"].shape[0]
-    all_workers = jnp.arange(n * replicas)
+    all_workers = jnp.arange(n_workers * replicas)
     elapsed = group["elapsed"].reshape(-1)
-    count = jnp.repeat(group["count"], n)
-    first_worker = n * jnp.arange(replicas)[:, None]
+    count = jnp.repeat(group["count"], n_workers)
+    # The group numbers the workers within their replica, and the states over all replicas.
+    first_worker = n_workers * jnp.arange(replicas)[:, None]
     # Padding entries point past the last worker, so the scatter drops them.
-    receiver = jnp.where(group["receiver"] < n, group["receiver"] + first_worker, n * replicas)
-    receives = jnp.zeros(n * replicas, bool).at[receiver.reshape(-1)].set(True, mode="drop")
+    receiver = jnp.where(
+        group["receiver"] < n_workers, group["receiver"] + first_worker, n_workers * replicas
+    )
+    receives = jnp.zeros(n_workers * replicas, bool).at[receiver.reshape(-1)].set(True, mode="drop")
     sender = group["sender"] + first_worker
     weight = group["weight"]
 
-    def weighted(leaf):
+    def received_sums(leaf):
+        """Turn one leaf of the workers' messages into the sum that each worker receives."""
         terms = leaf[sender] * weight.astype(leaf.dtype).reshape(*weight.shape, *(1,) * (leaf.ndim - 1))
         if op.pattern == AVERAGE.pattern:  # All workers receive the same sum.
-            return jnp.repeat(terms.sum(1), n, axis=0)
+            return jnp.repeat(terms.sum(1), n_workers, axis=0)
         flat = lax.collapse(terms, 0, 2)
-        return jax.ops.segment_sum(flat, receiver.reshape(-1), num_segments=n * replicas)
+        return jax.ops.segment_sum(flat, receiver.reshape(-1), num_segments=n_workers * replicas)
 
-    def workers(function, *columns):
+    def map_workers(function, *columns):
+        """Call ``function(actor, *values)`` for each worker, with its entry of each column."""
+
         def on_worker(state, worker, elapsed, count, *columns):
             return function(program.actor(context, state, worker, elapsed, count), *columns)
 
         return jax.vmap(on_worker)(states, all_workers, elapsed, count, *columns)
 
-    return communicate(workers, lambda messages: jax.tree.map(weighted, messages), receives)
+    return communicate(map_workers, lambda messages: jax.tree.map(received_sums, messages), receives)
 
 
 class RowLoops:

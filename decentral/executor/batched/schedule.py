@@ -16,6 +16,9 @@ The *elements* are all states in one numbering: the permanent ones (workers, ser
 gradients and messages in transit.
 
 This module uses NumPy and numba. It does not import JAX, and does not depend on any algorithm.
+
+A *replica* is the workers of one seed, and a *bank* is the array of all elements of one kind. An op's *code* is its index
+in ``trace.ops``. A *reduction* is a group op that sums gradients and updates the server.
 """
 
 from __future__ import annotations
@@ -141,6 +144,10 @@ class BatchPlan:
         return {name: self._group_inputs(name, event, dtype) for name in self.group_entries}
 
     def _group_inputs(self, name: str, event: np.ndarray, dtype: np.dtype) -> dict[str, np.ndarray]:
+        """Return the arrays of :meth:`group_rows` for the group op ``name``.
+
+        ``event`` has the group event that ends each section, or -1, with shape ``(sections, replicas)``.
+        """
         trace = self.trace
         groups = trace.groups
         code = [op.name for op in trace.ops].index(name)
@@ -151,7 +158,7 @@ class BatchPlan:
         # Each term of a sum is copied from its entry in a table to the position (section, replica, term).
         table = trace.operands[event[active], group_position(op)]
         sizes = groups.sizes[table]
-        term = _numbered(sizes)
+        term = _concatenated_ranges(sizes)
         entry = np.repeat(groups.start[table], sizes) + term
         section, replica = np.nonzero(active)
         position = (np.repeat(section, sizes), np.repeat(replica, sizes), term)
@@ -164,7 +171,8 @@ class BatchPlan:
         receiver = groups.receiver[entry]
         entry_count = 0
         if op.is_reduction:
-            entry_count = self.entry_count[np.repeat(self._first_entry[group_number[active]], sizes) + term]
+            first_gradient = self._first_entry[group_number[active]]
+            entry_count = self.entry_count[np.repeat(first_gradient, sizes) + term]
         return {
             "active": active,
             "elapsed": np.where(active[..., None], self.group_elapsed[group_number], 0.0).astype(dtype),
@@ -190,6 +198,7 @@ class BatchPlan:
             arity = len(op.operands)
             if not width:
                 continue
+            # Each operand gets its own range of `width` padding indices past the end of its bank.
             first_padding = np.empty(arity, np.int32)
             for position, operand in enumerate(op.operands):
                 first_padding[position] = self.bank_sizes[operand.bank] + padding_used[operand.bank]
@@ -284,21 +293,21 @@ def make_plan(
         slots = carry.slots
     accesses = _accesses(trace, operands, slots)
     if widths is None:
-        chosen = _choose(trace, trace.counts, accesses, barriers_array, event_bytes)
+        row_widths = _choose(trace, trace.counts, accesses, barriers_array, event_bytes)
     else:
-        chosen = tuple(int(width) for width in widths)
-        _check_widths(trace, chosen)
+        row_widths = tuple(int(width) for width in widths)
+        _check_widths(trace, row_widths)
     sections = _sections(trace, barriers_array)
-    rows = _pack(accesses, sections, chosen)
+    rows = _pack(accesses, sections, row_widths)
     clocks = _clocks(trace, accesses, barriers_array, carry)
-    group = np.flatnonzero(_is_group(trace))
+    group_indices = np.flatnonzero(_is_group(trace))
     group_event = np.full((sections.first[-1], len(trace.replicas)), -1, np.int64)
-    group_event[sections.of_event[group], trace.replica_of_event[group]] = group
+    group_event[sections.of_event[group_indices], trace.replica_of_event[group_indices]] = group_indices
     event, row_start = _by_row(rows)
     n_persistent = clocks.last_write_s.shape[1]
     return BatchPlan(
         trace=trace,
-        widths=chosen,
+        widths=row_widths,
         event=event,
         row_start=row_start,
         column=rows.column,
@@ -360,25 +369,28 @@ class _Sections(NamedTuple):
 
 
 def _sections(trace: Trace, barriers: np.ndarray) -> _Sections:
+    """Assign each event to a section. Every barrier, and every group op of its replica, starts a new one."""
     segment = np.searchsorted(barriers, np.arange(len(trace)), side="right")
     is_group = _is_group(trace)
     in_rows = _in_rows(trace)[trace.op]
     if not is_group.any():
-        return _Sections(np.flatnonzero(in_rows), segment, np.arange(len(barriers) + 2))
+        return _Sections(order=np.flatnonzero(in_rows), of_event=segment, first=np.arange(len(barriers) + 2))
     replica = trace.replica_of_event
+    # Within its segment, an event's section is the number of its replica's group ops that precede it.
     section_in_segment = np.zeros(len(trace), np.int64)
     for index in range(len(trace.replicas)):
         events = np.flatnonzero(replica == index)
         groups_before = np.concatenate([[0], np.cumsum(is_group[events])])
         segment_starts = np.searchsorted(segment[events], np.arange(len(barriers) + 1))
-        section_in_segment[events] = groups_before[:-1] - groups_before[segment_starts][segment[events]]
+        groups_before_segment = groups_before[segment_starts]
+        section_in_segment[events] = groups_before[:-1] - groups_before_segment[segment[events]]
     # A segment has one section per group op of the replica that has the most, and one more for the remaining events.
     most_groups = np.zeros(len(barriers) + 1, np.int64)
     np.maximum.at(most_groups, segment, section_in_segment + is_group)
     first = np.concatenate([[0], np.cumsum(most_groups + 1)])
     of_event = first[segment] + section_in_segment
     order = np.argsort(of_event, kind="stable")
-    return _Sections(order[in_rows[order]], of_event, first)
+    return _Sections(order=order[in_rows[order]], of_event=of_event, first=first)
 
 
 def _in_rows(trace: Trace) -> np.ndarray:
@@ -406,16 +418,18 @@ def _gradients(trace: Trace) -> np.ndarray:
 def _entry_count(trace: Trace, gradients: np.ndarray) -> np.ndarray:
     """Number each summed gradient among those of its worker, updating the totals ``gradients``."""
     size = _gradients(trace)
-    sender = trace.groups.sender[np.repeat(trace.groups.start[_tables(trace)], size) + _numbered(size)]
+    sender = trace.groups.sender[
+        np.repeat(trace.groups.start[_tables(trace)], size) + _concatenated_ranges(size)
+    ]
     worker = np.repeat(trace.replica_of_event[_is_group(trace)], size) * trace.n_workers + sender
     earlier = gradients[worker]
     contributed = np.bincount(worker, minlength=len(gradients))
-    earlier[np.argsort(worker, kind="stable")] += _numbered(contributed).astype(np.uint32)
+    earlier[np.argsort(worker, kind="stable")] += _concatenated_ranges(contributed).astype(np.uint32)
     gradients += contributed.astype(np.uint32)
     return earlier
 
 
-def _numbered(sizes: np.ndarray) -> np.ndarray:
+def _concatenated_ranges(sizes: np.ndarray) -> np.ndarray:
     """Return the concatenation of ``arange(size)`` for each size in ``sizes``."""
     return np.arange(sizes.sum()) - np.repeat(np.cumsum(sizes) - sizes, sizes)
 
@@ -451,20 +465,22 @@ def choose_widths(
 
 
 def _choose(
-    trace: Trace, numbers: dict[str, int], accesses: _Accesses, barriers: np.ndarray, event_bytes
+    trace: Trace, counts_by_op: dict[str, int], accesses: _Accesses, barriers: np.ndarray, event_bytes
 ) -> tuple[int, ...]:
+    """Choose the number of events per row, and divide it among the ops in proportion to their counts."""
     in_rows = _in_rows(trace)
-    counts = np.array([numbers[op.name] for op in trace.ops], float) * in_rows
+    counts = np.array([counts_by_op[op.name] for op in trace.ops], float) * in_rows
     if not counts.sum():
         return tuple(map(int, in_rows))
     share = counts / counts.sum()
-    at_once = _parallelism(trace, accesses, barriers)
+    independent_events = _parallelism(trace, accesses, barriers)
     arity = np.array([len(op.operands) for op in trace.ops], float)
     mean_bytes = float((share * np.broadcast_to(np.asarray(event_bytes, float), counts.shape)).sum())
     cache_limit = ROW_BYTES / mean_bytes if mean_bytes else np.inf
     # Use at least two operands per row. Exceeding the cache costs far less than a row with a single operand.
-    total = max(min(at_once, cache_limit), 2.0 / float((share * arity).sum()), 1.0)
-    widths = np.where(counts > 0, np.maximum(1, np.rint(total * share)), 0).astype(int)
+    mean_arity = float((share * arity).sum())
+    events_per_row = max(min(independent_events, cache_limit), 2.0 / mean_arity, 1.0)
+    widths = np.where(counts > 0, np.maximum(1, np.rint(events_per_row * share)), 0).astype(int)
     _widen_single_accesses(trace, counts, widths)
     return tuple(int(width) for width in widths)
 
@@ -525,8 +541,10 @@ class _Accesses(NamedTuple):
 
 
 def _accesses(trace: Trace, operands: np.ndarray, slots: dict[str, int]) -> _Accesses:
+    """Convert each operand from an index in its bank to an element, and tabulate what each op reads and writes."""
     sizes = persistent_banks(trace) | slots
     starts = np.cumsum([0, *sizes.values()])
+    # The base of a bank is its first element. It is -1 for tables of participants and for OPUs, which have no state.
     base_of = dict(zip(sizes, starts.tolist(), strict=False)) | {"group": -1, "unit": -1}
     shape = (len(trace.ops), operands.shape[1])
     base = np.full(shape, -1, np.int32)
@@ -537,8 +555,9 @@ def _accesses(trace: Trace, operands: np.ndarray, slots: dict[str, int]) -> _Acc
             base[code, position] = -1 if op.is_mark else base_of[operand.bank]
             reads[code, position] = operand.reads
             writes[code, position] = operand.writes
-    first = base[trace.op]
-    return _Accesses(trace.op, np.where(first < 0, -1, first + operands), reads, writes, int(starts[-1]))
+    event_base = base[trace.op]
+    element = np.where(event_base < 0, -1, event_base + operands)
+    return _Accesses(trace.op, element, reads, writes, elements=int(starts[-1]))
 
 
 class _Rows(NamedTuple):
@@ -577,8 +596,9 @@ def _pack(accesses: _Accesses, sections: _Sections, widths: Sequence[int]) -> _R
 def _place(accesses, sections, widths, last_read, last_written, next_free, taken, rows):
     """Assign each event to the earliest row that its dependencies and the widths allow.
 
-    ``last_read`` and ``last_written`` have a row per element. ``taken[op, row]`` counts events, and ``next_free[op]`` is a
-    union-find forest that leads to the next row with space. ``rows`` receives the result.
+    ``last_read[element]`` and ``last_written[element]`` are the latest rows that read and write an element.
+    ``taken[op, row]`` counts events, and ``next_free[op]`` is a union-find forest that leads to the next row with space.
+    ``rows`` receives the result.
     """
     section = -1
     first_row = 0
@@ -609,6 +629,7 @@ def _place(accesses, sections, widths, last_read, last_written, next_free, taken
         taken[code, row] += 1
         if taken[code, row] == widths[code]:
             next_free[code, row] = row + 1
+        # If the event has opened a new row, prepare an empty one after it.
         if row == n_rows:
             n_rows += 1
             for other_code in range(widths.size):
@@ -648,50 +669,54 @@ def _clocks(trace: Trace, accesses: _Accesses, barriers: np.ndarray, carry: Carr
     """Compute the elapsed times and the counts of all events, and update ``carry``."""
     shape = accesses.element.shape
     replicas = len(trace.replicas)
-    persistent = sum(persistent_banks(trace).values())
-    group = np.flatnonzero(_is_group(trace))
+    n_permanent = sum(persistent_banks(trace).values())
+    group_events = np.flatnonzero(_is_group(trace))
     at_server = np.array([op.is_reduction for op in trace.ops], bool)
     has_global_model = all(op.is_reduction for op in trace.ops if op.is_group)
     # A group op writes either the server of its replica or all workers of its replica.
-    is_at_server = at_server[trace.op[group]]
-    replica = trace.replica_of_event[group]
+    is_at_server = at_server[trace.op[group_events]]
+    replica = trace.replica_of_event[group_events]
+    # Among the elements, the servers follow the workers of all replicas.
     first_element = np.where(is_at_server, trace.n_workers * replicas + replica, trace.n_workers * replica)
-    groups = np.stack([group, first_element, np.where(is_at_server, 1, trace.n_workers)], axis=1)
+    n_written = np.where(is_at_server, 1, trace.n_workers)
+    group_writes = np.stack([group_events, first_element, n_written], axis=1)
     clocks = _EventClocks(
-        np.zeros(shape),
-        np.zeros(shape, np.uint32),
+        elapsed_s=np.zeros(shape),
+        count=np.zeros(shape, np.uint32),
         # A window without group events gets one unused entry.
-        np.zeros((max(1, len(group)), 1 if has_global_model else trace.n_workers)),
-        np.zeros((len(barriers), persistent)),
+        group_elapsed_s=np.zeros((max(1, len(group_events)), 1 if has_global_model else trace.n_workers)),
+        last_write_s=np.zeros((len(barriers), n_permanent)),
     )
-    _tick(trace.time_s, accesses, groups, barriers, carry.last_write_s, carry.seen, clocks)
+    _tick(trace.time_s, accesses, group_writes, barriers, carry.last_write_s, carry.seen, clocks)
     return clocks
 
 
 @njit
-def _tick(time_s, accesses, groups, barriers, written_s, seen, clocks):
-    """Fill ``clocks`` in one pass over the events, updating ``written_s`` and ``seen``.
+def _tick(time_s, accesses, group_writes, barriers, written_s, seen, clocks):
+    """Fill ``clocks`` with each operand's time since its last write and its number of earlier uses.
 
-    ``groups`` has a row ``(event, first element, number of elements)`` for what each group event writes.
+    ``written_s[element]`` (the last write) and ``seen[op, element]`` (the uses) are updated in place. ``group_writes`` has
+    ``(event, first element, number of elements)`` for what each group event writes.
     """
     barrier = 0
     group = 0
-    persistent = clocks.last_write_s.shape[1]
+    n_permanent = clocks.last_write_s.shape[1]
+    # The additional iteration serves the barriers after the last event.
     for event in range(time_s.size + 1):
         while barrier < barriers.size and barriers[barrier] == event:
-            for element in range(persistent):
+            for element in range(n_permanent):
                 clocks.last_write_s[barrier, element] = written_s[element]
             barrier += 1
         if event == time_s.size:
             break
         code = accesses.op[event]
         now_s = time_s[event]
-        if group < groups.shape[0] and groups[group, 0] == event:
+        if group < group_writes.shape[0] and group_writes[group, 0] == event:
             worker = accesses.element[event, 0]
             clocks.count[event, 0] = seen[code, worker]
             seen[code, worker] += 1
-            for k in range(groups[group, 2]):
-                element = groups[group, 1] + k
+            for k in range(group_writes[group, 2]):
+                element = group_writes[group, 1] + k
                 clocks.group_elapsed_s[group, k] = now_s - written_s[element]
                 written_s[element] = now_s
             group += 1
@@ -701,7 +726,7 @@ def _tick(time_s, accesses, groups, barriers, written_s, seen, clocks):
             if element >= 0:
                 clocks.count[event, position] = seen[code, element]
                 seen[code, element] += 1
-                if element < persistent:
+                if element < n_permanent:
                     clocks.elapsed_s[event, position] = now_s - written_s[element]
                 if accesses.writes[code, position]:
                     written_s[element] = now_s

@@ -7,6 +7,9 @@ A checkpoint holds tensors instead of packed buffers, so it does not depend on t
 * ``owners_BANK`` has the device of each of these tensors, and ``devices`` is the number of devices.
 
 Each rank provides and loads only the tensors of its own device, so nothing is sent between ranks.
+
+A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
+*element* is the list of reference-counted buffers that hold it. A buffer packs several tensors, each in one *segment*.
 """
 
 from __future__ import annotations
@@ -36,21 +39,23 @@ def checkpoint_arrays(layout: RunLayout, interpreter: EventInterpreter) -> LazyA
     banks = {bank for bank, _ in store.elements}
     packings = {bank: _packing(layout, interpreter, bank) for bank in banks}
     fetcher = _Fetcher()
-    numbers: dict[tuple[Buffer, int, tuple[int, ...]], int] = {}
+    tensor_numbers: dict[tuple[Buffer, int, tuple[int, ...]], int] = {}
     loaders: dict[str, Callable[[], np.ndarray]] = {}
     tables = defaultdict(list)
     for (bank, index), element in sorted(store.elements.items()):
         packing = packings[bank]
-        row = np.zeros(packing.structure.num_leaves, int)
-        owners = np.zeros_like(row)
+        leaf_numbers = np.zeros(packing.structure.num_leaves, int)
+        owners = np.zeros_like(leaf_numbers)
         for buffer, segments in zip(element, packing.segments, strict=True):
             for position, segment in enumerate(segments):
-                number = numbers.setdefault((buffer.original, segment.start, segment.shape), len(numbers))
-                row[segment.leaf] = number
+                # Copies of a buffer have the same original, so a shared tensor keeps its first number.
+                identity = (buffer.original, segment.start, segment.shape)
+                number = tensor_numbers.setdefault(identity, len(tensor_numbers))
+                leaf_numbers[segment.leaf] = number
                 owners[segment.leaf] = _EVERY_RANK if buffer.owner is None else buffer.owner
                 if buffer.value is not None:
                     loaders[f"state_{number}"] = partial(fetcher.tensor, buffer.value, segments, position)
-        tables[f"elements_{bank}"].append([index, *row])
+        tables[f"elements_{bank}"].append([index, *leaf_numbers])
         tables[f"owners_{bank}"].append(owners)
     arrays = {name: np.array(rows) for name, rows in tables.items()}
     arrays["devices"] = np.array(len(store.devices))
@@ -65,8 +70,8 @@ def load_checkpoint(
     tables = {name.removeprefix("elements_"): arrays[name] for name in arrays if name.startswith("elements_")}
     if any(len(tables.get(bank, ())) != count for bank, count in layout.state_banks.items()):
         raise other_states()
-    # A shorter run without outages has no states to reset to, so this run keeps its own.
-    for place in [place for place in store.elements if place[0] != START]:
+    # Keep the initial states to which failed workers are reset. The checkpoint of a run without outages has none.
+    for place in [(bank, index) for bank, index in store.elements if bank != START]:
         store.release(store.elements.pop(place))
     loader = _Loader(interpreter, arrays)
     for bank, rows in tables.items():
@@ -149,18 +154,20 @@ class _Loader:
     def _new_buffer(
         self, tensors: tuple[int, ...], segments: tuple[Segment, ...], shape: Any, owner: int | None
     ) -> Buffer:
+        """Join the tensors with the given numbers in a buffer for the device ``owner``, or for every rank if None."""
         store = self._store
-        value = shape
+        value = shape  # Ranks other than the owner's need only the shape.
         if owner is None or store.is_local(owner):
             shapes = [jax.ShapeDtypeStruct(segment.shape, shape.dtype) for segment in segments]
             value = join(list(map(self._tensor, tensors, shapes)))
         (buffer,) = store.adopt(value, owner)
         if owner is None:
             return buffer
+        # If another device has the same tensors already, the store must know that the values are equal.
         original = self._originals.setdefault(tensors, buffer)
         if original is not buffer:
             store.mark_replicas([buffer], [original])
-        # The host may have less memory than the devices.
+        # Reading the value moves it to its device now, because the host may have less memory than the devices.
         if store.resident_bytes[owner] + buffer.nbytes <= store.capacity_bytes:
             store.values([buffer], owner)
         return buffer

@@ -43,6 +43,12 @@ class EventClock:
     """The time of each state's last write, and how often each event type has used it.
 
     The times determine the algorithm's flow, and the counts select each event's random draws.
+
+    Attributes:
+        written_s: By kind of state (*bank*), the time of each state's last write.
+        seen: By bank, the number of uses so far, with shape ``(event types, states)``.
+        gradients: The number of gradients that each worker has contributed to all-reduces.
+        operands: For each event, the index of each operand in its bank.
     """
 
     def __init__(self, trace: Trace, unit_s: float = 1.0) -> None:
@@ -69,19 +75,21 @@ class EventClock:
 
         Both are 0 for a gradient or message.
         """
-        code = self.trace.op[event]
+        op_index = self.trace.op[event]
         time_s = self.trace.time_s[event]
-        operands = self.trace.ops[code].operands
+        operands = self.trace.ops[op_index].operands
         elapsed_s = np.zeros(len(operands))
         count = np.zeros(len(operands), np.uint32)
-        clocked = [(k, operand) for k, operand in enumerate(operands) if operand.bank in self.written_s]
-        for k, operand in clocked:
-            element = self.operands[event, k]
-            elapsed_s[k] = time_s - self.written_s[operand.bank][element]
-            count[k] = self.seen[operand.bank][code, element]
-        for k, operand in clocked:
-            element = self.operands[event, k]
-            self.seen[operand.bank][code, element] += 1
+        state_operands = [
+            (position, operand) for position, operand in enumerate(operands) if operand.bank in self.written_s
+        ]
+        for position, operand in state_operands:
+            element = self.operands[event, position]
+            elapsed_s[position] = time_s - self.written_s[operand.bank][element]
+            count[position] = self.seen[operand.bank][op_index, element]
+        for position, operand in state_operands:
+            element = self.operands[event, position]
+            self.seen[operand.bank][op_index, element] += 1
             if operand.writes:
                 self.written_s[operand.bank][element] = time_s
         return elapsed_s / self.unit_s, count
@@ -89,30 +97,34 @@ class EventClock:
     def tick_group(self, event: int) -> GroupEvent:
         """Record that an all-reduce or mixing step takes place, and return its inputs."""
         trace = self.trace
-        code = self.trace.op[event]
+        op_index = self.trace.op[event]
         replica = int(self.trace.replica_of_event[event])
-        op = trace.ops[code]
+        op = trace.ops[op_index]
         groups = trace.groups
         first_worker = replica * trace.n_workers
+        # The last operand selects the table that lists the terms of the sum.
         table = self.operands[event, len(op.operands) - 1]
-        entries = slice(groups.start[table], groups.start[table + 1])
+        terms = slice(groups.start[table], groups.start[table + 1])
 
-        bank, width = ("server", 1) if op.is_reduction else ("worker", trace.n_workers)
-        written_s = self.written_s[bank][replica * width : (replica + 1) * width]
+        # A reduction sums gradients and writes the seed's server. The other ops write all of its workers.
+        bank = "server" if op.is_reduction else "worker"
+        n_written = 1 if op.is_reduction else trace.n_workers
+        written_s = self.written_s[bank][replica * n_written : (replica + 1) * n_written]
         elapsed = (trace.time_s[event] - written_s) / self.unit_s
         written_s[:] = trace.time_s[event]
 
-        sender = groups.sender[entries].tolist()
+        sender = groups.sender[terms].tolist()
         steps = []
         if op.is_reduction:
             for member in sender:
                 steps.append(int(self.gradients[first_worker + member]))
                 self.gradients[first_worker + member] += 1
-        count = int(self.seen["worker"][code, first_worker])
+        # The event is counted at the first worker of its seed.
+        count = int(self.seen["worker"][op_index, first_worker])
         slot = int(self.operands[event, closed_position(op)])
-        self.seen["worker"][code, first_worker] += 1
-        receiver = groups.receiver[entries].tolist()
-        weight = groups.weight[entries].tolist()
+        self.seen["worker"][op_index, first_worker] += 1
+        receiver = groups.receiver[terms].tolist()
+        weight = groups.weight[terms].tolist()
         return GroupEvent(replica, elapsed, count, slot, sender, receiver, weight, steps)
 
     def _counters(self) -> dict[str, np.ndarray]:

@@ -1,4 +1,7 @@
-"""The early transfer of stored messages and gradients to the device that reads them next."""
+"""The early transfer of stored messages and gradients to the device that reads them next.
+
+A *slot* is the address ``(bank, index)`` of such a message or gradient, and its *reader* is the index of an event.
+"""
 
 from __future__ import annotations
 
@@ -35,17 +38,20 @@ class Deliveries:
                 self._deliver(workspace, place, reader)
 
     def _deliver(self, workspace: Workspace, slot: Place, reader: int) -> None:
+        """Move those buffers of a slot that the event ``reader`` needs to the device that computes that event."""
         store = workspace.store
         trace = workspace.clock.trace
         op = trace.ops[trace.op[reader]]
-        if op.reads("server") and op.opens_slots:
+        expects_reply = op.reads("server") and op.opens_slots
+        if expects_reply:
             # The sender keeps its message, because it needs it again when the server's reply arrives.
             return
         places = workspace.places(op, reader)
         device = workspace.placement.of_event(op, places)
-        key = (op.name, places.index(slot))
+        operand = places.index(slot)
+        key = (op.name, operand)
         if key not in self._needed_buffers:
-            self._needed_buffers[key] = _needed_buffers(workspace, op, places.index(slot))
+            self._needed_buffers[key] = _needed_buffers(workspace, op, operand)
         positions = self._needed_buffers[key]
         element = store.elements[slot]
         buffers = [element[k] for k in positions]
@@ -57,24 +63,25 @@ def _next_readers(workspace: Workspace) -> np.ndarray:
     """Return, for each event and each of its slots, the next event that reads the slot's value."""
     trace = workspace.clock.trace
     operands = workspace.clock.operands
-    states = workspace.program.persistent
+    state_banks = workspace.program.persistent
 
     def slot_positions(op: Op) -> list[int]:
         if op.is_mark or op.is_group:
             return []
-        return [position for position, operand in enumerate(op.operands) if operand.bank not in states]
+        return [position for position, operand in enumerate(op.operands) if operand.bank not in state_banks]
 
-    slots_of = [slot_positions(op) for op in trace.ops]
+    slot_positions_by_op = [slot_positions(op) for op in trace.ops]
     readers = np.full(operands.shape, _NO_READER)
-    upcoming: dict[Place, int] = {}
+    next_reader_of: dict[Place, int] = {}
+    # Going backward, an event that uses a slot without reading it leaves the earlier value with no reader.
     for event in reversed(range(len(trace))):
         code = trace.op[event]
-        for position in slots_of[code]:
+        for position in slot_positions_by_op[code]:
             operand = trace.ops[code].operands[position]
             slot = (operand.bank, int(operands[event, position]))
-            readers[event, position] = upcoming.pop(slot, _NO_READER)
+            readers[event, position] = next_reader_of.pop(slot, _NO_READER)
             if operand.reads:
-                upcoming[slot] = event
+                next_reader_of[slot] = event
     return readers
 
 

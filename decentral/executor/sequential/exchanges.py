@@ -29,7 +29,12 @@ class _Value(NamedTuple):
 
 
 class TwoSidedEvent:
-    """An exchange between two workers or two pipeline stages, or between a worker and a server."""
+    """An exchange between two workers or two pipeline stages, or between a worker and a server.
+
+    ``places`` has the address ``(bank, index)`` of each operand of the event, and an ``operand`` is a position in this list.
+    The operands are (worker, worker), (worker, server) or (worker, stage, stage). If the messages of two workers arrive
+    later, two slots follow, in which the messages wait.
+    """
 
     def __init__(
         self, workspace: Workspace, op: Op, places: Sequence[Place], elapsed: np.ndarray, count: np.ndarray
@@ -45,15 +50,17 @@ class TwoSidedEvent:
         if self._op.name == SYNC.name:
             self._sync()
             return
-        if self._op.kind:
+        is_between_stages = bool(self._op.kind)
+        if is_between_stages:
             operands = (1, 2)
-            messages = [self._run(_offer_stage, 1 + side, _scalar(side, np.int32)) for side in (0, 1)]
+            messages = [self._run(_offer_stage, operands[side], _scalar(side, np.int32)) for side in (0, 1)]
         else:
             operands = (0, 1)
             messages = [self._run(instructions.offer_message, operand) for operand in operands]
         if self._op.opens_slots:
-            self._store_pair(self._places[2], messages[1], messages[0], 0)
-            self._store_pair(self._places[3], messages[0], messages[1], 1)
+            slots = self._places[2:]
+            for side in (0, 1):
+                self._store_pair(slots[side], theirs=messages[1 - side], mine=messages[side], operand=side)
             self._release(*messages)
             return
         # Both messages leave before either side waits for one.
@@ -67,13 +74,17 @@ class TwoSidedEvent:
         self._run(_accept, 0, reply, message)
 
     def _run(self, function: Callable, operand: int, *values: _Value) -> _Value:
-        """Compute ``message, state = function(actor, *values)`` for one state, and release the values."""
+        """Compute ``message, state = function(actor, *values)`` for one operand.
+
+        The new state is stored, the values are released, and the message is returned.
+        """
         workspace = self._workspace
         store = workspace.store
         place = self._places[operand]
         bank, index = place
         # A server or a stage has no data or random key of its own, and uses those of the event's worker.
-        worker = index if bank == "worker" else self._places[0][1]
+        _, event_worker = self._places[0]
+        worker = index if bank == "worker" else event_worker
 
         def compute(actor, *arguments):
             message, state = function(actor, *arguments)

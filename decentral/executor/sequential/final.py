@@ -39,11 +39,16 @@ def final_states(reader: StateReader, models: range) -> Callable[[], PyTree] | N
 def final_models(
     reader: StateReader, models: range, elapsed: np.ndarray, members: np.ndarray | None
 ) -> FinalModels:
-    """Return the average model of each seed, and the workers' own models if this rank keeps them."""
+    """Return the average model of each seed, and the workers' own models if this rank keeps them.
+
+    ``models`` has the indices of the models of whole seeds, each of which has ``layout.models``. ``elapsed`` is the time
+    since each model's last update, and ``members`` is a mask of those that count in the average.
+    """
     layout = reader.layout
     total_bytes = len(models) * size_of(layout.parameter_shapes)
     averages = []
-    # This does not depend on the number of ranks, so the rounding of the average does not either.
+    # Models that are too large to copy to all ranks are averaged here, on their devices.
+    # The condition does not depend on the number of ranks, so the rounding of the average does not either.
     if total_bytes > REPLICATED_BYTES:
         replicas = [index // layout.models for index in models[:: layout.models]]
         averages = gather(reader.store, (_average(reader, replica, elapsed, members) for replica in replicas))
@@ -67,9 +72,12 @@ def _average(reader: StateReader, replica: int, elapsed: np.ndarray, members: np
 
 
 def _gather_if_possible(store: Store, views: Iterable[View], total_bytes: int, name: str) -> list[PyTree]:
-    """Return the views as NumPy arrays on the ranks that keep them, and an empty list on the others."""
-    is_in_place = ranks.count() == 1 and store.devices[0].platform == "cpu"
-    if is_in_place or total_bytes <= REPLICATED_BYTES:
+    """Copy the views to NumPy arrays: on all ranks if that is cheap, and otherwise on rank 0 if they fit there.
+
+    Ranks without a copy get an empty list. If the views do not fit, a warning refers to them as ``name``.
+    """
+    needs_no_copy = ranks.count() == 1 and store.devices[0].platform == "cpu"
+    if needs_no_copy or total_bytes <= REPLICATED_BYTES:
         return gather(store, views)
     free_bytes = ranks.broadcast(host_memory.available_bytes(), "the end of a run")
     # The margin is for the messages, and for writing the results.

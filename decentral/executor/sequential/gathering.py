@@ -1,4 +1,8 @@
-"""Copies of stored arrays in the host memory of one rank or of all ranks. All ranks must make the same calls."""
+"""Copies of stored arrays in the host memory of one rank or of all ranks. All ranks must make the same calls.
+
+A *rank* is one process of a job. A *view* is a pytree that is packed into the buffers of one device. All copies of a
+buffer have the same ``original``, which thus identifies their value.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +29,11 @@ def gather(store: Store, views: Iterable[View], *, to_all: bool = True) -> list[
     their uint32 data. Unless ``to_all`` is set, only rank 0 gets the pytrees, and the others an empty list.
     """
     receiver = _Receiver(store, to_all)
-    rows = []
+    originals_by_view = []
     packing = None
     for view in views:
         packing = view.packing
-        rows.append([buffer.original for buffer in view.buffers])
+        originals_by_view.append([buffer.original for buffer in view.buffers])
         for buffer in view.buffers:
             receiver.request(buffer)
         store.release(view.buffers)
@@ -37,7 +41,9 @@ def gather(store: Store, views: Iterable[View], *, to_all: bool = True) -> list[
     ranks.barrier("the collection of arrays")  # A sender must not exit before its arrays have arrived.
     if packing is None or not (to_all or ranks.is_first()):
         return []
-    return packing.unpack_each([[receiver.arrays[original] for original in row] for row in rows])
+    return packing.unpack_each(
+        [[receiver.arrays[original] for original in originals] for originals in originals_by_view]
+    )
 
 
 def gather_numbers(store: Store, views: Sequence[View]) -> list[PyTree]:
@@ -100,8 +106,9 @@ class _Receiver:
         self._unsent_bytes = 0
 
     def _send(self, buffers: Element, owner: int) -> None:
-        """Send buffers to the targets as one array of bytes."""
+        """Send buffers from the device ``owner`` as one array of bytes, which the target ranks unpack into ``arrays``."""
         store = self._store
+        # Ranks other than the owner's need only the shape. Each rank has one device, whose index is the rank.
         payload = jax.ShapeDtypeStruct((self._unsent_bytes,), np.uint8)
         if store.is_local(owner):
             payload = np.concatenate([array.ravel().view(np.uint8) for array in _to_host(buffers)])

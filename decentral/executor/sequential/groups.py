@@ -1,4 +1,10 @@
-"""The events of all workers of a seed: all-reduces of gradients, averages of messages, and mixing steps."""
+"""The events of all workers of a seed: all-reduces of gradients, averages of messages, and mixing steps.
+
+A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
+*element* is the list of reference-counted buffers that hold it. A *routine* is a traced function of elements. Those of
+this module take ``(context, scalars, state, *values)``, and ``consumed`` maps each argument that is given up to the
+result that overwrites it, or to None. A *point* is the parameters at which a gradient is computed.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +23,7 @@ from decentral.executor.sequential.store import Buffer, Element
 from decentral.executor.sequential.sums import WeightedSum
 from decentral.executor.sequential.workspace import Workspace, scalars
 from decentral.jaxpr.external import Cut, external_call
+from decentral.jaxpr.packing import Packing
 from decentral.model.state import state_leaves, without_start
 from decentral.random_keys import Draw
 from decentral.trace.ops import AVERAGE, Op
@@ -25,79 +32,102 @@ from decentral.trace.ops import AVERAGE, Op
 def reduce_gradients(workspace: Workspace, op: Op, group: GroupEvent) -> None:
     """Update the global model with a weighted sum of gradients, which are computed and added one at a time."""
     store = workspace.store
-    shapes = workspace.shapes
-    place = ("server", group.replica)
+    server = ("server", group.replica)
+    device = workspace.placement.of_state(server)
+    # An overlapped all-reduce computes its gradients at older parameters, which wait in a slot.
+    has_stale_point = op.closes_slots
     slot = ("gradient", group.slot)
-    device = workspace.placement.of_state(place)
-    member = workspace.actor_routine("member", _member_gradient, "", [without_start(shapes["gradient"])])
-    (packing,) = member.result_packings
+    point_shapes = without_start(workspace.shapes["gradient"])
+    gradient_routine = workspace.actor_routine("member", _member_gradient, bank="", others=[point_shapes])
+    (packing,) = gradient_routine.result_packings
+    update_routine = _update_routine(workspace, op, packing)
 
-    def traced_mean(point):
-        buffers = packing.pack(point)
-        return packing.unpack(external_call(supplied_gradient, buffers, buffers))
-
-    def update(server, n_members, point):
-        if op.closes_slots:
-            state = instructions.reduce(traced_mean, server, n_members, point)
-        else:
-            state = instructions.step(traced_mean, server)
-        return (as_stored(state, shapes["server"], op.name, "server"),)
-
-    def supply_mean(routine: Routine, cut: Cut, inputs: list[Buffer]) -> Element:
-        point = workspace.runner.evaluate(routine, cut.arguments, inputs, device)
-        mean = _mean_gradient(workspace, group, member, point)
+    def supply_mean(routine: Routine, request: Cut, inputs: list[Buffer]) -> Element:
+        """Answer the update's request for the mean gradient at a point."""
+        point = workspace.runner.evaluate(routine, request.arguments, inputs, device)
+        mean = _mean_gradient(workspace, group, gradient_routine, point)
         store.release(point)
         return store.move_to(mean, device)
 
-    others = [workspace.scalar_shapes()[0], shapes["gradient"] if op.closes_slots else None]
-    consumed = {2: 0, 4: None}  # The new state overwrites the old one, and the point is released.
-    routine = workspace.actor_routine(op.name, update, "server", others, consumed)
+    first_worker = group.replica * workspace.program.n_workers
+    n_gradients = max(1, sum(weight > 0 for weight in group.weight))
     arguments = [
         workspace.context,
-        workspace.actor_scalars(group.replica * workspace.program.n_workers, group.elapsed[0], group.count),
-        store.elements[place],
-        scalars([max(1, sum(weight > 0 for weight in group.weight))], np.int32),
-        store.elements[slot] if op.closes_slots else [],
+        workspace.actor_scalars(first_worker, group.elapsed[0], group.count),
+        store.elements[server],
+        scalars([n_gradients], np.int32),
+        store.elements[slot] if has_stale_point else [],
     ]
-    (store.elements[place],) = workspace.runner.run(routine, arguments, device, supply_mean)
-    if op.closes_slots:
-        del store.elements[slot]
+    (store.elements[server],) = workspace.runner.run(update_routine, arguments, device, supply_mean)
+    if has_stale_point:
+        del store.elements[slot]  # The routine has released its buffers.
+
+
+def _update_routine(workspace: Workspace, op: Op, packing: Packing) -> Routine:
+    """Return the routine that updates the global model. It requests the mean gradient from its caller."""
+    shapes = workspace.shapes
+    has_stale_point = op.closes_slots
+
+    def request_mean(point):
+        buffers = packing.pack(point)
+        # The buffers are both the template of the result and the argument.
+        return packing.unpack(external_call(supplied_gradient, buffers, buffers))
+
+    def update(server, n_gradients, stale_point):
+        if has_stale_point:
+            state = instructions.reduce(request_mean, server, n_gradients, stale_point)
+        else:
+            state = instructions.step(request_mean, server)
+        return (as_stored(state, shapes["server"], op.name, "server"),)
+
+    integer_shape, _, _ = workspace.scalar_shapes()
+    value_shapes = [integer_shape, shapes["gradient"] if has_stale_point else None]
+    consumed = {2: 0, 4: None}  # The new state overwrites the old one, and the stale point is released.
+    return workspace.actor_routine(op.name, update, "server", value_shapes, consumed)
 
 
 def _member_gradient(actor: Actor, point):
     return (actor.oracle(point, actor.stream(Draw.GRADIENT), actor.count),)
 
 
-def _mean_gradient(workspace: Workspace, group: GroupEvent, member: Routine, point: Element) -> Element:
-    """Return the weighted sum of the gradients that the routine ``member`` computes at a point."""
+def _mean_gradient(
+    workspace: Workspace, group: GroupEvent, gradient_routine: Routine, point: Element
+) -> Element:
+    """Return the weighted sum of the senders' gradients at a point.
+
+    For a model, a point and a gradient both include the buffers of the non-trainable *model state*, such as BatchNorm
+    statistics. A sender that occurs several times *accumulates* gradients.
+    """
     store = workspace.store
-    (packing,) = member.result_packings
-    first = group.replica * workspace.program.n_workers
-    devices = {sender: workspace.placement.of_worker(first + sender) for sender in group.sender}
-    points = store.broadcast(point, sorted(devices.values()))
+    (packing,) = gradient_routine.result_packings
+    first_worker = group.replica * workspace.program.n_workers
+    devices = {sender: workspace.placement.of_worker(first_worker + sender) for sender in group.sender}
+    point_by_device = store.broadcast(point, sorted(devices.values()))
     # A worker that accumulates gradients starts each forward pass from the model state that the previous one left.
     accumulates = len(devices) < len(group.sender)
-    chained = packing.buffers_of(state_leaves(packing.shapes)) if accumulates else slice(0, 0)
+    state_slice = packing.buffers_of(state_leaves(packing.shapes)) if accumulates else slice(0, 0)
     model_states: dict[int, Element] = {}
     gradients = WeightedSum(workspace, packing)
     for sender, weight, step in zip(group.sender, group.weight, group.steps, strict=True):
         device = devices[sender]
-        start = list(points[device])
-        start[chained] = model_states.get(sender, start[chained])
-        actor = workspace.actor_scalars(first + sender, group.elapsed[0], step)
-        (gradient,) = workspace.run(member, [actor, [], start], first + sender, device)
+        sender_point = list(point_by_device[device])
+        sender_point[state_slice] = model_states.get(sender, sender_point[state_slice])
+        actor = workspace.actor_scalars(first_worker + sender, group.elapsed[0], step)
+        (gradient,) = workspace.run(
+            gradient_routine, [actor, [], sender_point], first_worker + sender, device
+        )
         store.release(model_states.get(sender, ()))
-        model_states[sender] = store.hold(gradient[chained])
+        model_states[sender] = store.hold(gradient[state_slice])
         gradients.add(weight, gradient, device)
-    store.release(itertools.chain(*points.values()))
+    store.release(itertools.chain(*point_by_device.values()))
     mean = gradients.total()
-    if mean[chained]:  # Only the last model state of each worker counts.
-        store.release(mean[chained])
-        shares = np.bincount(group.sender, group.weight)
+    if mean[state_slice]:  # Only the last model state of each worker counts.
+        store.release(mean[state_slice])
+        weight_by_sender = np.bincount(group.sender, group.weight)
         final_states = WeightedSum(workspace, workspace.packing(packing.shapes.model_state))
         for sender, model_state in model_states.items():
-            final_states.add(shares[sender], model_state, devices[sender])
-        mean[chained] = final_states.total()
+            final_states.add(weight_by_sender[sender], model_state, devices[sender])
+        mean[state_slice] = final_states.total()
     return mean
 
 
@@ -112,7 +142,11 @@ def communicate(workspace: Workspace, op: Op, group: GroupEvent) -> None:
 
 
 class _CommunicationStep:
-    """One average or mixing step. Workers are numbered within their seed."""
+    """One average or mixing step. Workers are numbered within their seed.
+
+    Each worker *sends* a message. Each receiver then *merges* a weighted sum of messages, and its own message, into its
+    state. A message is computed when it is first needed, and released on a device after its last pending use there.
+    """
 
     def __init__(self, workspace: Workspace, op: Op, group: GroupEvent) -> None:
         self._workspace = workspace
@@ -121,28 +155,45 @@ class _CommunicationStep:
         n_workers = workspace.program.n_workers
         self._places = [("worker", group.replica * n_workers + worker) for worker in range(n_workers)]
         self._devices = [workspace.placement.of_state(place) for place in self._places]
-        self._actors = workspace.group_scalars(group)
+        self._scalars = workspace.group_scalars(group)
         self._receivers = {receiver for receiver in group.receiver if receiver >= 0}
+        self._as_stored = partial(as_stored, element=workspace.shapes["worker"], op=op.name, bank="worker")
+
+        self._send = self._send_routine(op)
+        self._message_packing, _ = self._send.result_packings
+        self._merge = self._merge_routine(op)
+
+        # A receiver keeps only those buffers of its own message that the merge reads from its last argument.
+        kernel = self._merge.kernel
+        read_mask = kernel.inputs_of(self._merge.outputs)
+        self._is_read_by_merge = [read_mask >> k & 1 for k in kernel.argument_inputs[-1]]
         self._own_messages: dict[int, Element] = {}
-        self._stored = partial(as_stored, element=workspace.shapes["worker"], op=op.name, bank="worker")
+        # By sender and then by device: the copy of the message, and the number of terms that still need it.
+        self._messages: dict[int, dict[int, Element]] = {}
+        self._pending_uses: dict[int, Counter[int]] = defaultdict(Counter)
+
+    def _send_routine(self, op: Op) -> Routine:
+        """Return the routine that computes a worker's message and its state after sending."""
 
         def send(actor):
             message, state = instructions.contribute(actor)
-            return message, self._stored(state)
+            return message, self._as_stored(state)
+
+        return self._workspace.actor_routine(("send", op.name), send, "worker", consumed={2: 1})
+
+    def _merge_routine(self, op: Op) -> Routine:
+        """Return the routine that updates a state from the received sum and the worker's own message."""
 
         def merge(actor, total, mine):
-            return (self._stored(instructions.merge(actor, actor.state, total, mine)),)
+            return (self._as_stored(instructions.merge(actor, actor.state, total, mine)),)
 
-        self._send = workspace.actor_routine(("send", op.name), send, "worker", consumed={2: 1})
-        self._packing = self._send.result_packings[0]
-        # The arguments 2 to 4 are the state, the sum and the own message, of which only the parts that are read are kept.
-        self._merge = workspace.actor_routine(
-            ("merge", op.name), merge, "worker", [self._packing] * 2, {2: 0, 3: None, 4: None}
+        return self._workspace.actor_routine(
+            ("merge", op.name),
+            merge,
+            "worker",
+            [self._message_packing] * 2,
+            consumed={2: 0, 3: None, 4: None},
         )
-        merge_inputs = self._merge.kernel.inputs_of(self._merge.outputs)
-        self._is_merged = [merge_inputs >> k & 1 for k in self._merge.kernel.argument_inputs[4]]
-        self._messages: dict[int, dict[int, Element]] = {}
-        self._uses: dict[int, Counter[int]] = defaultdict(Counter)
 
     def average(self) -> None:
         """Give all receivers the same sum. Each message is added on its sender's device."""
@@ -150,20 +201,21 @@ class _CommunicationStep:
             return
         store = self._store
         for sender in self._group.sender:
-            self._uses[sender][self._devices[sender]] += 1
-        terms = WeightedSum(self._workspace, self._packing)
+            self._pending_uses[sender][self._devices[sender]] += 1
+        terms = WeightedSum(self._workspace, self._message_packing)
         for sender, weight in zip(self._group.sender, self._group.weight, strict=True):
             device = self._devices[sender]
             terms.add(weight, self._take_message(sender, device), device)
         total = terms.total()
         receivers = sorted(self._receivers)
         devices = [self._devices[worker] for worker in receivers]
-        totals = store.broadcast(total, devices)
-        rows = [
-            self._merge_arguments(worker, store.hold(totals[self._devices[worker]])) for worker in receivers
+        total_by_device = store.broadcast(total, devices)
+        argument_lists = [
+            self._merge_arguments(worker, store.hold(total_by_device[self._devices[worker]]))
+            for worker in receivers
         ]
-        store.release(itertools.chain(total, *totals.values()))
-        results = self._workspace.runner.run_each(self._merge, rows, devices)
+        store.release(itertools.chain(total, *total_by_device.values()))
+        results = self._workspace.runner.run_each(self._merge, argument_lists, devices)
         for worker, (state,) in zip(receivers, results, strict=True):
             store.elements[self._places[worker]] = state
 
@@ -174,12 +226,12 @@ class _CommunicationStep:
         for sender, receiver, weight in zip(group.sender, group.receiver, group.weight, strict=True):
             if receiver >= 0:
                 incoming[receiver].append((sender, weight))
-                self._uses[sender][self._devices[receiver]] += 1
+                self._pending_uses[sender][self._devices[receiver]] += 1
         # Messages for other devices leave first, because each device would otherwise wait for the previous one.
-        for sender, uses in self._uses.items():
+        for sender, uses in self._pending_uses.items():
             if uses.keys() != {self._devices[sender]}:
                 self._send_message(sender)
-        terms = WeightedSum(self._workspace, self._packing)
+        terms = WeightedSum(self._workspace, self._message_packing)
         for receiver in sorted(incoming):
             device = self._devices[receiver]
             for sender, weight in incoming[receiver]:
@@ -192,7 +244,7 @@ class _CommunicationStep:
         """Advance the workers that receive nothing to the current time."""
 
         def idle(actor):
-            return (self._stored(instructions.idle(actor)),)
+            return (self._as_stored(instructions.idle(actor)),)
 
         elements = self._store.elements
         for worker, place in enumerate(self._places):
@@ -202,7 +254,7 @@ class _CommunicationStep:
 
     def _run(self, routine: Routine, worker: int, state: Element) -> list[Element]:
         _, index = self._places[worker]
-        return self._workspace.run(routine, [self._actors[worker], state], index, self._devices[worker])
+        return self._workspace.run(routine, [self._scalars[worker], state], index, self._devices[worker])
 
     def _send_message(self, worker: int) -> None:
         """Compute a worker's message, unless it exists, and copy it to the devices that will add it."""
@@ -212,25 +264,28 @@ class _CommunicationStep:
         place = self._places[worker]
         if worker in self._receivers:
             message, store.elements[place] = self._run(self._send, worker, store.elements[place])
+            # Empty placeholders stand for the buffers that the merge does not read.
             self._own_messages[worker] = [
-                store.hold([buffer])[0] if is_merged else Buffer(None)
-                for buffer, is_merged in zip(message, self._is_merged, strict=True)
+                store.hold([buffer])[0] if is_read else Buffer(None)
+                for buffer, is_read in zip(message, self._is_read_by_merge, strict=True)
             ]
         else:
             # A worker that does not receive keeps the state that it had before sending.
             message, state = self._run(self._send, worker, store.hold(store.elements[place]))
             store.release(state)
-        self._messages[worker] = {device: store.copy_to(message, device) for device in self._uses[worker]}
+        self._messages[worker] = {
+            device: store.copy_to(message, device) for device in self._pending_uses[worker]
+        }
         store.release(message)
 
     def _take_message(self, sender: int, device: int) -> Element:
         """Return a reference to a message on a device. Its last use there gets the only one."""
         self._send_message(sender)
-        self._uses[sender][device] -= 1
+        self._pending_uses[sender][device] -= 1
         copies = self._messages[sender]
-        return self._store.hold(copies[device]) if self._uses[sender][device] else copies.pop(device)
+        return self._store.hold(copies[device]) if self._pending_uses[sender][device] else copies.pop(device)
 
     def _merge_arguments(self, worker: int, total: Element) -> list[Element]:
         self._send_message(worker)
         state = self._store.elements[self._places[worker]]
-        return [self._workspace.context, self._actors[worker], state, total, self._own_messages.pop(worker)]
+        return [self._workspace.context, self._scalars[worker], state, total, self._own_messages.pop(worker)]

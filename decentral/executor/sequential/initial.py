@@ -1,4 +1,10 @@
-"""The initial states of the sequential executor's workers, servers and stages."""
+"""The initial states of the sequential executor's workers, servers and stages.
+
+A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
+*element* is the list of reference-counted buffers that hold it. A *replica* is the workers of one seed, and a *point* is a
+set of parameters. In a *served* run, both workers and servers have states. Otherwise, only the bank ``layout.holder``
+has them, one for each of a seed's ``layout.models`` models.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +43,7 @@ def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventIn
             _initialize_seed(layout, interpreter, replica)
     else:
         _put_given_states(layout, interpreter)
+    # Workers that are reset after a failure need their initial states again.
     if RESET.name in layout.program.occurs:
         for worker in range(layout.trace.total_workers):
             store.put((START, worker), store.hold(store.elements["worker", worker]))
@@ -61,21 +68,25 @@ def _device_of(layout: RunLayout, workspace: Workspace, place: Place) -> int:
 def _initialize_seed(layout: RunLayout, workspace: Workspace, replica: int) -> None:
     """Compute and store the initial states of one seed."""
     n_workers = layout.trace.n_workers
+    # A model that several workers share starts from the first of them.
     workers = range(0, n_workers, 1 if layout.served else n_workers // layout.models)
     points = _initial_points(layout, workspace, replica, workers)
-    seed = scalars([replica], np.int32)
+    replica_scalar = scalars([replica], np.int32)
     for bank, count in _state_counts(layout).items():
         is_server = layout.served and bank == "server"
-        rows = []
+        argument_lists = []
         for index in range(count):
             # A server starts from the first worker's parameters, and derives its key from that worker's.
             source = 0 if is_server else index
-            numbers = scalars([replica * n_workers + workers[source], index], np.int32)
-            rows.append([workspace.context, [*seed, *numbers], points[source % len(points)]])
+            worker_and_index = scalars([replica * n_workers + workers[source], index], np.int32)
+            point = points[0] if len(points) == 1 else points[source]
+            argument_lists.append([workspace.context, [*replica_scalar, *worker_and_index], point])
         places = [(bank, replica * count + index) for index in range(count)]
         devices = [_device_of(layout, workspace, place) for place in places]
         routine = _initial_routine(workspace, "init_server" if is_server else "init")
-        for place, (state,) in zip(places, workspace.runner.run_each(routine, rows, devices), strict=True):
+        for place, (state,) in zip(
+            places, workspace.runner.run_each(routine, argument_lists, devices), strict=True
+        ):
             _put_state(layout, workspace, place, state)
     workspace.store.release(buffer for point in points for buffer in point)
 
@@ -85,13 +96,13 @@ def _initial_points(layout: RunLayout, workspace: Workspace, replica: int, worke
     store = workspace.store
 
     def adopt(worker: int, owner: int | None) -> Element:
-        point = layout.parameter_shapes
+        point = layout.parameter_shapes  # A dry run and ranks other than the owner's need only shapes.
         if not store.is_dry and (owner is None or store.is_local(owner)):
             (point,) = layout.start.points_of(replica, layout.roots[replica], [worker])
         return store.adopt(workspace.packed(point), owner)
 
     if not layout.start.differs_by_worker:
-        return [adopt(0, None)]
+        return [adopt(worker=0, owner=None)]
     first = replica * layout.trace.n_workers
     return [adopt(worker, workspace.placement.of_worker(first + worker)) for worker in workers]
 
@@ -112,20 +123,24 @@ def _put_state(layout: RunLayout, workspace: Workspace, place: Place, state: Ele
     """Store one of the algorithm's states. That of a pipeline is split into its stages."""
     store = workspace.store
     parts = {place: state}
-    if place[0] == "stage":
-        stages = stage_places(layout, place[1])
+    holder, model = place
+    if holder == "stage":
+        places_by_bank = stage_places(layout, model)
 
         def split(context, state):
-            banks = stage_banks(layout.program.problem.stages, state)
+            """Return the state of each stage, in the order of their places."""
+            stacked_by_bank = stage_banks(layout.program.problem.stages, state)
             return tuple(
-                jax.tree.map(itemgetter(k), banks[bank]) for bank in stages for k in range(len(stages[bank]))
+                jax.tree.map(itemgetter(k), stacked_by_bank[bank])
+                for bank in places_by_bank
+                for k in range(len(places_by_bank[bank]))
             )
 
-        routine = workspace.routine("split into stages", split, [layout.state_shapes], {1: None})
+        routine = workspace.routine("split into stages", split, [layout.state_shapes], consumed={1: None})
         states = workspace.runner.run(
             routine, [workspace.context, state], _device_of(layout, workspace, place)
         )
-        parts = dict(zip(itertools.chain(*stages.values()), states, strict=True))
+        parts = dict(zip(itertools.chain(*places_by_bank.values()), states, strict=True))
     for part, element in parts.items():
         store.put(part, store.move_to(element, workspace.placement.of_state(part)))
 
@@ -133,16 +148,16 @@ def _put_state(layout: RunLayout, workspace: Workspace, place: Place, state: Ele
 def _put_given_states(layout: RunLayout, workspace: Workspace) -> None:
     """Store the initial states that the user has given, stacked over the workers."""
     counts = {bank: count * layout.replicas for bank, count in _state_counts(layout).items()}
-    like = {
+    stacked_shapes = {
         bank: jax.tree.map(
             lambda leaf, n=count: jax.ShapeDtypeStruct((n, *leaf.shape), leaf.dtype), layout.elements[bank]
         )
         for bank, count in counts.items()
     }
     if layout.served:
-        user_states = checked_states(layout.initial_states, like)
+        user_states = checked_states(layout.initial_states, stacked_shapes)
     else:
-        user_states = {layout.holder: checked_states(layout.initial_states, like[layout.holder])}
+        user_states = {layout.holder: checked_states(layout.initial_states, stacked_shapes[layout.holder])}
     for bank, count in counts.items():
         for index in range(count):
             place = (bank, index)

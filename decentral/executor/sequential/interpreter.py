@@ -2,6 +2,10 @@
 
 Every worker's state is a pytree of its own, so nothing is gathered, padded or stacked. Collectives and mixing add up one
 message at a time.
+
+A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
+*element* is the list of reference-counted buffers that hold it. An event's type (*op*) tells whether it reads, writes or
+*closes* (frees) each operand. A *group* op involves all workers of a seed, and a *mark* changes no state.
 """
 
 from __future__ import annotations
@@ -48,6 +52,7 @@ class EventInterpreter(Workspace):
         """Execute the events ``first:last`` of the clock's trace."""
         trace = self.clock.trace
         may_offload = self.store.capacity_bytes < math.inf
+        # Which states move to the host depends on their next use after the current event.
         if may_offload and self._uses.trace is not trace:
             self._index_uses()
         for event in range(first, last):
@@ -82,6 +87,10 @@ class EventInterpreter(Workspace):
     def _compute_on_one_device(
         self, op: Op, places: Sequence[Place], elapsed: np.ndarray, count: np.ndarray
     ) -> None:
+        """Compute an event with one routine, and replace its operands in the store with the results.
+
+        ``elapsed`` and ``count`` have each operand's time since its last write and its number of earlier uses.
+        """
         store = self.store
         indices = [index for _, index in places]
         arguments = [scalars(indices, np.int32), scalars(elapsed, self.dtype), scalars(count, np.uint32)]
@@ -90,14 +99,16 @@ class EventInterpreter(Workspace):
             store.elements[place] if operand.reads else []
             for operand, place in zip(op.operands, places, strict=True)
         ]
-        results = self.run(self.event_routine(op), arguments, indices[0], self.placement.of_event(op, places))
+        worker = indices[0]
+        results = self.run(self.event_routine(op), arguments, worker, self.placement.of_event(op, places))
         for operand, place in zip(op.operands, places, strict=True):
             if operand.reads and (operand.writes or operand.closes):
-                del store.elements[place]
+                del store.elements[place]  # The routine has released its buffers.
             elif operand.closes:
                 store.release(store.elements.pop(place))
         for operand, place, result in zip(op.operands, places, results, strict=True):
             if operand.writes:
+                # A gradient or message has no home device, and stays where it is.
                 home = self.placement.of_place(place)
                 store.put(place, result if home is None else store.move_to(result, home))
 
@@ -137,7 +148,8 @@ class EventInterpreter(Workspace):
                 device = self.placement.of_event(op, self.places(op, later))
                 # Prefetching is this rank's own decision, so it must not start a transfer between devices.
                 buffers = [buffer for buffer in buffers if buffer.owner in (device, None)]
-                if store.reserve(device, 0, buffers, after=later):
+                if store.reserve(device, size=0, needed=buffers, after=later):
+                    # Reading the values moves them to the device.
                     store.values([buffer for buffer in buffers if buffer.location == HOST], device)
                 return
 

@@ -1,4 +1,8 @@
-"""The prediction and the check of the sequential executor's memory use."""
+"""The prediction and the check of the sequential executor's memory use.
+
+A *rank* is one process of a job. A *dry run* executes the first events on shapes only, which shows how many arrays the
+states share. *Working* memory is what a computation needs beside the stored states and messages.
+"""
 
 from __future__ import annotations
 
@@ -98,20 +102,21 @@ def plan_memory(
 ) -> MemoryPlan:
     """Predict this rank's memory. If any rank has too little, all of them raise an error."""
     plan = _Planner(layout, trace, slots, devices).plan()
-    states = f"the states of {trace.total_workers:,} workers and their messages"
+    states_label = f"the states of {trace.total_workers:,} workers and their messages"
     if devices[0].platform == "cpu":
-        own_parts = {states: plan.state_bytes, _WORKING: plan.working_bytes}
+        rank_bytes_by_use = {states_label: plan.state_bytes, _WORKING: plan.working_bytes}
     else:
         on_devices_bytes = plan.capacity_bytes * len(devices) / ranks.count()
-        own_parts = {states: max(0.0, plan.state_bytes - on_devices_bytes)}
+        rank_bytes_by_use = {states_label: max(0.0, plan.state_bytes - on_devices_bytes)}
+    # The ranks on one machine share its host memory.
     host = socket.gethostname()
-    parts: Counter[str] = Counter()
-    for other_host, other_parts in ranks.all_gather((host, own_parts), "the memory estimate"):
+    machine_bytes_by_use: Counter[str] = Counter()
+    for other_host, other_bytes_by_use in ranks.all_gather((host, rank_bytes_by_use), "the memory estimate"):
         if other_host == host:
-            parts.update(other_parts)
+            machine_bytes_by_use.update(other_bytes_by_use)
     shortage = plan.shortage
     try:
-        require_memory(parts, _MEMORY_ADVICE)
+        require_memory(machine_bytes_by_use, _MEMORY_ADVICE)
     except Conflict as error:
         shortage = shortage or str(error).removeprefix("memory: ")
     for rank, message in enumerate(ranks.all_gather(shortage, "the memory check")):
@@ -132,7 +137,10 @@ def guarded_store(layout: RunLayout, plan: MemoryPlan, devices: Sequence[Any]) -
 
 
 class _Planner:
-    """Predicts the memory of one rank, without communicating with the others."""
+    """Predicts the memory of one rank, without communicating with the others.
+
+    ``slots`` has the largest number of gradients or messages in flight, for each kind (*bank*).
+    """
 
     def __init__(
         self, layout: RunLayout, trace: Trace, slots: Mapping[str, int], devices: Sequence[Any]
@@ -143,30 +151,38 @@ class _Planner:
         self._devices = devices
         local_indices = Store(devices, is_dry=True).local_devices
         self._local_devices = [devices[index] for index in local_indices]
-        self._events = min(len(trace), max(DRY_RUN_EVENTS, 12 * trace.total_workers))
-        self._limit_bytes = free_device_bytes(self._local_devices, layout.devices)
+        self._dry_run_events = min(len(trace), max(DRY_RUN_EVENTS, 12 * trace.total_workers))
+        self._device_limit_bytes = free_device_bytes(self._local_devices, layout.devices)
+        # The working memory of one gradient, and the most that any compiled call of a dry run has needed.
         self._gradient_bytes = layout.program.problem.working_bytes(self._local_devices[0])
         self._temporary_bytes = 0
         # The fraction of the workers that the busiest rank has.
-        self._fraction = math.ceil(trace.total_workers / ranks.count()) / trace.total_workers
+        self._worker_fraction = math.ceil(trace.total_workers / ranks.count()) / trace.total_workers
 
     def plan(self) -> MemoryPlan:
         """Assume that no arrays are shared if the run is small or a pipeline, and otherwise make a dry run."""
         layout = self._layout
         shortage = self._set_aside_framework_memory()
         if shortage:
-            return MemoryPlan(0.0, self._gradient_bytes, shortage=shortage)
+            return MemoryPlan(state_bytes=0.0, working_bytes=self._gradient_bytes, shortage=shortage)
         counts = {**layout.state_banks, **self._slots}
-        unshared_bytes = self._fraction * sum(
+        unshared_bytes = self._worker_fraction * sum(
             count * layout.element_bytes[bank] for bank, count in counts.items()
         )
-        is_small = unshared_bytes < min(NEGLIGIBLE_BYTES, (self._limit_bytes - self._gradient_bytes) / COPIES)
+        is_small = unshared_bytes < min(
+            NEGLIGIBLE_BYTES, (self._device_limit_bytes - self._gradient_bytes) / COPIES
+        )
         if is_small or layout.holder == "stage":
-            return MemoryPlan(unshared_bytes, self._gradient_bytes or (COPIES - 1) * unshared_bytes)
+            # Without a figure for the memory of a gradient, allow for temporary copies of the states.
+            working_bytes = self._gradient_bytes or (COPIES - 1) * unshared_bytes
+            return MemoryPlan(unshared_bytes, working_bytes)
         return self._plan_by_dry_run()
 
     def _set_aside_framework_memory(self) -> str:
-        """Leave room outside JAX's pool for a framework with its own allocator, or explain why there is none."""
+        """Lower the device limit to leave room for a gradient that a framework allocates outside JAX's pool.
+
+        Return an explanation if the gradient does not fit, and otherwise an empty string.
+        """
         model = self._layout.program.problem.model
         for device in self._local_devices:
             free_bytes = None if model is None else model.free_bytes(device)
@@ -184,24 +200,25 @@ class _Planner:
                     f"only {min(free_bytes, usable_bytes) / 2**30:,.3g} GiB are available on {device}. Use smaller "
                     "batches with problem.accumulate, or keep your own module and other processes off the GPU."
                 )
-            self._limit_bytes = min(self._limit_bytes, usable_bytes - self._gradient_bytes)
+            self._device_limit_bytes = min(self._device_limit_bytes, usable_bytes - self._gradient_bytes)
         # The framework keeps this memory between gradients, so JAX's computations cannot share it.
         self._gradient_bytes = 0.0
         return ""
 
     def _plan_by_dry_run(self) -> MemoryPlan:
-        limit_bytes = self._limit_bytes
-        later_bytes = self._later_bytes()
-        reader = self._dry_run(math.inf)
-        reserve_bytes = self._reserve_bytes()
-        fits = reader.store.peak_device_bytes + later_bytes + reserve_bytes <= limit_bytes
+        """Measure the peak without a memory limit. If it does not fit, plan to offload states to the host."""
+        limit_bytes = self._device_limit_bytes
+        later_message_bytes = self._later_bytes()
+        reader = self._dry_run(capacity_bytes=math.inf)
+        reserve_bytes = self._reserve_bytes()  # The working memory of one device.
+        fits = reader.store.peak_device_bytes + later_message_bytes + reserve_bytes <= limit_bytes
         if self._devices[0].platform == "cpu":
             for model in range(reader.count()):
-                reader.parameters(model, 0.0)  # The result keeps the final models.
-        state_bytes = reader.store.peak_bytes + later_bytes
+                reader.parameters(model, elapsed=0.0)  # The result keeps the final models.
+        state_bytes = reader.store.peak_bytes + later_message_bytes
         working_bytes = reserve_bytes * len(self._local_devices)
         # Without events nothing shows how far the states will grow, so they have to be able to leave the device.
-        if fits and (self._events or limit_bytes == math.inf):
+        if fits and (self._dry_run_events or limit_bytes == math.inf):
             return MemoryPlan(state_bytes, working_bytes)
         capacity_bytes = max(0.0, limit_bytes - reserve_bytes)
         needed_bytes = self._dry_run(capacity_bytes).store.peak_device_bytes + reserve_bytes
@@ -215,13 +232,13 @@ class _Planner:
 
     def _later_bytes(self) -> float:
         """Return the size of the gradients and messages that are in flight only after the events of the dry run."""
-        _, early_slots = assign_slots(self._trace.part(0, self._events))
+        _, early_slots = assign_slots(self._trace.part(0, self._dry_run_events))
         total_bytes = 0.0
         for bank, count in self._slots.items():
             # A slot of a pairwise exchange shares both of its messages with the slot at the other end.
             holders = 2 if bank == "pair" else 1
             total_bytes += (count - early_slots.get(bank, 0)) * self._layout.element_bytes[bank] / holders
-        return self._fraction * total_bytes
+        return self._worker_fraction * total_bytes
 
     def _reserve_bytes(self) -> float:
         """Return the most memory that a computation needs on a device beside the arrays that a dry run counts."""
@@ -237,7 +254,7 @@ class _Planner:
         store = Store(self._devices, capacity_bytes, is_dry=True)
         interpreter = start_interpreter(self._layout, self._trace, store)
         interpreter.runner.on_call = self._compile
-        interpreter.advance(0, self._events)
+        interpreter.advance(0, self._dry_run_events)
         reader = StateReader(self._layout, interpreter)
         measurement = Measurement(reader, np.zeros(reader.count()), None)
         for replica in range(self._layout.replicas):

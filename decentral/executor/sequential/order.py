@@ -30,26 +30,31 @@ def with_consecutive_local_steps(trace: Trace, barriers: np.ndarray) -> Trace:
 
 
 def _first_of_streaks(trace: Trace, barriers: np.ndarray) -> np.ndarray:
-    """Return for each local step the index at which its worker's streak of local steps began, and for other events their own."""
-    firsts = np.arange(len(trace))
-    first_by_worker: dict[int, int] = {}
-    after_records = set(barriers.tolist())
+    """Return for each local step the first event of its streak, and for other events their own index.
+
+    A *streak* is a sequence of one worker's local steps. It ends at any other executed event that involves the worker,
+    and at an evaluation. ``barriers`` has the number of events before each evaluation.
+    """
+    streak_starts = np.arange(len(trace))
+    open_streaks: dict[int, int] = {}
+    after_evaluations = set(barriers.tolist())
     for event, code in enumerate(trace.op.tolist()):
         op = trace.ops[code]
-        numbers = trace.operands[event].tolist()
-        if event in after_records:
-            first_by_worker.clear()
+        operand_indices = trace.operands[event].tolist()
+        if event in after_evaluations:
+            open_streaks.clear()
         if op.name in _LOCAL_OPS:
-            firsts[event] = first_by_worker.setdefault(numbers[0], event)
+            worker = operand_indices[0]
+            streak_starts[event] = open_streaks.setdefault(worker, event)
         elif op.is_group:
             first_worker = trace.replica_of_event[event] * trace.n_workers
             for worker in range(first_worker, first_worker + trace.n_workers):
-                first_by_worker.pop(worker, None)
+                open_streaks.pop(worker, None)
         elif not op.is_mark:
-            for operand, number in zip(op.operands, numbers, strict=False):
+            for operand, index in zip(op.operands, operand_indices, strict=False):
                 if operand.bank == "worker":
-                    first_by_worker.pop(number, None)
-    return firsts
+                    open_streaks.pop(index, None)
+    return streak_starts
 
 
 def _with_unique_gradient_ids(trace: Trace) -> np.ndarray:
@@ -61,6 +66,7 @@ def _with_unique_gradient_ids(trace: Trace) -> np.ndarray:
             if operand.bank != "gradient":
                 continue
             gradient = (trace.replica_of_event[event], operands[event, position])
+            # The index of the event that starts a gradient becomes its ID.
             if operand.opens:
                 new_ids[gradient] = event
             operands[event, position] = new_ids[gradient]

@@ -2,6 +2,10 @@
 
 Every rank reduces the states of its own workers and evaluates a share of the samples. All ranks end up with the
 same numbers, so they agree on whether the run has diverged.
+
+A *rank* is one process of a job, and a *replica* is the workers of one seed. ``members`` are the workers that are up, and
+``recorded`` those that are selected for individual evaluation. *Stored* parameters are those after the last update, and
+*flowed* ones have been advanced to the current time. A *view* is a pytree in buffers that its receiver must release.
 """
 
 from __future__ import annotations
@@ -78,18 +82,18 @@ class Measurement:
                 reported.extend(reduction.reported)
                 yield reduction.mean
 
-        losses = self._losses(means())
-        of_ranks = ranks.all_gather(distances, "the distances between the models")
-        metrics = stacked_metrics([next(filter(None, answers)) for answers in zip(*of_ranks, strict=True)])
-        numbers = gather_numbers(self._store, reported + self._logs())
-        sent, of_algorithm = jax.tree.map(
-            lambda *values: np.array(values, np.float64).reshape(layout.replicas, -1),
-            *numbers[: len(reported)],
+        losses = self._losses(means())  # This also fills `distances` and `reported`.
+        metrics = _distances_on_all_ranks(distances)
+        # The algorithm's reports and the logs of the training batches are gathered together.
+        gathered = gather_numbers(self._store, reported + self._logs())
+        reports = gathered[: len(reported)]
+        logs = gathered[len(reported) :]
+        messages_sent, algorithm_values = jax.tree.map(
+            lambda *values: np.array(values, np.float64).reshape(layout.replicas, -1), *reports
         )
-        metrics |= algorithm_metrics(sent, of_algorithm, self._targets.members)
+        metrics |= algorithm_metrics(messages_sent, algorithm_values, self._targets.members)
         metrics["finite"] = np.asarray(is_finite, np.float64)
         metrics |= losses
-        logs = numbers[len(reported) :]
         if logs:
             metrics |= batch_metrics(layout, stack(logs), self._members)
         return metrics
@@ -101,13 +105,14 @@ class Measurement:
         flowed = Moments(reader.runner, self._layout.dtype)
         stored = None
         reported = []
-        for index in reader.of_replica(replica, None):
+        for index in reader.of_replica(replica, members=None):
             model = reader.model(index, self._elapsed[index])
             reported.append(model.reported)
             if index not in members:
                 self._store.release(model.stored.buffers + model.flowed.buffers)
                 continue
             flowed.add(model.flowed)
+            # There are no stored parameters if they never differ from the flowed ones.
             if model.stored.buffers:
                 stored = stored or Moments(reader.runner, self._layout.dtype)
                 stored.add(model.stored)
@@ -143,6 +148,7 @@ class Measurement:
         """Evaluate a problem without a model, which rank 0 does in one call for all seeds and selected workers."""
         layout = self._layout
         targets = self._targets
+        # The indices count over all seeds, and have the shape (seeds, selected workers).
         indices = self._recorded + layout.models * np.arange(layout.replicas)[:, None]
         selected = (
             self._reader.parameters(index, self._elapsed[index]) for index in indices.ravel().tolist()
@@ -150,13 +156,14 @@ class Measurement:
         trees = gather(self._store, itertools.chain(means, selected), to_all=False)
         metrics = {}
         if ranks.is_first():
+            # The stack has each seed's mean, followed by the selected workers of all seeds.
             stacked = stack(trees)
             models = Models(
-                _row(stacked, slice(layout.replicas)),
-                jax.tree.map(
+                mean=_row(stacked, slice(layout.replicas)),
+                recorded=jax.tree.map(
                     lambda leaf: leaf[layout.replicas :].reshape(indices.shape + leaf.shape[1:]), stacked
                 ),
-                None if targets.members is None else targets.members.ravel()[indices],
+                is_up=None if targets.members is None else targets.members.ravel()[indices],
             )
             evaluate = loss_recorder(layout.program.problem, layout.per_problem, layout.record.gradient_norm)
             metrics = evaluate(
@@ -206,6 +213,7 @@ class Measurement:
         for index in reader.of_replica(replica, self._targets.members):
             if index % layout.models not in selected:
                 continue
+            # All ranks must make the same reads, even of models that they do not evaluate.
             params = reader.parameters(index, self._elapsed[index])
             own_state = reader.part(model_state_of, index)
             if self._store.is_local(params.device):
@@ -225,6 +233,12 @@ class Measurement:
     def _tensors(self, view: View) -> PyTree:
         """Return the tensors of one of this rank's views on the device that evaluates."""
         return view.packing.unpack(self._store.values(view.buffers, self._device))
+
+
+def _distances_on_all_ranks(distances: list[dict[str, float]]) -> dict[str, np.ndarray]:
+    """Stack the distances of all seeds. Those of a seed are empty except on the rank that has computed them."""
+    by_rank = ranks.all_gather(distances, "the distances between the models")
+    return stacked_metrics([next(filter(None, answers)) for answers in zip(*by_rank, strict=True)])
 
 
 def _row(tree: PyTree, index: int | slice) -> PyTree:

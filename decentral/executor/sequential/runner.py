@@ -2,6 +2,12 @@
 
 If a result is an unchanged input, it shares that input's buffer. All other results are computed by one jitted call, which may
 overwrite the inputs that the caller no longer needs. External calls (:mod:`decentral.jaxpr.external`) run before that call.
+
+*Arguments* and *results* are pytrees, each held in a list of reference-counted buffers (an *element*). *Inputs* and
+*outputs* are the single buffers, numbered consecutively. A *mask* is a set of inputs, with bit k for input k. The *kernel*
+is the traced function, and a *cut* is one of its external calls, whose results become further inputs. An output is
+*forwarded* if it is an unchanged input, and an input is *donated* if an output overwrites it. Nothing is computed
+for another process's device or in a dry run, where buffers have shapes but no values.
 """
 
 from __future__ import annotations
@@ -46,6 +52,9 @@ class Routine:
     Attributes:
         result_shapes: The shapes and dtypes of each result's tensors.
         result_packings: The packing of each result.
+        results: The range of outputs of each result.
+        computed: The outputs that are neither forwarded nor duplicates.
+        donors: The pairs ``(output, input)`` in which the output may overwrite the input.
         expired: For each external call, the intermediate values that are not needed after it, as indices of inputs.
     """
 
@@ -66,6 +75,7 @@ class Routine:
 
         def on_buffers(*buffers: list) -> list[list]:
             results = function(*map(Packing.unpack, packings, buffers))
+            # The shapes of the results become known here, while the kernel traces the function.
             self.result_shapes = shapes_like(jax.tree.map(jax.typeof, results))
             self.result_packings = [Packing.of(shapes, params) for shapes in self.result_shapes]
             return list(map(Packing.pack, self.result_packings, results))
@@ -73,29 +83,38 @@ class Routine:
         self.kernel = kernel = Kernel(on_buffers, *(packing.buffer_shapes for packing in packings), cut=True)
         self.results = kernel.result_outputs
         self.outputs = range(self.results[-1].stop)
+        self.computed = kernel.computed(self.outputs)
+        self.output_bytes = [size_in_bytes(shape) for shape in kernel.output_shapes]
+        self.expired, final_intermediates = self._last_uses()
         self.consumed = [k for argument in consumed for k in kernel.argument_inputs[argument]]
+        self.consumed += final_intermediates
+        self.donors = self._donors(consumed)
 
-        # Going backward through the external calls shows where each intermediate value is last needed.
-        needed = kernel.inputs_of(self.outputs) | kernel.effect_inputs
+    def _last_uses(self) -> tuple[dict[Cut, list[int]], list[int]]:
+        """Return the results of external calls that can be freed after each cut, and those needed until the end."""
+        kernel = self.kernel
         intermediates = [k for cut in kernel.cuts for k in cut.inputs]
-        self.consumed += [k for k in intermediates if needed >> k & 1]
-        self.expired: dict[Cut, list[int]] = {}
+        needed_mask = kernel.inputs_of(self.outputs) | kernel.effect_inputs
+        final_intermediates = [k for k in intermediates if needed_mask >> k & 1]
+        expired = {}
+        # Going backward, a value expires at the cut that reads or creates it if nothing later needs it.
         for cut in reversed(kernel.cuts):
-            last_used = (kernel.inputs_of(cut.arguments) | mask_of(cut.inputs)) & ~needed
-            self.expired[cut] = [k for k in intermediates if last_used >> k & 1]
-            needed |= last_used
+            expired_mask = (kernel.inputs_of(cut.arguments) | mask_of(cut.inputs)) & ~needed_mask
+            expired[cut] = [k for k in intermediates if expired_mask >> k & 1]
+            needed_mask |= expired_mask
+        return expired, final_intermediates
 
-        # A large consumed input may be overwritten, unless it is also a result.
+    def _donors(self, consumed: Mapping[int, int | None]) -> tuple[tuple[int, int], ...]:
+        """Pair outputs with the consumed inputs that they may overwrite, which are large and not forwarded."""
+        kernel = self.kernel
         forwarded = {kernel.forwarded[k] for k in self.outputs if k in kernel.forwarded}
-        self.donors = tuple(
+        return tuple(
             (output, donor)
             for argument, result in consumed.items()
             if result is not None
             for output, donor in zip(self.results[result], kernel.argument_inputs[argument], strict=True)
             if donor not in forwarded and size_in_bytes(kernel.input_shapes[donor]) >= SMALLEST_DONATED_BYTES
         )
-        self.output_bytes = [size_in_bytes(shape) for shape in kernel.output_shapes]
-        self.computed = kernel.computed(self.outputs)
 
     def tree(self, result: int, buffers: Sequence[Any]) -> Any:
         """Return the result with the given position as a pytree of tensors, given the values of its buffers."""
@@ -123,10 +142,13 @@ def jit_between_calls(function: Callable) -> Callable:
         shapes, structure = jax.tree.flatten(shapes_like(arguments))
         signature = (structure, *shapes)
         if signature not in routines:
-            routines[signature] = Routine(lambda *values: (function(*values),), shapes_like(arguments), {})
+            routines[signature] = Routine(
+                lambda *values: (function(*values),), shapes_like(arguments), consumed={}
+            )
         store = Store(jax.local_devices()[:1])
-        (result,) = Runner(store).run(routines[signature], [store.adopt(arguments)], 0)
-        return routines[signature].tree(0, store.values(result, 0))
+        routine = routines[signature]
+        (result,) = Runner(store).run(routine, [store.adopt(arguments)], device=0)
+        return routine.tree(0, store.values(result, device=0))
 
     return compiled
 
@@ -160,15 +182,19 @@ class Runner:
         for cut in kernel.cuts:
             self._run_cut(routine, cut, inputs, device, gradient_for)
         computed = dict(known or {})
-        call = kernel.call(tuple(k for k in routine.computed if k not in computed), routine.donors)
+        missing = tuple(k for k in routine.computed if k not in computed)
+        call = kernel.call(missing, routine.donors)
+        # Forwarded outputs are held before the inputs are released. The other outputs are filled in below.
         outputs = [inputs[kernel.forwarded[k]] if k in kernel.forwarded else None for k in routine.outputs]
         store.hold(filter(None, outputs))
         # Inputs that are given up without being read are freed before the results are allocated.
         read = set(call.inputs)
         store.release(inputs[k] for k in routine.consumed if k not in read)
         fresh = self._call(routine, call, inputs, device)
+        # The donated inputs come first, and the call has released them.
         donated = set(call.inputs[: call.donated])
         store.release(inputs[k] for k in routine.consumed if k in read and k not in donated)
+        # Equal outputs share the buffer of the first of them, and each holds a reference of its own.
         computed.update(zip(call.outputs, fresh, strict=True))
         for k in routine.outputs:
             if outputs[k] is None:
@@ -210,7 +236,8 @@ class Runner:
             self.wait(device)
             with _computing_on(store.devices[device]):
                 results = function(values)
-            self.launched(device, results[sizes.index(min(sizes))])
+            smallest_result = results[sizes.index(min(sizes))]
+            self.launched(device, smallest_result)  # A later wait() can block on it.
         buffers = store.new(results, cut.callee.result_shapes, device)
         store.release(arguments)
         return buffers
@@ -236,30 +263,25 @@ class Runner:
         return held
 
     def run_each(
-        self, routine: Routine, rows: Sequence[Sequence[Element]], devices: Sequence[int]
+        self, routine: Routine, argument_lists: Sequence[Sequence[Element]], devices: Sequence[int]
     ) -> Iterator[list[Element]]:
-        """Yield the results of a routine without supplied gradients for each row of arguments.
+        """Call a routine with each list of arguments on the corresponding device, and yield the results.
 
-        An output whose inputs are the same in all rows is computed once per device. In DiLoCo, for example, all workers then
-        share the global parameters and the outer momentum.
+        An output that is the same in all calls is computed once per device. In DiLoCo, for example, all workers then
+        share the global parameters and the outer momentum. The routine must not request gradients.
         """
-        flat = [list(itertools.chain(*row)) for row in rows]
-        private = mask_of(
-            k
-            for k, column in enumerate(zip(*flat, strict=True))
-            if any(buffer.original is not column[0].original for buffer in column)
-        )
-        # A side effect that differs between the rows has to run for each of them.
-        may_share = len(rows) > 1 and not routine.kernel.cuts and not routine.kernel.effect_inputs & private
-        common = [k for k in routine.computed if may_share and not routine.kernel.dependencies[k] & private]
-        shared: dict[int, Element] = {}
-        for row, inputs, device in zip(rows, flat, devices, strict=True):
-            if device not in shared:
-                shared[device] = self.evaluate(routine, common, inputs, device)
+        input_lists = [list(itertools.chain(*arguments)) for arguments in argument_lists]
+        common_outputs = _common_outputs(routine, input_lists)
+        common_by_device: dict[int, Element] = {}
+        for arguments, inputs, device in zip(argument_lists, input_lists, devices, strict=True):
+            if device not in common_by_device:
+                common_by_device[device] = self.evaluate(routine, common_outputs, inputs, device)
                 if device != devices[0]:
-                    self.store.mark_replicas(shared[device], shared[devices[0]])
-            yield self.run(routine, row, device, known=dict(zip(common, shared[device], strict=True)))
-        self.store.release(itertools.chain(*shared.values()))
+                    # Tell the store that these buffers have the same values as those on the first device.
+                    self.store.mark_replicas(common_by_device[device], common_by_device[devices[0]])
+            known = dict(zip(common_outputs, common_by_device[device], strict=True))
+            yield self.run(routine, arguments, device, known=known)
+        self.store.release(itertools.chain(*common_by_device.values()))
 
     def _call(self, routine: Routine, call: Call, inputs: list[Buffer], device: int) -> Element:
         """Execute one compiled function on a device, and return new buffers with its outputs.
@@ -277,6 +299,7 @@ class Runner:
         reused_bytes = sum(buffer.nbytes for buffer in donated if not buffer.is_shared)
         store.reserve(device, sum(sizes) - reused_bytes, arguments)
         self.wait(device)
+        # A donated buffer that something else still uses is copied first.
         donated = store.exclusive(donated, device)
         values = store.values(donated + read, device)
         if self.on_call is not None and store.is_local(device):
@@ -286,7 +309,8 @@ class Runner:
         else:
             results = routine.kernel.executable(call, store.devices[device])(*values)
             if results:
-                self.launched(device, results[sizes.index(min(sizes))])
+                smallest_result = results[sizes.index(min(sizes))]
+                self.launched(device, smallest_result)  # A later wait() can block on it.
             else:
                 jax.effects_barrier()  # There is no result to wait for later.
         store.release(donated)
@@ -316,3 +340,17 @@ def _computing_on(device: Any) -> contextlib.AbstractContextManager:
     """Make a device JAX's default, unless it already is, because the setting makes JAX compile its functions again."""
     default = jax.config.jax_default_device or jax.local_devices()[0]  # pyright: ignore[reportAttributeAccessIssue]
     return contextlib.nullcontext() if device == default else jax.default_device(device)
+
+
+def _common_outputs(routine: Routine, input_lists: Sequence[list[Buffer]]) -> list[int]:
+    """Return the outputs that several calls can share, because they depend only on inputs that all calls share."""
+    kernel = routine.kernel
+    differing_mask = mask_of(
+        k
+        for k, buffers in enumerate(zip(*input_lists, strict=True))
+        if any(buffer.original is not buffers[0].original for buffer in buffers)
+    )
+    # A side effect that differs between the calls has to run in each of them.
+    if len(input_lists) < 2 or kernel.cuts or kernel.effect_inputs & differing_mask:
+        return []
+    return [k for k in routine.computed if not kernel.dependencies[k] & differing_mask]

@@ -49,6 +49,7 @@ class Moments:
         if self.count == 1:
             self.mean = term
             return
+        # A term that consists of the buffers of the mean, or of their copies, changes nothing but the count.
         pairs = zip(term.buffers, self.mean.buffers, strict=True)
         if all(new.original is mean.original for new, mean in pairs):
             self._store.release(term.buffers)
@@ -99,15 +100,29 @@ def _welford_routine(shapes: tuple[jax.ShapeDtypeStruct, ...], dtype: np.dtype, 
         return new_means, squares + increase * (1 - 1 / count)
 
     number = jax.ShapeDtypeStruct((), dtype)
-    return Routine(update, [shapes, number, shapes, number], {0: 0, 1: None, 2: None})
+    # The new means overwrite the old ones, and the old sum of squares and the terms are released.
+    return Routine(update, [shapes, number, shapes, number], consumed={0: 0, 1: None, 2: None})
 
 
 def magnitudes(store: Store, models: Sequence[Sequence[Place]]) -> np.ndarray:
     """Return the largest absolute value at each model's places, or infinity if any is not finite, on all ranks."""
+    largest = _local_magnitudes(store, [place for places in models for place in places])
+    of_this_rank = [
+        max((largest.get(buffer, 0.0) for place in places for buffer in store.elements[place]), default=0.0)
+        for places in models
+    ]
+    return np.max(ranks.all_gather(of_this_rank, "the check for divergence"), axis=0)
+
+
+def _local_magnitudes(store: Store, places: Sequence[Place]) -> dict[Buffer, float]:
+    """Return the largest absolute value of each floating-point buffer that this process has of some states.
+
+    NumPy scans the buffers on the host and the large ones on a CPU. The others take one call per state and device.
+    """
     largest: dict[Buffer, float] = {}
-    groups: list[Element] = []
-    for place in (place for places in models for place in places):
-        by_location: dict[int, Element] = {}
+    device_batches: list[Element] = []
+    for place in places:
+        by_device: dict[int, Element] = {}
         for buffer in filter(_has_local_floats, store.elements[place]):
             is_large = buffer.nbytes > _LARGE_BYTES
             # Small arrays are scanned even if they are shared, so that all workers use the same program.
@@ -116,17 +131,13 @@ def magnitudes(store: Store, models: Sequence[Sequence[Place]]) -> np.ndarray:
             if buffer.location == HOST or (is_large and store.devices[buffer.location].platform == "cpu"):
                 largest[buffer] = _host_magnitude(np.asarray(buffer.value))
             else:
-                largest[buffer] = math.nan
-                by_location.setdefault(buffer.location, []).append(buffer)
-        groups += by_location.values()
-    results = [_device_magnitudes([buffer.value for buffer in group]) for group in groups]
-    for group, values in zip(groups, jax.device_get(results), strict=True):
-        largest.update(zip(group, values.tolist(), strict=True))
-    of_this_rank = [
-        max((largest.get(buffer, 0.0) for place in places for buffer in store.elements[place]), default=0.0)
-        for places in models
-    ]
-    return np.max(ranks.all_gather(of_this_rank, "the check for divergence"), axis=0)
+                largest[buffer] = math.nan  # This marks the buffer as seen until its value arrives below.
+                by_device.setdefault(buffer.location, []).append(buffer)
+        device_batches += by_device.values()
+    results = [_device_magnitudes([buffer.value for buffer in batch]) for batch in device_batches]
+    for batch, values in zip(device_batches, jax.device_get(results), strict=True):
+        largest.update(zip(batch, values.tolist(), strict=True))
+    return largest
 
 
 def _has_local_floats(buffer: Buffer) -> bool:

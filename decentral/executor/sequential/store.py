@@ -3,10 +3,14 @@
 The store lists the devices of all ranks, and every rank makes the same calls in the same order. A buffer on
 another rank's device has a shape but no value. Offloading to the host is each rank's own decision, and
 never changes which device owns a buffer.
+
+A *rank* is one process of a job. In this module, a *replica* is a copy of a buffer on another device, and all replicas of
+a value have the same ``original``. A *held* buffer comes with a reference that its receiver must release.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cached_property
@@ -129,6 +133,7 @@ class Store:
         self.fetched_bytes = 0
         self.transferred_bytes = 0
         self._local = {*self.local_devices, HOST}
+        # The replica of each original on each device.
         self._replicas: dict[tuple[Buffer, int | None], Buffer] = {}
 
     def is_local(self, device: int) -> bool:
@@ -204,16 +209,17 @@ class Store:
 
     def copy_to(self, buffers: Sequence[Buffer], device: int) -> Element:
         """Return held buffers with the same values on a device, and start copying those that are not there yet."""
-        missing: dict[int, Element] = {}
-        requested = set()
+        missing_by_owner: dict[int, Element] = {}
+        requested_originals = set()
         for buffer in buffers:
-            if self._replica(buffer, device) is None and buffer.original not in requested:
+            if self._replica(buffer, device) is None and buffer.original not in requested_originals:
                 assert buffer.owner is not None
-                requested.add(buffer.original)
-                missing.setdefault(buffer.owner, []).append(buffer)
+                requested_originals.add(buffer.original)
+                missing_by_owner.setdefault(buffer.owner, []).append(buffer)
         copies = []
-        for source, group in missing.items():
+        for source, group in missing_by_owner.items():
             copies += self._transfer(group, source, device)
+        # Every value now has a buffer on the device. The references of the result replace those of the transfers.
         held = self.hold(filter(None, (self._replica(buffer, device) for buffer in buffers)))
         self.release(copies)
         return held
@@ -259,12 +265,13 @@ class Store:
 
     def _transfer(self, buffers: Element, source: int, target: int) -> Element:
         """Start copying buffers from their owner to another device, and return the new replicas."""
-        self.reserve(target, 0, buffers)
+        self.reserve(target, size=0, needed=buffers)
         values = [buffer.value for buffer in buffers]
         shapes = [buffer.shape for buffer in buffers]
         if not self.is_dry:
             values = self._transfers.copy(values, shapes, source, target)
         for buffer in buffers:
+            # JAX does not report when a send to another rank has finished, so its source must never be overwritten.
             buffer.is_borrowed |= self._transfers.crosses_ranks(source, target)
             self.transferred_bytes += buffer.nbytes
         replicas = self.new(values, shapes, target)
@@ -346,10 +353,11 @@ class Store:
         limit = self.capacity_bytes - size - incoming_bytes
         if self.resident_bytes[device] <= limit:
             return True
-        uses = sorted(((self.next_use(place), place) for place in self.elements), reverse=True)
-        # An array that several elements hold is probably needed sooner than any one of them.
+        latest_first = sorted(((self.next_use(place), place) for place in self.elements), reverse=True)
+        # The first pass offloads only arrays with one holder, because a shared one is probably needed sooner.
         for most_holders in (1, math.inf):
-            for buffer in (buffer for use, place in uses if use > after for buffer in self.elements[place]):
+            candidates = (self.elements[place] for use, place in latest_first if use > after)
+            for buffer in itertools.chain.from_iterable(candidates):
                 if buffer.location != device or not 0 < buffer.holders <= most_holders or buffer in kept:
                     continue
                 if buffer.nbytes >= SMALLEST_OFFLOADED_BYTES and not is_key(buffer.value):

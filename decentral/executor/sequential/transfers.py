@@ -28,7 +28,11 @@ _RECEIPT = jax.ShapeDtypeStruct((), np.int32)
 
 
 class Transfers:
-    """Starts asynchronous copies between devices, and bounds the memory of unfinished sends."""
+    """Starts asynchronous copies between devices, and bounds the memory of unfinished sends.
+
+    After every ``RECEIPT_INTERVAL_BYTES`` between two ranks, the target sends a small *receipt* back. A source that has too
+    many receipts outstanding waits for the oldest, so it cannot run far ahead.
+    """
 
     def __init__(self, devices: Sequence[Any]) -> None:
         self._shardings = [SingleDeviceSharding(device) for device in devices]
@@ -64,11 +68,11 @@ class Transfers:
 
     def _send(self, values: Sequence[Any], shapes: Sequence[Any], source: int, target: int) -> list[Any]:
         """Copy arrays to another rank. JAX can send neither typed keys nor empty arrays."""
-        sent = [k for k, shape in enumerate(shapes) if shape.size]
+        nonempty = [k for k, shape in enumerate(shapes) if shape.size]
         if self._rank_of[source] == self._rank:
-            arrays = jax.device_put(unwrap_keys([values[k] for k in sent]), self._shardings[source])
+            arrays = jax.device_put(unwrap_keys([values[k] for k in nonempty]), self._shardings[source])
         else:
-            arrays = [self._placeholder(shapes[k], source) for k in sent]
+            arrays = [self._placeholder(shapes[k], source) for k in nonempty]
         received = iter(jax.device_put(arrays, self._shardings[target]))
         if self._rank_of[target] != self._rank:
             return [None] * len(shapes)

@@ -1,4 +1,8 @@
-"""Functions of the stored states, each of which is computed on the device that holds the state."""
+"""Functions of the stored states, each of which is computed on the device that holds the state.
+
+A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
+*element* is the list of reference-counted buffers that hold it.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +98,10 @@ class StateReader:
     def _read(
         self, key: Hashable, function: Callable, index: int, bank: str | None, elapsed: float
     ) -> list[View]:
-        """Compute the results of ``function(algorithm, state, elapsed)``."""
+        """Compute the results of ``function(algorithm, state, elapsed)`` for the state ``index`` of a bank.
+
+        The traced function is cached under ``key``. A pipeline's state is first assembled from those of its stages.
+        """
         layout = self.layout
         interpreter = self._interpreter
         program = layout.program
@@ -102,18 +109,21 @@ class StateReader:
         banks = [name for name, _ in places]
         is_pipeline = bank is None and layout.holder == "stage"
 
-        def compute(context, replica, elapsed, *states):
+        def compute(context, seed_index, elapsed, *states):
             state = states[0]
             if is_pipeline:
                 # Only the arrays that the function reads leave the devices of the stages.
-                initial = jax.tree.map(lambda leaf: leaf[replica], context.model_state)
-                state = pipeline_state(program.problem.stages, initial, _stacked_by_bank(banks, states))
-            return function(program.algorithm_of(context, replica), state, elapsed)
+                initial_model_state = jax.tree.map(lambda leaf: leaf[seed_index], context.model_state)
+                state = pipeline_state(
+                    program.problem.stages, initial_model_state, _stacked_by_bank(banks, states)
+                )
+            return function(program.algorithm_of(context, seed_index), state, elapsed)
 
-        shapes = [*interpreter.scalar_shapes()[:2], *(layout.elements[name] for name in banks)]
+        index_shape, elapsed_shape, _ = interpreter.scalar_shapes()
+        shapes = [index_shape, elapsed_shape, *(layout.elements[name] for name in banks)]
         routine = interpreter.routine((key, bank or layout.holder), compute, shapes)
-        replica = index * layout.replicas // self.count(bank)
-        arguments = [interpreter.context, scalars([replica], np.int32), scalars([elapsed], layout.dtype)]
+        seed_index = index * layout.replicas // self.count(bank)
+        arguments = [interpreter.context, scalars([seed_index], np.int32), scalars([elapsed], layout.dtype)]
         arguments += [self.store.elements[place] for place in places]
         device = interpreter.placement.of_state(places[0])
         results = self.runner.run(routine, arguments, device)

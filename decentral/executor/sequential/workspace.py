@@ -1,4 +1,10 @@
-"""The states of a sequential run, and the routines that compute with them."""
+"""The states of a sequential run, and the routines that compute with them.
+
+A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
+*element* is the list of reference-counted buffers that hold it. A *routine* is a traced function of elements. Its
+``consumed`` maps each argument that is given up to the result that overwrites it, or to None. The *context* has the
+run's hyperparameters, data and random keys, and an *actor* is a state together with its algorithm and gradient oracle.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +43,8 @@ class Workspace:
     """Turns JAX functions into routines, and runs them on the states in a :class:`Store`.
 
     The caller fills the store before the first event. Without ``gradient``, gradients are compiled into their events.
+
+    ``shapes`` has the shapes of one element of each bank.
     """
 
     def __init__(
@@ -59,14 +67,13 @@ class Workspace:
         self.context_packing = Packing.of(context)
         self.parameter_shapes = shapes_like(jax.eval_shape(program.problem.initial, jax.random.key(0)))
         leaves, structure = jax.tree.flatten(shapes_like((context, dict(shapes))))
+        signature = (structure, tuple(leaves), jax.config.read("jax_enable_x64"))
         # No routine depends on which ops occur, so a run shares them with the observer that has generated its events.
-        self._routines = _routines(
-            dataclasses.replace(program, occurs=()),
-            (structure, tuple(leaves), jax.config.read("jax_enable_x64")),
-        )
+        self._routines = _routines(dataclasses.replace(program, occurs=()), signature)
         stage_kinds = program.problem.stages.kinds if program.problem.workers_per_model > 1 else ()
         self.placement = Placement(clock.trace, len(store.devices), stage_kinds)
-        self._sources: dict[Any, list[np.ndarray]] = {}
+        # A cache of each worker's data shard index and random key, by external call and worker.
+        self._shards_and_keys: dict[Any, list[np.ndarray]] = {}
 
     def packing(self, shapes: PyTree) -> Packing:
         """Return how the store's buffers hold a pytree of the given shapes."""
@@ -128,19 +135,20 @@ class Workspace:
         program = self.program
         shapes = self.shapes
 
-        def compute(context, operands, elapsed, count, *states):
-            return program.apply(op, shapes, context, states, operands, elapsed, count)
+        def compute(context, indices, elapsed, count, *states):
+            return program.apply(op, shapes, context, states, indices, elapsed, count)
 
-        columns = [[shape] * len(op.operands) for shape in self.scalar_shapes()]
+        scalar_shapes = [[shape] * len(op.operands) for shape in self.scalar_shapes()]
         states = [shapes[operand.bank] if operand.reads else None for operand in op.operands]
-        first_state = 1 + len(columns)
+        first_state = 1 + len(scalar_shapes)  # The context is argument 0.
+        # There is one result per operand. It overwrites an updated operand, and a closed operand is released.
         consumed = {}
         for position, operand in enumerate(op.operands):
             if operand.reads and operand.writes:
                 consumed[first_state + position] = position
             elif operand.reads and operand.closes:
                 consumed[first_state + position] = None
-        return self.routine(op.name, compute, [*columns, *states], consumed)
+        return self.routine(op.name, compute, [*scalar_shapes, *states], consumed)
 
     def actor_routine(
         self,
@@ -156,7 +164,7 @@ class Workspace:
         """
         if key in self._routines:
             return self._routines[key]
-        stage_kind = bank.partition(":")[2]
+        stage_kind = bank.partition(":")[2]  # The bank of a pipeline stage is "stage:KIND".
 
         def compute(context, scalars, state, *values):
             replica, worker, elapsed, count = scalars
@@ -192,25 +200,32 @@ class Workspace:
     def _compute_gradient(
         self, worker: int, device: int, routine: Routine, cut: Cut, inputs: list[Buffer]
     ) -> Element:
-        """Compute the gradient for which the external call ``cut`` of a routine stands."""
+        """Compute the gradient for which the external call ``cut`` of a routine stands.
+
+        The call's arguments are the parameters (``point``), the worker's data shard and random key, and its step count.
+        """
         store = self.store
         runner = self.runner
         point = runner.evaluate(routine, cut.argument(0), inputs, device)
         # The shard and the key never change. With a copy on the CPU, reading data does not wait for an accelerator.
-        if (cut, worker) not in self._sources:
-            source = runner.evaluate(routine, cut.argument(1), inputs, device)
-            values = [buffer.value for buffer in source]
+        if (cut, worker) not in self._shards_and_keys:
+            shard_and_key = runner.evaluate(routine, cut.argument(1), inputs, device)
+            values = [buffer.value for buffer in shard_and_key]
             cpu = host_device()
-            self._sources[cut, worker] = jax.device_put(values, cpu) if store.computes_on(device) else values
-            store.release(source)
+            self._shards_and_keys[cut, worker] = (
+                jax.device_put(values, cpu) if store.computes_on(device) else values
+            )
+            store.release(shard_and_key)
         count = runner.evaluate(routine, cut.argument(2), inputs, device)
 
         def compute(leaves: list) -> list:
             assert self._gradient is not None
-            shard, stream = self._sources[cut, worker]
-            tree = cut.callee.argument_structure.children()[0].unflatten(leaves[:-1])
-            step = np.asarray(leaves[-1])
-            return jax.tree.leaves(self._gradient(tree, int(shard), stream, step, store.devices[device]))
+            shard, key = self._shards_and_keys[cut, worker]
+            *point_leaves, count_leaf = leaves
+            point_structure = cut.callee.argument_structure.children()[0]
+            point_tree = point_structure.unflatten(point_leaves)
+            step = np.asarray(count_leaf)
+            return jax.tree.leaves(self._gradient(point_tree, int(shard), key, step, store.devices[device]))
 
         return runner.call_external(cut, compute, point + count, device)
 
