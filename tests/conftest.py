@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
+from importlib.metadata import version
 from pathlib import Path
 
 for _name in ("OMP", "OPENBLAS", "MKL", "NUMEXPR", "NUMBA"):
     os.environ.setdefault(f"{_name}_NUM_THREADS", "1")
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 os.environ.setdefault("MPLBACKEND", "Agg")
+
+# The Makefile asks for quick compilation, and XLA's older code generator is quicker still. XLA aborts on a flag that it
+# does not know, hence the check of the version.
+if "optimization_level=0" in os.environ.get("XLA_FLAGS", "") and version("jaxlib").startswith("0.10."):
+    os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false"
+
+# Tracing creates many long-lived objects, which frequent collections would scan again and again.
+gc.set_threshold(100_000)
 
 from decentral.cache import enable_compilation_cache, unload_excess_programs
 from decentral.errors import InvalidInput

@@ -19,6 +19,8 @@ from packaging.requirements import Requirement
 from tests.helpers.paths import ROOT
 
 PYPROJECT = ROOT / "pyproject.toml"
+# These tests are about the code that users get, whereas tests/conftest.py may select another code generator.
+USUAL_COMPILER = {"xla_cpu_use_fusion_emitters": True} if version("jaxlib").startswith("0.10.") else {}
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
@@ -26,14 +28,16 @@ PYPROJECT = ROOT / "pyproject.toml"
 def test_jitted_rows_are_right(n, dtype):
     rows = np.arange(3 * n, dtype=dtype).reshape(n, 3) / n
     matrix = np.array([[2, 1, 0], [0, 1, 1], [1, 0, 3]], dtype)
-    squares = jax.jit(jax.vmap(lambda row: jnp.sum((matrix @ row) ** 2)))(rows)
+    squares = jax.jit(jax.vmap(lambda row: jnp.sum((matrix @ row) ** 2)), compiler_options=USUAL_COMPILER)(
+        rows
+    )
     assert squares.dtype == dtype
     np.testing.assert_allclose(squares, np.sum((rows @ matrix.T) ** 2, axis=1), rtol=1e-4)
 
 
 def seconds_of_scan(steps: int) -> float:
     scan = jax.jit(lambda start: jax.lax.scan(lambda carry, _: (carry + 1, carry), start, length=steps))
-    compiled = scan.lower(0.0).compile()
+    compiled = scan.lower(0.0).compile(USUAL_COMPILER)
     times = []
     while len(times) < 5 and sum(times) < 1:  # With the bug, a single run takes long enough.
         begin = time.process_time()
