@@ -114,7 +114,9 @@ _RINGS = ("busbw_allreduce_8gpu_ring_GBps", "busbw_allreduce_8gpu_GBps")
 
 def _in_base_units(entry: Mapping[str, Any], fields: Mapping[str, tuple[str, float]]) -> dict[str, Any]:
     """Convert the numbers of a catalog entry, given the attribute and the unit of each key."""
-    return {name: None if entry[key] is None else entry[key] * unit for key, (name, unit) in fields.items()}
+    return {
+        name: None if entry.get(key) is None else entry[key] * unit for key, (name, unit) in fields.items()
+    }
 
 
 def _read(entry: dict[str, Any]) -> Device:
@@ -129,7 +131,7 @@ def _read(entry: dict[str, Any]) -> Device:
         tag=_TAGS.get(entry["verified"], "not checked"),
         unchecked=tuple(_FIELDS.get(key, (key, 1.0))[0] for key in entry.get("unverified_fields", ())),
         notes=entry.get("notes", ""),
-        ceilings={dtype: rate * 1e12 for dtype, rate in entry["measured_matmul_tflops"].items()},
+        ceilings={dtype: rate * 1e12 for dtype, rate in entry.get("measured_matmul_tflops", {}).items()},
         ring_bytes_per_s=next((entry[key] * 1e9 for key in _RINGS if key in entry), None),
         compute_units=entry.get("compute_units"),
         **numbers,

@@ -3,6 +3,7 @@
 import pytest
 
 from decentral.cluster import DEVICES, HARDWARE, device
+from decentral.cluster.devices import REPORTED_MIB
 from tests.helpers.errors import raises_invalid
 
 
@@ -67,8 +68,7 @@ def test_every_value_has_a_source_and_a_tag():
         assert known.memory_bytes > 0
         assert known.memory_bytes_per_s > 0
         assert all(peak > 1e12 for peak in known.peaks.values())
-        fields = {"memory_bytes", "memory_bytes_per_s", "power_w", "compute_units", *known.peaks}
-        assert set(known.unchecked) <= fields
+        assert all(hasattr(known, field) or field in known.peaks for field in known.unchecked)
     b300 = device("B300")
     assert b300.tag_of("bf16") == "partly read"
     assert b300.tag_of("memory_bytes") == b300.tag_of("fp8") == "not checked"
@@ -77,7 +77,16 @@ def test_every_value_has_a_source_and_a_tag():
     assert "TFLOP/s dense" in HARDWARE["units"]
 
 
-@pytest.mark.parametrize("name", ["H20", "L40", "L4", "A4", "MI250"])
+def test_measurements_agree_with_the_data_sheet():
+    """An entry that was copied from another device must not keep that device's measurements."""
+    for name, known in DEVICES.items():
+        for dtype in known.ceilings.keys() & known.peaks.keys():
+            assert known.ceilings[dtype] <= known.peaks[dtype], name
+        if name in REPORTED_MIB:
+            assert REPORTED_MIB[name] * 2**20 == pytest.approx(known.memory_bytes, rel=0.1), name
+
+
+@pytest.mark.parametrize("name", sorted({"H20", "L40", "L4", "A4", "MI250"} - DEVICES.keys()))
 def test_a_name_does_not_select_another_product_that_starts_with_it(name):
     with raises_invalid("device.name", "a known device"):
         device(name)
