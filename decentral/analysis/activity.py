@@ -148,8 +148,10 @@ def activity(trace: Trace) -> Activity:
     """
     slots = slots_of(trace)
     direct_messages = _joined([*_instant_messages(trace, slots), _messages_in_slots(trace, slots)])
-    between_passes = where(trace, lambda op: op.kind and op.computes)[direct_messages.event]
-    mixing_messages, group_operations = _group_messages(trace)
+    between_passes = where(trace, lambda op: op.is_of_pipeline and op.has_computation)[direct_messages.event]
+    entries = _group_entries(trace, _reported_group_events(trace))
+    mixing_messages = _mixing_messages(trace, entries)
+    group_operations = _group_operations(trace, entries)
     return Activity(
         compute=_joined(
             [
@@ -183,43 +185,74 @@ def _joined(parts: Sequence[Intervals]) -> Intervals:
     return Intervals(*(column.astype(dtype) for column, dtype in zip(columns, dtypes, strict=True)))
 
 
-def _group_messages(trace: Trace) -> tuple[Intervals, Intervals]:
-    """Return the messages of mixing steps, and one interval per group operation and participant."""
-    start_s, end_s = spans_s(trace)
-
-    def span_s(events: np.ndarray, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        # A mixing step is recorded when its last worker finishes. The others are ahead by their lead.
-        lead_s = _lead_s(trace, events, workers)
-        return np.maximum(start_s[events] - lead_s, 0), np.maximum(end_s[events] - lead_s, 0)
-
+def _reported_group_events(trace: Trace) -> np.ndarray:
+    """Return the events of group operations, without instantaneous mixing steps if messages are too many."""
     is_mix = where(trace, lambda op: op.pattern == MIX.pattern)
-    is_listed = where(trace, lambda op: op.is_group)
+    is_reported = where(trace, lambda op: op.is_group)
     if trace.messages_of_events[is_mix].sum() > MOST_INSTANTANEOUS:
-        # There are too many messages, so leave out the mixing steps that take no time.
-        is_listed &= ~is_mix | (start_s < end_s)
-    event, entry = members(trace, np.flatnonzero(is_listed))
+        start_s, end_s = spans_s(trace)
+        is_reported &= ~is_mix | (start_s < end_s)
+    return np.flatnonzero(is_reported)
+
+
+class _GroupEntries(NamedTuple):
+    """The terms that group operations sum. All arrays have the shape ``(entries,)``."""
+
+    event: np.ndarray
+    sender: np.ndarray
+    receiver: np.ndarray
+    is_in_all_reduce: np.ndarray
+    is_mixing_message: np.ndarray
+
+
+def _group_entries(trace: Trace, group_events: np.ndarray) -> _GroupEntries:
+    """Expand the events of group operations into their entries."""
+    event, entry = members(trace, group_events)
     sender = trace.groups.sender[entry].astype(np.int64)
     receiver = trace.groups.receiver[entry].astype(np.int64)
-    is_message = is_mix[event] & (receiver >= 0) & (receiver != sender)
+    is_in_mix = where(trace, lambda op: op.pattern == MIX.pattern)[event]
+    has_receiver = receiver >= 0  # The trace stores -1 for none.
+    return _GroupEntries(
+        event,
+        sender,
+        receiver,
+        is_in_all_reduce=~is_in_mix,
+        is_mixing_message=is_in_mix & has_receiver & (receiver != sender),
+    )
 
-    # The participants are both ends of a mixing step's messages, and all senders of an all-reduce.
+
+def _mixing_messages(trace: Trace, entries: _GroupEntries) -> Intervals:
+    """Return the messages of mixing steps, each of which lasts as long as its receiver's step."""
+    event = entries.event[entries.is_mixing_message]
+    sender = entries.sender[entries.is_mixing_message]
+    receiver = entries.receiver[entries.is_mixing_message]
+    start_s, end_s = _participation_s(trace, event, receiver)
+    return _intervals(sender, start_s, end_s, event, sender=sender, receiver=receiver)
+
+
+def _group_operations(trace: Trace, entries: _GroupEntries) -> Intervals:
+    """Return one interval per group operation and worker that sends in it or receives a mixing message."""
+    is_sent = entries.is_mixing_message | entries.is_in_all_reduce
     # Each pair (event, worker) is encoded as one integer, so that the union removes duplicates.
-    sender_keys = (event * trace.n_workers + sender)[is_message | ~is_mix[event]]
-    receiver_keys = (event * trace.n_workers + receiver)[is_message]
-    operation, participant = np.divmod(np.union1d(sender_keys, receiver_keys), trace.n_workers)
-    operations = _intervals(participant, *span_s(operation, participant), operation)
+    sender_keys = (entries.event * trace.n_workers + entries.sender)[is_sent]
+    receiver_keys = (entries.event * trace.n_workers + entries.receiver)[entries.is_mixing_message]
+    event, worker = np.divmod(np.union1d(sender_keys, receiver_keys), trace.n_workers)
+    start_s, end_s = _participation_s(trace, event, worker)
+    return _intervals(worker, start_s, end_s, event)
 
-    event = event[is_message]
-    sender = sender[is_message]
-    receiver = receiver[is_message]
-    messages = _intervals(sender, *span_s(event, receiver), event, sender=sender, receiver=receiver)
-    return messages, operations
+
+def _participation_s(trace: Trace, events: np.ndarray, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return when ``workers[i]`` started and ended its part in the group operation ``events[i]``."""
+    start_s, end_s = spans_s(trace)
+    # A mixing step is recorded when its last worker finishes. The others are ahead by their lead.
+    lead_s = _lead_s(trace, events, workers)
+    return np.maximum(start_s[events] - lead_s, 0), np.maximum(end_s[events] - lead_s, 0)
 
 
 def _lead_s(trace: Trace, events: np.ndarray, workers: np.ndarray) -> np.ndarray:
     """Return how long before the last worker each worker finished its event's round of mixing."""
     mixes = np.flatnonzero(where(trace, lambda op: op.pattern == MIX.pattern))
-    computations = np.flatnonzero(where(trace, lambda op: op.computes and not op.closes_slots))
+    computations = np.flatnonzero(where(trace, lambda op: op.has_computation and not op.closes_slots))
     if not (mixes.size and computations.size):
         return np.zeros(len(events))
     # A worker has finished mixing when it begins its next computation.
@@ -233,7 +266,7 @@ def _lead_s(trace: Trace, events: np.ndarray, workers: np.ndarray) -> np.ndarray
 
 def _timed_computations(trace: Trace) -> Intervals:
     """Return the computations whose events record their duration."""
-    events = np.flatnonzero(where(trace, lambda op: op.computes in ("before", "after")))
+    events = np.flatnonzero(where(trace, lambda op: op.ends_computation or op.starts_timed_computation))
     start_s, end_s = spans_s(trace)
     outcome = np.where(end_s[events] > trace.horizon_s, Outcome.IN_PROGRESS, Outcome.DONE)
     until_s = np.minimum(end_s[events], trace.horizon_s)
@@ -243,7 +276,7 @@ def _timed_computations(trace: Trace) -> Intervals:
 def _started_computations(trace: Trace, slots: Slots) -> Intervals:
     """Return the gradients that were started but not applied, and the work before OPU requests."""
     request_s = _request_times_s(trace)
-    is_gradient = where(trace, lambda op: op.computes == "until used")[slots.put]
+    is_gradient = where(trace, lambda op: op.starts_open_ended_computation)[slots.put]
     has_request = np.isfinite(request_s[slots.put])
     slots = slots.where(is_gradient & (~slots.reads | has_request))
     is_running = slots.used < 0
@@ -341,7 +374,7 @@ def _messages_in_slots(trace: Trace, slots: Slots) -> Intervals:
         receiver=receiver,
     )
     # The last stage of a pipeline neither sends the error to itself, nor loses it when it frees the slot.
-    stays_in_stage = where(trace, lambda op: op.kind)[slots.put] & is_taken & ~is_delivered
+    stays_in_stage = where(trace, lambda op: op.is_of_pipeline)[slots.put] & is_taken & ~is_delivered
     return messages.where((departure_s <= trace.horizon_s) & ~stays_in_stage)
 
 
@@ -365,10 +398,10 @@ def _transit_s(trace: Trace, slots: Slots) -> tuple[np.ndarray, np.ndarray]:
     start_s, end_s = spans_s(trace)
     is_taken = slots.used >= 0
     # Arrivals at pipeline stages are not recorded, so the start of the pass that uses the message stands in.
-    taken_s = np.where(where(trace, lambda op: op.computes), start_s, trace.actual_time_s)
+    taken_s = np.where(where(trace, lambda op: op.has_computation), start_s, trace.actual_time_s)
     arrival_s = np.where(is_taken, taken_s[slots.used], trace.horizon_s)
     # The duration of the receiving event is the transit time. The time at which a message was lost is unknown.
-    has_duration = is_taken & ~where(trace, lambda op: op.computes or op.discards)[slots.used]
+    has_duration = is_taken & ~where(trace, lambda op: op.has_computation or op.discards)[slots.used]
     departure_s = np.where(has_duration, start_s[slots.used], end_s[slots.put])
     return departure_s, arrival_s
 
@@ -378,7 +411,7 @@ def _instant_messages(trace: Trace, slots: Slots) -> Iterator[Intervals]:
     start_s, end_s = spans_s(trace)
     # A worker that pulls parameters waits until its computation starts.
     pulled_s = trace.actual_time_s.copy()
-    pulls = slots.where(where(trace, lambda op: op.computes)[slots.used] & (slots.used >= 0))
+    pulls = slots.where(where(trace, lambda op: op.has_computation)[slots.used] & (slots.used >= 0))
     pulled_s[pulls.put] = np.maximum(start_s[pulls.used], trace.actual_time_s[pulls.put])
     for code, op in enumerate(trace.ops):
         events = np.flatnonzero(trace.op == code)
@@ -388,7 +421,7 @@ def _instant_messages(trace: Trace, slots: Slots) -> Iterator[Intervals]:
             sender = _nodes_at(trace, events, message.sender)
             receiver = _nodes_at(trace, events, message.receiver)
             is_upload = message.receiver < 0  # The receiver is the server.
-            if op.computes:
+            if op.has_computation:
                 # The input arrives when the computation starts, and the output leaves when it ends.
                 instant_s = end_s[events] if is_upload else start_s[events]
                 span_s = (instant_s, instant_s)

@@ -52,7 +52,7 @@ def spans_s(trace: Trace) -> tuple[np.ndarray, np.ndarray]:
     """
     if trace.duration_s is None:
         return trace.actual_time_s, trace.actual_time_s
-    marks_start = where(trace, lambda op: op.computes == "after")
+    marks_start = where(trace, lambda op: op.starts_timed_computation)
     start_s = np.where(
         marks_start, trace.actual_time_s, np.maximum(trace.actual_time_s - trace.duration_s, 0)
     )

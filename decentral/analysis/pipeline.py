@@ -22,7 +22,7 @@ __all__ = ["Delays", "InFlight", "batch_ends_s", "delays", "in_flight", "stage_b
 def shape_of(trace: Trace) -> tuple[int, int]:
     """Return the number of pipelines and the number of stages per pipeline in a trace."""
     require_one_replica(trace)
-    last_stage_op = next((op for op in trace.ops if op.kind and op.gradients), None)
+    last_stage_op = next((op for op in trace.ops if op.is_of_pipeline and op.gradients), None)
     if last_stage_op is None:
         raise Conflict(
             "trace",

@@ -205,7 +205,7 @@ class Program:
                 arguments.append(self.actor(context, state, worker, elapsed[k], count[k], op.kind))
             else:
                 arguments.append(state)
-        instruction = STAGE_INSTRUCTIONS[op.instruction] if op.kind else INSTRUCTIONS[op.name]
+        instruction = STAGE_INSTRUCTIONS[op.instruction] if op.is_of_pipeline else INSTRUCTIONS[op.name]
         return tuple(
             as_stored(value, shapes[operand.bank], op.name, operand.bank) if operand.writes else None
             for operand, value in zip(op.operands, instruction(*arguments), strict=True)

@@ -54,46 +54,76 @@ NEVER_DECOUPLED = ("cocob", "dog", "dowg", "madgrad", "schedule_free_adamw", "sc
 
 def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTransformation:
     """Build a named optimizer with its schedule and weight decay. ``arguments`` is modified."""
-    accepted = inspect.signature(optimizers()[kind]).parameters
     schedule = arguments.pop("schedule", None)
     decoupled = arguments.pop("decoupled", None)
     mask = _pop_mask(arguments)
-    make_optimizer = partial(scheduled, kind, schedule)
+    adam_decay = _pop_masked_adam_decay(arguments, schedule, mask)
 
-    def with_decoupled_decay(
-        optimizer: optax.GradientTransformation, weight_decay: float, rate: float, mask: Mask | None
-    ) -> optax.GradientTransformation:
-        return optax.chain(optimizer, optax.add_decayed_weights(times(-weight_decay * rate, schedule), mask))
+    accepted = inspect.signature(optimizers()[kind]).parameters
+    builtin_form_fits = decoupled is None or (decoupled and kind in DECOUPLED_IN_OPTAX)
+    if "weight_decay" in accepted and builtin_form_fits:
+        make_optimizer = partial(scheduled, kind, schedule)
+        optimizer = _with_builtin_decay(make_optimizer, arguments, mask, _mask_name(accepted))
+    else:
+        if decoupled is None:
+            decoupled = kind in DECOUPLED_BY_DEFAULT
+        weight_decay = _take_over_decay(arguments, accepted)
+        optimizer = _with_added_decay(kind, arguments, weight_decay, schedule, mask, decoupled)
+    return optimizer if adam_decay is None else optax.chain(optimizer, adam_decay)
 
-    if mask is not None and "adam_weight_decay" in arguments:
-        # Muon's own mask does not reach the arrays that it leaves to Adam.
-        def adam_mask(params: PyTree) -> PyTree:
-            return jax.tree.map(lambda leaf, chosen: chosen and jnp.ndim(leaf) != 2, params, mask(params))
 
-        weight_decay = arguments.pop("adam_weight_decay")
-        rate = arguments.get("adam_learning_rate")
-        if rate is None:
-            rate = arguments["learning_rate"]
-        muon = with_weight_decay(
-            kind, arguments | {"schedule": schedule, "decoupled": decoupled, "decay": mask}
-        )
-        return with_decoupled_decay(muon, weight_decay, rate, adam_mask)
+def _pop_masked_adam_decay(
+    arguments: dict[str, Any], schedule: optax.Schedule | None, mask: Mask | None
+) -> optax.GradientTransformation | None:
+    """Remove Muon's ``adam_weight_decay`` if there is a mask, and return a decay step that replaces it.
 
-    if "weight_decay" in accepted and (decoupled is None or (decoupled and kind in DECOUPLED_IN_OPTAX)):
-        return _with_builtin_decay(make_optimizer, arguments, mask, _mask_name(accepted))
+    Muon leaves all arrays but matrices to Adam, and its own mask does not reach those.
+    """
+    if mask is None or "adam_weight_decay" not in arguments:
+        return None
 
-    # The optax function lacks the requested form of decay, so turn off any that it has, and add ours.
+    def adam_mask(params: PyTree) -> PyTree:
+        return jax.tree.map(lambda leaf, chosen: chosen and jnp.ndim(leaf) != 2, params, mask(params))
+
+    rate = arguments.get("adam_learning_rate")
+    if rate is None:
+        rate = arguments["learning_rate"]
+    return _decoupled_decay(arguments.pop("adam_weight_decay"), rate, schedule, adam_mask)
+
+
+def _take_over_decay(arguments: dict[str, Any], accepted: Mapping[str, inspect.Parameter]) -> float | None:
+    """Turn off optax's weight decay in ``arguments``, and return the given or default coefficient, if any."""
     weight_decay = arguments.pop("weight_decay", None)
     if "weight_decay" in accepted:
         if weight_decay is None:
             weight_decay = accepted["weight_decay"].default
         arguments["weight_decay"] = 0.0
+    return weight_decay
+
+
+def _with_added_decay(
+    kind: str,
+    arguments: dict[str, Any],
+    weight_decay: float | None,
+    schedule: optax.Schedule | None,
+    mask: Mask | None,
+    decoupled: bool,
+) -> optax.GradientTransformation:
+    """Build an optimizer whose weight decay, if any, is a separate step before or after it."""
+    optimizer = scheduled(kind, schedule, **arguments)
     if weight_decay is None:
-        return make_optimizer(**arguments)
-    if decoupled or (decoupled is None and kind in DECOUPLED_BY_DEFAULT):
+        return optimizer
+    if decoupled:
         rate = arguments["step_multiplier" if kind == "learned" else "learning_rate"]
-        return with_decoupled_decay(make_optimizer(**arguments), weight_decay, rate, mask)
-    return optax.chain(optax.add_decayed_weights(weight_decay, mask), make_optimizer(**arguments))
+        return optax.chain(optimizer, _decoupled_decay(weight_decay, rate, schedule, mask))
+    return optax.chain(optax.add_decayed_weights(weight_decay, mask), optimizer)
+
+
+def _decoupled_decay(
+    weight_decay: float, rate: float, schedule: optax.Schedule | None, mask: Mask | None
+) -> optax.GradientTransformation:
+    """Return the step that shrinks the masked parameters in proportion to the scheduled learning rate."""
+    return optax.add_decayed_weights(times(-weight_decay * rate, schedule), mask)
 
 
 def _pop_mask(arguments: dict[str, Any]) -> Mask | None:

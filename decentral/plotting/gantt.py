@@ -125,7 +125,7 @@ def _worker_lanes(trace: Trace, intervals: Activity, row_of: np.ndarray) -> list
             ),
         ]
     # Only forward passes are recorded at their start, so they compute after their event.
-    is_forward = where(trace, lambda op: op.computes == "after")[compute.event]
+    is_forward = where(trace, lambda op: op.starts_timed_computation)[compute.event]
     backward_label = "backward (includes forward in the last stage)"
     if broadcasts_errors(trace):
         backward_label = "update from the broadcast error"
@@ -247,7 +247,7 @@ def gantt_figure(
         _draw_shares(figure.add_subplot(grid[0, 6:], sharey=bars), utilization(trace), chart.workers)
         _draw_staleness(figure.add_subplot(grid[1, :4]), staleness(trace), changes_of(trace))
         traffic = bytes_per_link(trace, message_bytes or 1, model_bytes)
-        _draw_links(figure.add_subplot(grid[1, 4:]), traffic, trace.names, "B" if message_bytes else "")
+        _draw_links(figure.add_subplot(grid[1, 4:]), traffic, trace.names, in_bytes=bool(message_bytes))
         handles = [Patch(color=lane.color, label=lane.label) for lane in chart.lanes]
         if any((lane.bars.outcome == Outcome.LOST).any() for lane in chart.lanes):
             handles.append(Patch(color=_LOST, label="lost"))
@@ -358,15 +358,15 @@ def _draw_staleness(axes: Axes, stale: Staleness, changes: str) -> None:
     axes.grid(axis="x", visible=False)
 
 
-def _draw_links(axes: Axes, traffic: Traffic, names: Sequence[str], unit: str) -> None:
-    """Draw the traffic per link, busiest first. ``unit`` is ``"B"`` for bytes or empty for messages."""
+def _draw_links(axes: Axes, traffic: Traffic, names: Sequence[str], *, in_bytes: bool) -> None:
+    """Draw the bytes or the number of messages per link, busiest first."""
     from matplotlib.ticker import EngFormatter
 
-    if unit:
+    if in_bytes:
         quantity = "bytes"
         sent = traffic.bytes_sent
         lost = traffic.bytes_lost
-        formatter = EngFormatter(unit, places=1)
+        formatter = EngFormatter("B", places=1)
     else:
         quantity = "messages"
         sent = traffic.messages
@@ -406,7 +406,7 @@ def _draw_links(axes: Axes, traffic: Traffic, names: Sequence[str], unit: str) -
     axes.set_xlabel(label)
     axes.set_ylim(0, 1.05 * sent.max())
     axes.set_ylabel(f"{quantity} sent")
-    axes.yaxis.set_major_formatter(EngFormatter(unit, sep=formatter.sep))
+    axes.yaxis.set_major_formatter(EngFormatter(formatter.unit, sep=formatter.sep))
     axes.grid(axis="x", visible=False)
 
 

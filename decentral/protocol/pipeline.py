@@ -31,6 +31,8 @@ MAX_WINDOW = 1_000_000_000
 """The largest integer that is accepted as ``Pipeline.window``. Use ``"unlimited"`` for no limit."""
 _NEVER = 1 << 62
 """A number of batches that no run reaches, which stands for no limit."""
+_LONG_RUN_BATCHES = 1 << 62
+"""So many batches that the time to fill and drain a pipeline is negligible."""
 
 
 def _forwarding_workers(n: int, stages: int) -> np.ndarray:
@@ -406,21 +408,43 @@ class Pipeline(NodeProtocol):
 
     def _batches_per_s(self, cluster: Cluster, costs: StepCosts, n: int) -> float:
         """Estimate the throughput of one pipeline, which a stage or a projection device limits."""
-        stages = len(costs.stages)
-        batches_per_s = self.throughput(stages, costs.optimizer_share) * cluster.gradient_rate(n)
+        return min(self._stage_batches_per_s(cluster, costs, n), self._projections_per_s(cluster, costs))
+
+    def _stage_batches_per_s(self, cluster: Cluster, costs: StepCosts, n: int) -> float:
+        """Return the rate at which the stages compute batches, including any steps of a learned optimizer."""
+        batches_per_compute_time = self.throughput(len(costs.stages), costs.optimizer_share)
+        compute_times_per_s = cluster.gradient_rate(n)
+        batches_per_s = batches_per_compute_time * compute_times_per_s
         if costs.stage_scales:
-            # The slowest stage sets the pace of a full pipeline, whereas a single batch takes the sum of all stages' times.
-            relative_times = costs.stage_scales
-            batches_per_flush = self.micro_batches or (1 if self.most_in_flight(stages) == 1 else _NEVER)
-            batches_per_s *= (stages + batches_per_flush - 1) / (
-                sum(relative_times) + (batches_per_flush - 1) * max(relative_times)
-            )
-        if self.feedback_s:
-            batches_per_s = min(batches_per_s, 1 / self.feedback_s)
-        if costs.service is not None:
-            for clients, _, cost in optical_loads(costs.service, cluster):
-                batches_per_s = min(batches_per_s, 1 / (len(clients) * cost.bottleneck_s))
+            batches_per_s *= self._speed_relative_to_equal_stages(costs)
         return batches_per_s
+
+    def _speed_relative_to_equal_stages(self, costs: StepCosts) -> float:
+        """Return the factor by which the unequal compute times of the stages change the throughput."""
+        stages = len(costs.stages)
+        if self.micro_batches is not None:
+            batches_until_drained = self.micro_batches
+        elif self.most_in_flight(stages) == 1:
+            batches_until_drained = 1
+        else:  # The pipeline stays full until the run ends.
+            batches_until_drained = _LONG_RUN_BATCHES
+        # The first batch passes through all stages, and the others follow at the pace of the slowest stage.
+        following_batches = batches_until_drained - 1
+        time_with_equal_stages = stages + following_batches
+        actual_time = sum(costs.stage_scales) + following_batches * max(costs.stage_scales)
+        return time_with_equal_stages / actual_time
+
+    def _projections_per_s(self, cluster: Cluster, costs: StepCosts) -> float:
+        """Return the rate at which separate devices can project one pipeline's errors, or infinity if none do."""
+        rates_per_s = []
+        if self.feedback_s:
+            rates_per_s.append(1 / self.feedback_s)
+        optical_request = costs.service
+        if optical_request is not None:
+            # Each optical processing unit divides its time among the pipelines that are its clients.
+            loads = optical_loads(optical_request, cluster)
+            rates_per_s.extend(1 / (len(load.clients) * load.cost.bottleneck_s) for load in loads)
+        return min(rates_per_s, default=math.inf)
 
     def background_s(self, environment: Environment) -> float:
         """Return the seconds of a stage's two messages per batch, divided among its passes."""

@@ -38,7 +38,8 @@ class Diverged(RunFailed):
         event: The number of events that had been executed when the divergence was detected. States are checked whenever metrics
             are recorded, so the divergence itself may have happened earlier.
         time_s: The simulated time of the detection, in seconds.
-        worker: The index of the worker whose state diverged. If several did, it is the first.
+        worker: The index of the worker whose state became NaN or infinite, or the first of several. If all
+            states are finite and only a metric is not, it is the worker with the largest state.
         seed: The seed in which that worker diverged.
         result: The result with the metrics that were recorded earlier. Pickling keeps its metrics and summary values, but not its
             states or its problem.

@@ -527,6 +527,6 @@ def _wire_bytes(op: Op, element_bytes: dict[str, int]) -> int:
         elif message.sender == SERVER:
             bank = "reply"
         else:
-            bank = f"message:{op.kind}" if op.kind else "message"
+            bank = f"message:{op.kind}" if op.is_of_pipeline else "message"
         total += element_bytes.get(bank, 0) * op.messages // len(op.sends)
     return total

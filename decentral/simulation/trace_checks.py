@@ -77,7 +77,7 @@ def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> Non
     for stage in stages:
         workers_per_kind[f"stage:{stage.kind}"] += trace.n_workers // len(stages)
     # Markers change no state, so they need to match only if they name a kind of stage.
-    required_ops = {op for op in trace.ops if op.kind or not op.is_mark}
+    required_ops = {op for op in trace.ops if op.is_of_pipeline or not op.is_mark}
     available_ops = {*pipeline_ops(stages), *feedback_ops(stages)}
     if dict(trace.banks) != workers_per_kind or not required_ops <= available_ops:
         message = (

@@ -22,6 +22,7 @@ from __future__ import annotations
 import math
 import warnings
 from functools import lru_cache
+from typing import NamedTuple
 
 import numpy as np
 import scipy.sparse as sp
@@ -144,7 +145,9 @@ def optimal_shares(n: int, edges: bytes, budget: _Budget = _TOTAL) -> tuple[np.n
         """Return the smoothed loss with a barrier against vanishing rates, and its gradient."""
         rates = np.exp(log_rates)
         barrier_weight = 4 / exponent
-        value, gradient, _ = _smoothed(n, pairs, rates, exponent)
+        chi_1, resistance = _smooth_maxima(n, pairs, rates, exponent)
+        value = chi_1.log_value + resistance.log_value
+        gradient = -chi_1.log_decrease - resistance.log_decrease
         log_budget_used, budget_gradient, _ = budget.smoothed(rates, exponent)
         # The term 2 * log_budget_used evaluates log(chi_1 chi_2) as if the rates were scaled to use the entire budget.
         value = value + (2 + barrier_weight) * log_budget_used - barrier_weight * log_rates.mean()
@@ -181,7 +184,8 @@ def optimal_shares(n: int, edges: bytes, budget: _Budget = _TOTAL) -> tuple[np.n
             candidate = np.exp(log_rates)
             # Any rates r reach an objective of at most gains @ r, and use at least prices @ r of the budget.
             # The best ratio of gain to price among the edges therefore bounds the score.
-            _, _, gains = _smoothed(n, pairs, candidate, exponent)
+            chi_1, resistance = _smooth_maxima(n, pairs, candidate, exponent)
+            gains = _linear_upper_bound(chi_1, resistance, candidate)
             _, _, prices = budget.smoothed(candidate, exponent)
             score_bound = min(score_bound, float((gains / np.maximum(prices, 1e-200)).max()))
             exponent *= 2
@@ -216,38 +220,56 @@ def _score(n: int, edges: np.ndarray, rates: np.ndarray, budget: _Budget) -> flo
     return 1 / (math.sqrt(inverse[0] * resistances.max()) * budget.used(rates))
 
 
-def _smoothed(
-    n: int, edges: np.ndarray, rates: np.ndarray, exponent: float
-) -> tuple[float, np.ndarray, np.ndarray]:
-    """Return a smooth version of ``log(max_e R_e / lambda_2)``, its gradient, and a bound c.
+class _SmoothMaximum(NamedTuple):
+    """A power mean that stands in for the largest of several terms, which depend on the edge rates.
 
-    No rates that sum to 1 have a score above ``max(c)``.
+    Attributes:
+        log_value: The logarithm of the power mean.
+        log_decrease: The negative gradient of ``log_value`` with respect to the rates, of shape ``(E,)``.
+        weighted_mean: The mean of the terms, each weighted by its share of the power mean.
     """
-    # The exact objective equals log(2 chi_1 chi_2). The bound c is derived as follows, where r is any vector of edge rates and a
-    # dot is an inner product.
-    # 1. For any positive semidefinite matrix Y with trace 1, lambda_2 <= tr(Laplacian(r) Y). This bound is linear in r, so it can
-    #    be written as a.r for a vector a.
-    # 2. Likewise, 1 / max_e R_e <= b.r for a vector b. This bound is a weighted average of the electrical energies of node
-    #    potentials that differ by 1 across an edge.
-    # 3. By the inequality of arithmetic and geometric means, sqrt(lambda_2 / max_e R_e) <= c.r with c = (t a + b/t)/2 for any
-    #    t > 0. For rates that sum to 1, this is at most the largest entry of c.
-    # The gradients of the power means determine Y and the potentials.
+
+    log_value: float
+    log_decrease: np.ndarray
+    weighted_mean: float
+
+
+def _smooth_maxima(
+    n: int, edges: np.ndarray, rates: np.ndarray, exponent: float
+) -> tuple[_SmoothMaximum, _SmoothMaximum]:
+    """Return smooth versions of ``chi_1 = max_k 1 / lambda_k`` and of the largest resistance ``max_e R_e``."""
     inverse_eigenvalues, eigenvector_differences, resistances = _decompose(n, edges, rates)
-    # Both 1 / lambda_2 and R are maxima, which are replaced with power means. The weights are each term's
-    # share of its mean.
+
     log_chi_1, eigenvalue_weights = _power_mean(inverse_eigenvalues, exponent)
+    # The chain rule, with d lambda_k / d rates[e] = eigenvector_differences[e, k]^2.
+    chi_1 = _SmoothMaximum(
+        log_value=log_chi_1,
+        log_decrease=np.square(eigenvector_differences) @ (eigenvalue_weights * inverse_eigenvalues),
+        weighted_mean=float(eigenvalue_weights @ inverse_eigenvalues),
+    )
+
     log_resistance, edge_weights = _power_mean(resistances, exponent)
     potentials = eigenvector_differences * np.sqrt(inverse_eigenvalues)  # R_e is the squared length of row e
+    # The chain rule, with d R_f / d rates[e] = -(potentials[e] @ potentials[f])^2. The Gram matrix sums over f.
     weighted_gram = (potentials * (edge_weights / resistances)[:, None]).T @ potentials
-    # The negative gradients of the two logarithms. They follow from d lambda_k / d r_e =
-    # eigenvector_differences[e, k]^2 and d R_f / d r_e = -(potentials[e] . potentials[f])^2.
-    chi_1_decrease = np.square(eigenvector_differences) @ (eigenvalue_weights * inverse_eigenvalues)
-    resistance_decrease = ((potentials @ weighted_gram) * potentials).sum(axis=1)
-    a = chi_1_decrease / (eigenvalue_weights @ inverse_eigenvalues)
-    b = resistance_decrease / (edge_weights @ resistances)
-    # This t gives the tightest bound at the current rates.
-    t = math.sqrt((b @ rates) / (a @ rates))
-    return log_chi_1 + log_resistance, -chi_1_decrease - resistance_decrease, (t * a + b / t) / 2
+    resistance = _SmoothMaximum(
+        log_value=log_resistance,
+        log_decrease=((potentials @ weighted_gram) * potentials).sum(axis=1),
+        weighted_mean=float(edge_weights @ resistances),
+    )
+    return chi_1, resistance
+
+
+def _linear_upper_bound(chi_1: _SmoothMaximum, resistance: _SmoothMaximum, rates: np.ndarray) -> np.ndarray:
+    """Return a gain per edge such that ``sqrt(lambda_2 min_e C_e) <= gains @ r`` for any rates r."""
+    # lambda_2 <= eigenvalue_slopes @ r, which is a weighted mean of Rayleigh quotients of the Laplacian.
+    eigenvalue_slopes = chi_1.log_decrease / chi_1.weighted_mean
+    # min_e C_e <= conductance_slopes @ r, which is a weighted mean of the electrical energies of potentials
+    # that differ by 1 across an edge.
+    conductance_slopes = resistance.log_decrease / resistance.weighted_mean
+    # sqrt(x y) <= (balance x + y / balance) / 2 for any balance > 0. This one gives equality at ``rates``.
+    balance = math.sqrt((conductance_slopes @ rates) / (eigenvalue_slopes @ rates))
+    return (balance * eigenvalue_slopes + conductance_slopes / balance) / 2
 
 
 def _power_mean(values: np.ndarray, exponent: float) -> tuple[float, np.ndarray]:

@@ -316,7 +316,7 @@ class _EventBuilder:
             elapsed_s = 0.0
         elif op in (CANCEL, ABANDON):
             elapsed_s = 0.0
-        if op.computes:
+        if op.has_computation:
             slot.evaluated = True
         return slot.element, elapsed_s
 

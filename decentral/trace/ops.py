@@ -174,6 +174,31 @@ class Op:
         )
 
     @property
+    def is_of_pipeline(self) -> bool:
+        """Whether events of this type run on a pipeline stage, whose type is :attr:`kind`."""
+        return bool(self.kind)
+
+    @property
+    def has_computation(self) -> bool:
+        """Whether events of this type start or end a computation that keeps their worker busy."""
+        return bool(self.computes)
+
+    @property
+    def ends_computation(self) -> bool:
+        """Whether events of this type occur at the end of a computation, as a gradient step does."""
+        return self.computes == "before"
+
+    @property
+    def starts_timed_computation(self) -> bool:
+        """Whether events of this type start a computation and record its duration, as a forward pass does."""
+        return self.computes == "after"
+
+    @property
+    def starts_open_ended_computation(self) -> bool:
+        """Whether events of this type start a computation that lasts until a later event uses its result."""
+        return self.computes == "until used"
+
+    @property
     def is_mark(self) -> bool:
         """Whether events of this type are only markers for statistics and charts, which change nothing and are not executed."""
         return not self.is_group and not any(

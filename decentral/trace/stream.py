@@ -347,9 +347,8 @@ def count_events(
     event, worker = trace.applied
     sent_samples = np.zeros(len(trace))
     for code, op in enumerate(trace.ops):
-        # An exchange may carry the gradients of its two workers, unless it is between stages, whose ops have
-        # a kind.
-        if op.pattern == EXCHANGE.pattern and not op.kind:
+        # An exchange may carry the gradients of its two workers, unless it is between stages.
+        if op.pattern == EXCHANGE.pattern and not op.is_of_pipeline:
             is_of_op = trace.op == code
             sent_samples[is_of_op] = samples[trace.operands[is_of_op, :2]].sum(1)
     applied_samples = np.bincount(event, samples[worker], len(trace))

@@ -95,7 +95,7 @@ def draw_passes(axes, schedule: str, title: str, stages: int = 4, micro_batches:
     """Draw a Gantt chart of the forward and backward passes of one step."""
     trace = pipeline_trace(Pipeline(schedule, micro_batches=micro_batches), stages, StopAtTime(34))
     done, style = activity(trace).compute, {"edgecolor": "white", "linewidth": 0.5}
-    forward = np.array([op.computes == "after" for op in trace.ops])[trace.op[done.event]]
+    forward = np.array([op.starts_timed_computation for op in trace.ops])[trace.op[done.event]]
     widths = done.end_s - done.start_s
     for stage in range(stages):
         for selected, color in ((forward, BLUE), (~forward, PURPLE)):

@@ -146,16 +146,23 @@ class Leader(Coordinator):
         self.serve(lambda: over)
 
     def wait_for_collective(
-        self, collective: Collective, members: list[int], began_ns: int, hidden_ns: float, after_s: float
+        self,
+        collective: Collective,
+        members: list[int],
+        began_ns: int,
+        overlapped_ns: float = 0,
+        extra_wait_s: float = 0.0,
     ) -> None:
         """Wait until an all-reduce and the optimizer step would have ended on the emulated cluster.
 
-        ``hidden_ns`` of the all-reduce overlap with computation. ``after_s`` is an additional wait.
+        The all-reduce is shortened by ``overlapped_ns``, for which it ran during the computation.
         """
-        length_ns = max(collective.ns(np.isin(np.arange(self.job.n), members)) - hidden_ns, 0)
+        length_ns = max(collective.ns(np.isin(np.arange(self.job.n), members)) - overlapped_ns, 0)
         if self.job.paced:
-            after_s += self.job.environment.costs.optimizer_s
-        self.sleep(self.shared.partitions.healed_ns(began_ns, *members) + round(length_ns + after_s * 1e9))
+            extra_wait_s += self.job.environment.costs.optimizer_s
+        self.sleep(
+            self.shared.partitions.healed_ns(began_ns, *members) + round(length_ns + extra_wait_s * 1e9)
+        )
 
     def commit(
         self, op: Op, table: tuple, began_ns: int, fields: dict[int, dict], peers: dict[int, Peer]
@@ -192,39 +199,57 @@ class RoundsLeader(Leader):
         steps = self.protocol.local_steps or self.requirements.local_steps
         self.ask("compute", {worker: {"steps": steps} for worker in self.members})
         # Workers report only the end of a round, so the time of an earlier step is interpolated.
-        self._average(began_ns + (self.cause_ns - began_ns) * self.queue.steps_before_sending // steps)
+        sent_ns = began_ns + (self.cause_ns - began_ns) * self.queue.steps_before_sending // steps
+        if self.requirements.gathered:
+            self._average_by_all_gather(sent_ns)
+        else:
+            self._average_by_all_reduce(sent_ns)
 
-    def _average(self, sent_ns: int) -> None:
-        """Average the members' messages by an all-reduce or an all-gather, as if sent at ``sent_ns``."""
+    def _average_by_all_reduce(self, sent_ns: int) -> None:
+        """Have each member weight its own message, and sum the messages in transit."""
         began_ns = self.cause_ns
-        is_all_gather = self.requirements.gathered
-
-        def table(members: list[int]) -> tuple:
-            return members, members, [1 / len(members)] * len(members)
 
         def order(worker: int, members: list[int]) -> dict:
-            if is_all_gather:
-                others = [other for other in members if other != worker]
-                return {"count": self.collectives, "others": others}
-            weight = self.caller.weigh(table(members))[members.index(worker)]
-            return {"count": self.collectives, "members": members, "weight": weight}
+            weight = self._weights(members)[members.index(worker)]
+            return {"collective_index": self.collectives, "members": members, "weight": weight}
 
-        members = self.prepare("gather" if is_all_gather else "average", order)
-        if not members:
-            return
+        members = self.prepare("average", order)
+        if members:
+            self._commit_when_due(AVERAGE, members, began_ns, sent_ns, fields={})
+
+    def _average_by_all_gather(self, sent_ns: int) -> None:
+        """Have each member collect all messages, and compute their weighted sum itself."""
+        began_ns = self.cause_ns
+
+        def order(worker: int, members: list[int]) -> dict:
+            others = [other for other in members if other != worker]
+            return {"collective_index": self.collectives, "others": others}
+
+        members = self.prepare("gather", order)
+        if members:
+            fields = {"senders_and_weights": (members, self._weights(members))}
+            self._commit_when_due(GATHER, members, began_ns, sent_ns, fields)
+
+    def _weights(self, members: list[int]) -> list[float]:
+        """Return each member's weight in an average, which is proportional to its weight in the objective."""
+        return self.caller.weigh(_uniform_table(members))
+
+    def _commit_when_due(self, op: Op, members: list[int], began_ns: int, sent_ns: int, fields: dict) -> None:
+        """Wait as the emulated cluster would for messages sent at ``sent_ns``, and then :meth:`commit`."""
         # A process that is replaced during the wait below must not receive the commit.
         peers = dict(self.peers)
-        # After an all-gather, each worker computes the weighted sum itself.
-        senders_and_weights = (members, self.caller.weigh(table(members))) if is_all_gather else None
-        # Wait for the emulated collective that is due. With delayed averaging it is that of an earlier round,
-        # and the first rounds have none.
-        start_ns = self.queue.advance(sent_ns)
-        if start_ns is not None:
-            start_ns = self.shared.partitions.healed_ns(start_ns, *members)
+        # With delayed averaging, the collective that is due is an earlier round's, and the first rounds have none.
+        due_start_ns = self.queue.push_and_pop_due(sent_ns)
+        if due_start_ns is not None:
+            start_ns = self.shared.partitions.healed_ns(due_start_ns, *members)
             self.queue.idle_from_ns = start_ns + self.collective.ns_among(np.array(members))
-            self.wait_for_collective(self.collective, members, start_ns, hidden_ns=0, after_s=0.0)
-        fields = {worker: {"row": senders_and_weights} for worker in members}
-        self.commit(GATHER if is_all_gather else AVERAGE, table(members), began_ns, fields, peers)
+            self.wait_for_collective(self.collective, members, start_ns)
+        self.commit(op, _uniform_table(members), began_ns, dict.fromkeys(members, fields), peers)
+
+
+def _uniform_table(members: list[int]) -> tuple[list[int], list[int], list[float]]:
+    """Return the receivers, senders and weights of an unweighted average."""
+    return members, members, [1 / len(members)] * len(members)
 
 
 class AllReduceLeader(Leader):
@@ -272,8 +297,10 @@ class AllReduceLeader(Leader):
         peers = dict(self.peers)
         # The all-reduce overlaps with a part of the last gradient of the slowest worker.
         slowest_worker_ns = max(took_ns.values(), key=sum)
-        hidden_ns = self.protocol.overlap_in(self.job.environment) * slowest_worker_ns[-1]
-        self.wait_for_collective(self.collective, senders, computed_ns, hidden_ns, self.protocol.optimizer_s)
+        overlapped_ns = self.protocol.overlap_in(self.job.environment) * slowest_worker_ns[-1]
+        self.wait_for_collective(
+            self.collective, senders, computed_ns, overlapped_ns, self.protocol.optimizer_s
+        )
 
         n_gradients = len(senders)
         durations_s = [duration_ns / 1e9 for worker in members for duration_ns in took_ns.get(worker, ())]

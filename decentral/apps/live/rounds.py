@@ -172,16 +172,16 @@ class RoundsWorker(Member):
         (self.sent_message,) = self.kernels(DECODE, self.number, 0, message)
         return message
 
-    def do_average(self, count: int, members: list[int], weight: float) -> None:
-        """Add this worker's message to an average. ``count`` selects the message's random draws."""
-        self._message(count)
+    def do_average(self, collective_index: int, members: list[int], weight: float) -> None:
+        """Add this worker's message to an average. ``collective_index`` selects the message's random draws."""
+        self._message(collective_index)
         self.all_reduce(
             weighted_sum([self.number], [weight], [self.sent_message]), members, members, self.sent_message
         )
 
-    def do_gather(self, count: int, others: list[int]) -> None:
+    def do_gather(self, collective_index: int, others: list[int]) -> None:
         """Send this worker's message to the workers ``others``, and report when all of theirs have arrived."""
-        message = self._message(count)
+        message = self._message(collective_index)
         for other in others:
             self.share(other, "message", message)
 
@@ -202,9 +202,9 @@ class RoundsWorker(Member):
             self.sum = weighted_sum(senders, weights, [received[sender] for sender in senders])
         return self.kernels(COMBINE, self.number, 0, self.after_sending, self.sum, self.sent_message)[0]
 
-    def on_commit(self, _: int, time_ns: int, row: Row | None = None) -> None:
+    def on_commit(self, _: int, time_ns: int, senders_and_weights: Row | None = None) -> None:
         """Apply the result of an average to this worker's state, now that the coordinator has confirmed it."""
-        self.write(self.combined(row), time_ns, APPLIED)
+        self.write(self.combined(senders_and_weights), time_ns, APPLIED)
 
 
 class AllReduceWorker(Member):

@@ -50,13 +50,13 @@ from decentral.model.pipeline import for_problem, stage_banks
 from decentral.model.state import WithModelState
 from decentral.pytrees import PyTree
 from decentral.results.model import FinalModels, average
-from decentral.trace.ops import RESET
+from decentral.trace.ops import RESET, Op
 from decentral.trace.stream import Stream, Window
 from decentral.trace.trace import Trace
 
 CHUNK_EVENTS = 2**16
 """The number of events in one call to the device, which bounds the compile time, the memory and the loss from a crash."""
-LAUNCHED_ROW_BYTES = 2**28
+ACCELERATOR_ROW_BYTES = 2**28
 """The bytes that a batch of independent events (a row) should not exceed on a GPU.
 
 A small row takes as long as the launch of its operations, which is some tens of microseconds. In that time, a memory with
@@ -167,21 +167,21 @@ class BatchedExecutor(Executor):
         return shapes if in_rows == list(map(bool, shapes.widths)) else BatchShapes()
 
     def _event_bytes(self) -> list[float]:
-        """Return the bytes of states, buffers and data that one event of each type accesses."""
-        sizes = self.layout.element_bytes
-        data_bytes = max(problem.gradient_bytes for problem in self.layout.problems)
-        # Rows are sized for a CPU's cache. On other devices they may be larger, so events count for less.
-        scale = 1.0 if jax.default_backend() == "cpu" else ROW_BYTES / LAUNCHED_ROW_BYTES
-        event_bytes = []
-        for op in self.layout.trace.ops:
-            accessed = [operand.bank for operand in op.operands if operand.reads or operand.writes]
-            total = scale * sum(sizes.get(bank, 0) for bank in accessed)
-            # Ops with a kind belong to pipeline stages, and markers are not executed.
-            reads_data = op.computes == "before" and not (op.kind or op.is_mark)
-            if reads_data:
-                total += scale * data_bytes
-            event_bytes.append(total)
-        return event_bytes
+        """Return how much of a row's budget of ``ROW_BYTES`` one event of each op takes."""
+        # The budget suits a CPU's cache. An accelerator allows larger rows, so its events count for less.
+        device_row_bytes = ROW_BYTES if jax.default_backend() == "cpu" else ACCELERATOR_ROW_BYTES
+        scale = ROW_BYTES / device_row_bytes
+        return [scale * self._accessed_bytes(op) for op in self.layout.trace.ops]
+
+    def _accessed_bytes(self, op: Op) -> float:
+        """Return the bytes of states, slots and training data that one event accesses."""
+        banks = [operand.bank for operand in op.operands if operand.reads or operand.writes]
+        total = sum(self.layout.element_bytes.get(bank, 0) for bank in banks)
+        is_executed = not op.is_mark
+        computes_whole_gradient = is_executed and op.ends_computation and not op.is_of_pipeline
+        if computes_whole_gradient:
+            total += max(problem.gradient_bytes for problem in self.layout.problems)
+        return total
 
     def _capacities(self, events: np.ndarray) -> tuple[int, int]:
         """Choose the rows and the sections per compiled call, which never passes an evaluation."""

@@ -50,8 +50,7 @@ class TwoSidedEvent:
         if self._op.name == SYNC.name:
             self._sync()
             return
-        is_between_stages = bool(self._op.kind)
-        if is_between_stages:
+        if self._op.is_of_pipeline:
             operands = (1, 2)
             messages = [self._run(_offer_stage, operands[side], _scalar(side, np.int32)) for side in (0, 1)]
         else:

@@ -32,6 +32,11 @@ from decentral.trace.ops import Op
 HostGradient = Callable[[Any, int, Any, Any, Any], Any]
 """A function ``(point, shard, stream, count, device)`` that computes a gradient outside the compiled code of an event."""
 
+# The positions of the arguments of the external call in ``Workspace._external_gradient``.
+_POINT_ARGUMENT = 0
+_SHARD_AND_KEY_ARGUMENT = 1
+_STEP_COUNT_ARGUMENT = 2
+
 
 @lru_cache(maxsize=KEPT_PROGRAMS)
 def _routines(program: Program, signature: Any) -> dict[Any, Routine]:
@@ -200,34 +205,38 @@ class Workspace:
     def _compute_gradient(
         self, worker: int, device: int, routine: Routine, cut: Cut, inputs: list[Buffer]
     ) -> Element:
-        """Compute the gradient for which the external call ``cut`` of a routine stands.
+        """Compute the gradient that a routine requests in its external call ``cut``."""
+        point = self.runner.evaluate(routine, cut.argument(_POINT_ARGUMENT), inputs, device)
+        shard_and_key = self._shard_and_key(worker, device, routine, cut, inputs)
+        (step_count,) = self.runner.evaluate(routine, cut.argument(_STEP_COUNT_ARGUMENT), inputs, device)
 
-        The call's arguments are the parameters (``point``), the worker's data shard and random key, and its step count.
-        """
-        store = self.store
-        runner = self.runner
-        point = runner.evaluate(routine, cut.argument(0), inputs, device)
-        # The shard and the key never change. With a copy on the CPU, reading data does not wait for an accelerator.
-        if (cut, worker) not in self._shards_and_keys:
-            shard_and_key = runner.evaluate(routine, cut.argument(1), inputs, device)
-            values = [buffer.value for buffer in shard_and_key]
-            cpu = host_device()
-            self._shards_and_keys[cut, worker] = (
-                jax.device_put(values, cpu) if store.computes_on(device) else values
-            )
-            store.release(shard_and_key)
-        count = runner.evaluate(routine, cut.argument(2), inputs, device)
-
-        def compute(leaves: list) -> list:
+        def gradient_of_arrays(arrays: list) -> list:
             assert self._gradient is not None
-            shard, key = self._shards_and_keys[cut, worker]
-            *point_leaves, count_leaf = leaves
-            point_structure = cut.callee.argument_structure.children()[0]
-            point_tree = point_structure.unflatten(point_leaves)
-            step = np.asarray(count_leaf)
-            return jax.tree.leaves(self._gradient(point_tree, int(shard), key, step, store.devices[device]))
+            shard, key = shard_and_key
+            *point_arrays, step_count_array = arrays
+            point_structure = cut.callee.argument_structure.children()[_POINT_ARGUMENT]
+            point_tree = point_structure.unflatten(point_arrays)
+            step = np.asarray(step_count_array)
+            gradient = self._gradient(point_tree, int(shard), key, step, self.store.devices[device])
+            return jax.tree.leaves(gradient)
 
-        return runner.call_external(cut, compute, point + count, device)
+        # The runner passes the arrays of these buffers to the function, and then releases the buffers.
+        buffers = [*point, step_count]
+        return self.runner.call_external(cut, gradient_of_arrays, buffers, device)
+
+    def _shard_and_key(
+        self, worker: int, device: int, routine: Routine, cut: Cut, inputs: list[Buffer]
+    ) -> list[np.ndarray]:
+        """Return a worker's data shard index and random key, which never change and are computed once."""
+        if (cut, worker) not in self._shards_and_keys:
+            buffers = self.runner.evaluate(routine, cut.argument(_SHARD_AND_KEY_ARGUMENT), inputs, device)
+            values = [buffer.value for buffer in buffers]
+            if self.store.computes_on(device):
+                # With a copy on the CPU, reading data does not wait for an accelerator.
+                values = jax.device_put(values, host_device())
+            self._shards_and_keys[cut, worker] = values
+            self.store.release(buffers)  # The cache holds the values outside the store.
+        return self._shards_and_keys[cut, worker]
 
 
 def scalars(values: Iterable[Any], dtype: Any) -> Element:

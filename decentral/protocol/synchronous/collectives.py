@@ -190,7 +190,7 @@ class CollectiveQueue:
         self.steps_before_sending = round_steps - steps_after_sending
         self.idle_from_ns = 0
 
-    def advance(self, sent_ns: int) -> int | None:
+    def push_and_pop_due(self, sent_ns: int) -> int | None:
         """Queue this round's all-reduce, and return the earliest start of the one that is due, if any."""
         self._sent_ns.append(sent_ns)
         if len(self._sent_ns) <= self._rounds:

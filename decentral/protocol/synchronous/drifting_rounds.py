@@ -104,7 +104,18 @@ class DriftingRoundsRun(RoundsRun):
             )
 
     def rounds(self) -> Iterator[int]:
-        """Process the events in order of time, see :meth:`SynchronousRun.rounds`."""
+        """Log rounds until the horizon or the final round, yielding the time before which the log is complete."""
+        self._start_workers_and_faults()
+        while (next_event_ns := self._advance()) <= self.horizon_ns:
+            while self._log_oldest_round():
+                if self._was_final_round():
+                    return
+            complete_until_ns = min(self._logged_ns, self._now_ns)
+            yield complete_until_ns
+        self._end_at_horizon(next_event_ns)
+
+    def _start_workers_and_faults(self) -> None:
+        """Start the workers that are up at time 0, and schedule the outages and partitions."""
         self._apply_outages()
         for rank in self.outages.up_workers.tolist():
             self._join(rank)
@@ -113,17 +124,18 @@ class DriftingRoundsRun(RoundsRun):
             self._schedule(from_ns, COMPUTE, self._apply_partitions)
             self._schedule(until_ns, COMPUTE, self._apply_partitions)
 
-        while True:
-            next_ns = self._advance()
-            if next_ns > self.horizon_ns:
-                break
-            while self._log_oldest_round():
-                if self.gradients_left <= 0 or self.round_index > self._last_round:
-                    return
-            yield min(self._logged_ns, self._now_ns)
+    def _was_final_round(self) -> bool:
+        """Return whether the round just logged has spent the gradient budget, or the observer has ended the run."""
+        return self.gradients_left <= 0 or self.round_index > self._last_round
+
+    def _end_at_horizon(self, next_event_ns: int) -> None:
+        """Log the round that the horizon interrupts, and ask for a later horizon if the run must complete it."""
         self._log_oldest_round()
-        # The last gradient is done, but its communication ends beyond the horizon.
-        if self.gradients_left == 0 and next_ns < LONGEST_NS:
+        # A run includes the communication after its last gradient. If surplus gradients were logged instead
+        # (gradients_left < 0), the trace is cut before them, and so before that communication.
+        ends_with_last_gradient = self.gradients_left == 0
+        next_event_can_occur = next_event_ns < LONGEST_NS  # No horizon is later than this limit.
+        if ends_with_last_gradient and next_event_can_occur:
             raise RoundIncomplete
 
     @property

@@ -313,7 +313,7 @@ class RoundsRun(SynchronousRun):
             if self.shares_state:
                 self.outdated = ~mask_of(receivers, self.n)
         collective_ns = 0
-        start_ns = self.queue.advance(sent_ns)
+        start_ns = self.queue.push_and_pop_due(sent_ns)
         if start_ns is not None:  # With a long delay, no all-reduce is due in the first rounds.
             collective_ns = self.collective.ns_among(members)
             start_ns = self.connected_ns(receivers, start_ns, waiting_from_ns=barrier_ns)
