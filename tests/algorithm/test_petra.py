@@ -227,6 +227,7 @@ def test_axes_of_a_pipeline():
     assert run.metrics["bytes"][0, -1] == token * ups + 2 * token * downs
 
 
+@pytest.mark.slow
 def test_memory_of_each_stage():
     """Each of J = 4 stages in lockstep holds its parameters, its momentum and its messages in flight, but no samples."""
     task = small(4, dtype="float32")

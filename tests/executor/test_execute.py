@@ -117,6 +117,7 @@ def test_row_widths_do_not_matter():
     assert simulation.executor.plan.widths not in [(1, 1), (16, 9)]
 
 
+@pytest.mark.slow
 def test_recording_changes_nothing():
     """An evaluation point only adds a barrier to the execution schedule."""
     algorithm = A2CiD2(optimizer=MOMENTUM)

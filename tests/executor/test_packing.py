@@ -78,6 +78,7 @@ def test_a_function_of_buffers_equals_that_of_tensors(function, shapes, buffer_s
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5, atol=1e-6), actual, expected)
 
 
+@pytest.mark.slow
 def test_the_events_of_a_run_do_not_grow_with_the_number_of_tensors():
     def program_sizes(shapes):
         def record(kernel, call, device):

@@ -163,6 +163,7 @@ def test_data_that_python_reads_cannot_be_batched():
         simulate(problem, named("ring", n=3), decentral.Gossip(ADAM), stop=1.0, executor="batched")
 
 
+@pytest.mark.slow
 def test_diloco_stores_its_common_state_once():
     n, width = 6, 1000
     run = prepare(

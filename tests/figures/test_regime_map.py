@@ -35,6 +35,7 @@ def everyone(time_s, **others):
 NEVER = float("inf")
 
 
+@pytest.mark.slow
 def test_every_cell_has_its_stated_ratio_and_spread():
     for (partition, ratio, spread), experiment in regime_map.CELLS.items():
         spec = experiment.load_spec()

@@ -30,6 +30,7 @@ def _pair(sizes, batch_size, independent):
     return [drifting(problem, worker=1, after=2) for problem in problems]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("batch_size", "independent", "executor"),
     [(None, True, "batched"), pytest.param(2, False, "sequential", marks=pytest.mark.slow)],

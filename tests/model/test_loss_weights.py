@@ -100,6 +100,7 @@ def test_a_plain_loss_on_ignored_labels_warns_and_has_no_perplexity():
     assert set(_metrics(problem)) == {"loss"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [10, "full"])
 def test_unequal_shards_are_not_padded_for_a_model_with_batch_statistics(batch_size):
     def loss(scale, x):

@@ -58,6 +58,7 @@ def test_all_reduce_equals_a_hand_written_loop(executor):
     assert "loss" not in result.metrics
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("executor", "rule"), [("batched", "average"), ("sequential", "local")])
 def test_local_sgd_averages_the_model_state_only_if_asked(executor, rule):
     problem = models.network(N, model_state=rule)
@@ -112,6 +113,7 @@ def test_gossip_with_latency_equals_a_hand_written_loop(executor):
     )
 
 
+@pytest.mark.slow
 @EXECUTORS
 def test_accumulation_takes_the_mean_of_consecutive_micro_batches(executor):
     problem = models.network(1, accumulate=3)
@@ -165,6 +167,7 @@ def test_batch_norm_learns_with_servers_and_one_sided_messages(algorithm, protoc
     assert result.metrics["validation_loss"][0, -1] < 0.15 * models.data()["y"].var()
 
 
+@pytest.mark.slow
 @EXECUTORS
 def test_frozen_parameters_are_neither_trained_nor_sent(executor):
     def loss(params, state, batch, key, frozen):

@@ -34,6 +34,7 @@ def slow(*values):
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "protocol", "executor"),
     [
@@ -55,6 +56,7 @@ def test_statistics_advance_once_per_forward_pass(algorithm, protocol, executor)
     assert result.model_state()["counter"] == pytest.approx(passes, rel=0.04)
 
 
+@pytest.mark.slow
 def test_a_stale_gradient_does_not_turn_back_the_statistics_of_the_server():
     cluster = dc.Cluster(speeds=(1.0, 0.095))
     result = dc.simulate(
@@ -63,6 +65,7 @@ def test_a_stale_gradient_does_not_turn_back_the_statistics_of_the_server():
     assert result.model_state() == {"passes": 5, "counter": 10}
 
 
+@pytest.mark.slow
 @EXECUTORS
 def test_gradients_inside_a_message_advance_the_statistics(executor):
     @dc.algorithm.pytree
@@ -131,6 +134,7 @@ def test_fedbn_keeps_whole_batch_norm_layers_on_the_clients(options):
     assert result.info["message_bytes"] == 4 * 2
 
 
+@pytest.mark.slow
 def test_the_warning_about_stale_statistics_gives_their_pace_and_a_remedy():
     def run(problem):
         return dc.simulate(
@@ -148,6 +152,7 @@ def test_statistics_of_another_iterate_cause_a_warning():
         dc.simulate(counting(), GRAPH, dc.SGD(optax.contrib.schedule_free_sgd(0.1)), stop=2.0, record=ONCE)
 
 
+@pytest.mark.slow
 def test_clipping_local_parameters_separately_causes_a_warning():
     algorithm = dc.LocalSGD(optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(0.1)), local_steps=1)
     with pytest.warns(UserWarning, match="separately"):

@@ -169,6 +169,7 @@ def test_blocks_of_a_tensor_are_the_tensor(monkeypatch):
     close(updates[1], updates[0], 1e-12)
 
 
+@pytest.mark.slow
 def test_zero_gradients_give_finite_updates():
     params, gradients = some()
     for value in (0.0, 1.0):

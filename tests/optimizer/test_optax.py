@@ -109,6 +109,7 @@ def test_wrappers_equal_a_plain_loop(transformation):
     assert_trains_to(simulate(dc.SGD(transformation)), plain_loop(transformation))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
     [

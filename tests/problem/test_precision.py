@@ -15,12 +15,14 @@ from decentral.model.zoo.precision import PRECISIONS, fp8_tensor, mxfp8, product
 from decentral.problem import PROBLEMS
 from decentral.runner.run import run
 from decentral.spec.spec import load_spec
+from tests.helpers.compiler import USUAL_COMPILER
 from tests.helpers.errors import raises_invalid
 
 KEY = jax.random.key(0)
 ROUNDED = PRECISIONS[1:]
 LARGE = ("transformer", "moe")
-blockwise = jax.jit(mxfp8, static_argnums=1)
+# XLA's older code generator rounds to float8 by way of float16, and so rounds twice.
+blockwise = jax.jit(mxfp8, static_argnums=1, compiler_options=USUAL_COMPILER)
 LANGUAGE = {"vocabulary": 4, "order": 1, "length": 6, "sequences": 64, "validation_sequences": 16, "width": 8}
 SMALL = {
     "mlp": {"data": "clusters", "hidden": (8,)},
@@ -175,7 +177,7 @@ def test_errors_are_within_half_a_step():
 @pytest.mark.parametrize(("dtype", "largest"), [("float8_e4m3fn", 448), ("float8_e5m2", 57344)])
 def test_one_scale_for_a_matrix(dtype, largest):
     x = normal(40, 9)
-    matrixwise = jax.jit(lambda x: fp8_tensor(x, -1, getattr(jnp, dtype)))
+    matrixwise = jax.jit(lambda x: fp8_tensor(x, -1, getattr(jnp, dtype)), compiler_options=USUAL_COMPILER)
     # not bit for bit: XLA divides by a quotient in another order
     np.testing.assert_allclose(matrixwise(x), whole(x, getattr(ml_dtypes, dtype), largest), rtol=1e-6)
     assert not np.asarray(matrixwise(0 * x)).any()

@@ -641,6 +641,7 @@ def test_label_partition_is_heterogeneous(name):
     assert spread["label"] > 5 * spread["iid"]
 
 
+@pytest.mark.slow
 def test_data_sets_are_standardized_by_the_training_set_and_hold_the_rest_out():
     problem = breast_cancer(7, partition="dirichlet", alpha=5.0)
     counts = np.asarray(problem.shards["count"])

@@ -82,6 +82,7 @@ def assert_close(actual, expected):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=2e-6), actual, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("executor", "n", "method"),
     mostly_slow(
@@ -174,6 +175,7 @@ def test_pipelines_use_the_data_of_all_their_workers():
     np.testing.assert_array_equal(task.data[1].read(rows)[0], PAIRS[0][16 + rows])
 
 
+@pytest.mark.slow
 def test_masks_frozen_stages_and_auxiliary_losses():
     def first(params, x):
         return StageOutput((x @ params[0], x > 0), jnp.sum(params[0] ** 2))

@@ -16,11 +16,10 @@ import numpy as np
 import pytest
 from packaging.requirements import Requirement
 
+from tests.helpers.compiler import USUAL_COMPILER
 from tests.helpers.paths import ROOT
 
 PYPROJECT = ROOT / "pyproject.toml"
-# These tests are about the code that users get, whereas tests/conftest.py may select another code generator.
-USUAL_COMPILER = {"xla_cpu_use_fusion_emitters": True} if version("jaxlib").startswith("0.10.") else {}
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])

@@ -31,8 +31,6 @@ from tests.helpers.pages import (
 )
 from tests.helpers.paths import ROOT
 
-QUICK = {"docs/cost_model.md"}
-"""The pages whose code runs in seconds. The slow tests run the others."""
 NOT_RUN = {
     "docs/cost_model.md": 1,
     "docs/experiments.md": 1,
@@ -129,14 +127,14 @@ def test_template_runs(capsys):
     assert "suboptimality after 200 s" in capsys.readouterr().out
 
 
-def mostly_slow_pages():
+def pages_with_code():
     for page in PAGES:
         runs = [
             block for block in blocks(page) if block.language in ("python", "sh", "") and not block.not_run
         ]
         if page != "README.md" and any(block.language == "python" or block.commands for block in runs):
-            yield pytest.param(page, marks=() if page in QUICK else pytest.mark.slow)
-    yield pytest.param("README.md", marks=pytest.mark.slow)
+            yield page
+    yield "README.md"
 
 
 @pytest.fixture
@@ -152,7 +150,8 @@ def own_registries():
 
 
 @pytest.mark.usefixtures("own_registries")
-@pytest.mark.parametrize("page", list(mostly_slow_pages()))
+@pytest.mark.slow
+@pytest.mark.parametrize("page", list(pages_with_code()))
 def test_page_runs(page, tmp_path, monkeypatch, capsys):
     """A page's Python blocks and commands run in order, and their results are as the page describes."""
     skip_if_it_uses_an_absent_app("\n".join(block.text for block in blocks(page) if not block.not_run))

@@ -104,6 +104,7 @@ def test_every_kind_of_cluster_is_compared():
     assert {(table or {}).get("kind", "uniform") for table in CLUSTERS.values()} == set(REGISTRIES["cluster"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", mostly_slow(CLUSTERS, ("faults",)))
 def test_simulate_run_sweep_and_load_give_the_same_result(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -298,6 +299,7 @@ def assert_extends(longer, shorter, uninterrupted):
     assert longer.info["trace_hash"] == uninterrupted.info["trace_hash"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", mostly_slow(METHODS, ("edge clocks", "rounds")))
 def test_an_extended_run_continues_and_equals_an_uninterrupted_one(method):
     algorithm, protocol, cluster = METHODS[method]
@@ -388,6 +390,7 @@ def gossip(optimizer, stop, **options):
     )
 
 
+@pytest.mark.slow
 def test_optax_transformations_are_distinguished_by_their_hyperparameters():
     shorter = gossip(optax.sgd(0.01), 200.0)
     gossip(optax.sgd(0.01), 300.0, resume_from=shorter)  # A RestartWarning would be an error.
@@ -486,6 +489,7 @@ def test_an_extension_that_is_interrupted_between_two_files_is_resumed(
     assert not (folder / "checkpoint").exists()
 
 
+@pytest.mark.slow
 def test_a_failed_extension_keeps_the_finished_run(finished, tmp_path):
     def fail(evaluation):
         if evaluation.name == "a2cid2":  # The files of the first algorithm have been replaced by now.

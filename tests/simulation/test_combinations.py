@@ -254,6 +254,7 @@ def test_rescaling_reaches_an_update_that_bypasses_the_optimizer():
     assert result.model()[0] == pytest.approx(0.5, abs=0.05)
 
 
+@pytest.mark.slow
 def test_leaving_the_optimum_is_reported_unless_it_is_only_noise():
     problem = Quadratic.of(
         np.tile([0.1, 1.0], (4, 1)), np.full((4, 2), SHIFT), noise=0.1, initial=np.full(2, SHIFT)

@@ -29,6 +29,7 @@ def timeline(protocol, requirements, down, *, links=None, message_bytes=0, n=4):
     return protocol.timeline(environment, dc.StopAtTime(30.0), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("executor", EXECUTORS)
 def test_metrics_and_saved_models_describe_the_workers_that_are_up(executor, tmp_path):
     """From 5.5 s on all workers are down, and workers 0 and 3 have left last."""
@@ -52,6 +53,7 @@ def test_metrics_and_saved_models_describe_the_workers_that_are_up(executor, tmp
         np.testing.assert_allclose(run.model(seed=1), models.mean(axis=0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("executor", EXECUTORS)
 @pytest.mark.filterwarnings("ignore:The loss draws random numbers")
 def test_a_worker_does_not_count_while_it_downloads(executor):
@@ -103,6 +105,7 @@ def test_downloads_from_one_worker_share_its_nic(protocol, pattern, limit, arriv
     assert times_of(trace, "join") == pytest.approx([arrival_s] * 2)
 
 
+@pytest.mark.slow
 def test_a_federated_worker_downloads_the_model_without_the_incomplete_quorum():
     cluster = dc.Cluster(links=dc.Links(latency_s=0.1), faults=dc.Faults(down=[(1, 3.5, 6.0)]))
     algorithm = dc.DecoupledDiLoCo(SGD, local_steps=2)

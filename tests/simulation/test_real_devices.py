@@ -106,6 +106,7 @@ def test_a_pipeline_runs_at_the_rate_of_its_largest_stage(streams):
     assert result.metrics["bytes"][0, -1] > 200 * step.tokens * 4096 * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "cluster", ["a40_25gbe", decentral.Cluster(decentral.cluster.DeviceTime("A40", efficiency=1e-6))]
 )

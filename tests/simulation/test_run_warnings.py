@@ -259,6 +259,7 @@ def test_a_protocol_warns_once_with_the_name_of_the_algorithm(keep, monkeypatch)
     assert result.warnings == (message,)
 
 
+@pytest.mark.slow
 def test_saturation_reaches_the_result():
     cluster = Cluster(links=decentral.Links(bandwidth_bytes_per_s=1.0))
     result, message = warning_of(
