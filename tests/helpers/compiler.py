@@ -2,5 +2,11 @@
 
 from importlib.metadata import version
 
-USUAL_COMPILER = {"xla_cpu_use_fusion_emitters": True} if version("jaxlib").startswith("0.10.") else {}
-"""The ``compiler_options`` of ``jax.jit`` that restore XLA's default code generator."""
+import jax
+
+
+def usual_jit(function, **options):
+    """Apply ``jax.jit`` with XLA's default code generator."""
+    if version("jaxlib").startswith("0.10."):
+        options["compiler_options"] = {"xla_cpu_use_fusion_emitters": True}
+    return jax.jit(function, **options)

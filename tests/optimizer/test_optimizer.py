@@ -22,6 +22,7 @@ from decentral.simulation.hyperparameters import hyperparameters
 from decentral.spec.spec import load_spec
 from decentral.topology import named
 from decentral.trace.merging import merge
+from tests.helpers.compiler import usual_jit
 from tests.helpers.errors import raises_invalid
 
 GOYAL = {"kind": "goyal", "warmup_steps": 10, "factor": 4.0, "milestones": [20, 35], "decay": 0.1}
@@ -48,7 +49,7 @@ def descend(optimizer: Optimizer, params, gradients):
     """Return the parameters after a jitted step for each gradient, and the number of times that the step was traced."""
     traced = []
 
-    @jax.jit
+    @usual_jit
     def step(optimizer, params, state, gradient):
         traced.append(1)
         return optimizer.descend(params, gradient, state)

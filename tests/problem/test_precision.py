@@ -15,14 +15,14 @@ from decentral.model.zoo.precision import PRECISIONS, fp8_tensor, mxfp8, product
 from decentral.problem import PROBLEMS
 from decentral.runner.run import run
 from decentral.spec.spec import load_spec
-from tests.helpers.compiler import USUAL_COMPILER
+from tests.helpers.compiler import usual_jit
 from tests.helpers.errors import raises_invalid
 
 KEY = jax.random.key(0)
 ROUNDED = PRECISIONS[1:]
 LARGE = ("transformer", "moe")
 # XLA's older code generator rounds to float8 by way of float16, and so rounds twice.
-blockwise = jax.jit(mxfp8, static_argnums=1, compiler_options=USUAL_COMPILER)
+blockwise = usual_jit(mxfp8, static_argnums=1)
 LANGUAGE = {"vocabulary": 4, "order": 1, "length": 6, "sequences": 64, "validation_sequences": 16, "width": 8}
 SMALL = {
     "mlp": {"data": "clusters", "hidden": (8,)},
@@ -177,7 +177,7 @@ def test_errors_are_within_half_a_step():
 @pytest.mark.parametrize(("dtype", "largest"), [("float8_e4m3fn", 448), ("float8_e5m2", 57344)])
 def test_one_scale_for_a_matrix(dtype, largest):
     x = normal(40, 9)
-    matrixwise = jax.jit(lambda x: fp8_tensor(x, -1, getattr(jnp, dtype)), compiler_options=USUAL_COMPILER)
+    matrixwise = usual_jit(lambda x: fp8_tensor(x, -1, getattr(jnp, dtype)))
     # not bit for bit: XLA divides by a quotient in another order
     np.testing.assert_allclose(matrixwise(x), whole(x, getattr(ml_dtypes, dtype), largest), rtol=1e-6)
     assert not np.asarray(matrixwise(0 * x)).any()
@@ -196,7 +196,7 @@ def test_all_three_products_have_rounded_operands(precision, sizes):
     x, weight, cotangent = normal(rows, inputs), normal(inputs, outputs), normal(rows, outputs)
     multiply = product(precision)
 
-    @jax.jit
+    @usual_jit
     def all_three(x, weight, cotangent):
         y, back = jax.vjp(multiply, x, weight)
         return y, *back(cotangent)
@@ -228,7 +228,7 @@ def test_samples_of_a_batch_are_one_matrix_and_experts_and_workers_are_not(preci
         y = jax.vmap(lambda w: multiply(x, w), out_axes=2)(weight)
         return jnp.sum(y * cotangent)
 
-    @jax.jit
+    @usual_jit
     def everything(weight, x):
         return *jax.vmap(jax.grad(loss, (0, 1)))(weight, x), multiply(x[0], weight[0, 0])
 
@@ -247,7 +247,7 @@ def test_samples_of_a_batch_are_one_matrix_and_experts_and_workers_are_not(preci
 @pytest.mark.slow
 def test_gradients_agree_with_and_without_vmap():
     x, weight, cotangents = normal(32, 8), normal(8, 4), normal(3, 32, 4)
-    together = jax.jit(lambda cotangents: jax.vmap(jax.vjp(product("mxfp8"), x, weight)[1])(cotangents))(
+    together = usual_jit(lambda cotangents: jax.vmap(jax.vjp(product("mxfp8"), x, weight)[1])(cotangents))(
         cotangents
     )
     for i, cotangent in enumerate(cotangents):
@@ -257,7 +257,7 @@ def test_gradients_agree_with_and_without_vmap():
 
 def test_a_vector_is_a_row():
     x, weight = normal(40), normal(40, 3)
-    close(jax.jit(product("mxfp8"))(x, weight), block_by_block(x, 0) @ block_by_block(weight, 0))
+    close(usual_jit(product("mxfp8"))(x, weight), block_by_block(x, 0) @ block_by_block(weight, 0))
 
 
 @pytest.mark.slow
@@ -269,12 +269,12 @@ def test_in_a_loop_and_in_float64():
         gradient = jax.grad(lambda w: jnp.sum(multiply(sample, w) ** 2))(weight)
         return carry + gradient, None
 
-    total, _ = jax.jit(lambda x: jax.lax.scan(one, jnp.zeros_like(weight), x))(x)
+    total, _ = usual_jit(lambda x: jax.lax.scan(one, jnp.zeros_like(weight), x))(x)
     outputs = [by_hand("mxfp8", sample, weight, np.zeros((6, 3)))[0] for sample in x]
     close(
         total, sum(by_hand("mxfp8", a, weight, 2 * np.float32(y))[2] for a, y in zip(x, outputs, strict=True))
     )
-    wide = jax.jit(multiply)(jnp.asarray(x[0], jnp.float64), jnp.asarray(weight, jnp.float64))
+    wide = usual_jit(multiply)(jnp.asarray(x[0], jnp.float64), jnp.asarray(weight, jnp.float64))
     assert wide.dtype == np.float64
     np.testing.assert_allclose(wide, outputs[0], rtol=1e-14)
 
@@ -313,7 +313,7 @@ def test_gradients_are_a_little_different(kind):
     problems = [make(kind, precision=precision) for precision in PRECISIONS]
     batch = jax.tree.map(lambda leaf: leaf[0, :16], problems[0].shards["samples"])
 
-    @jax.jit
+    @usual_jit
     def gradients(params):
         def of(problem):
             return jax.grad(lambda x: problem.model.network.loss(x, None, batch, KEY)[0])(params)
@@ -338,7 +338,7 @@ def test_only_the_linear_layers_are_rounded():
     for part in (layers["mix"], layers["out"], layers["feed_forward"]["in"], layers["feed_forward"]["out"]):
         part["weight"] *= 0  # zeros are exact
     x = jnp.array([[0, 1, 2, 3, 0, 1]])
-    both = jax.jit(
+    both = usual_jit(
         lambda *a: [problem.model.network.apply(*a).intermediates for problem in (rounded, plain)]
     )(params, None, x)
     for a, b in zip(*map(jax.tree.leaves, both), strict=True):

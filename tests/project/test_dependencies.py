@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 from packaging.requirements import Requirement
 
-from tests.helpers.compiler import USUAL_COMPILER
+from tests.helpers.compiler import usual_jit
 from tests.helpers.paths import ROOT
 
 PYPROJECT = ROOT / "pyproject.toml"
@@ -27,16 +27,14 @@ PYPROJECT = ROOT / "pyproject.toml"
 def test_jitted_rows_are_right(n, dtype):
     rows = np.arange(3 * n, dtype=dtype).reshape(n, 3) / n
     matrix = np.array([[2, 1, 0], [0, 1, 1], [1, 0, 3]], dtype)
-    squares = jax.jit(jax.vmap(lambda row: jnp.sum((matrix @ row) ** 2)), compiler_options=USUAL_COMPILER)(
-        rows
-    )
+    squares = usual_jit(jax.vmap(lambda row: jnp.sum((matrix @ row) ** 2)))(rows)
     assert squares.dtype == dtype
     np.testing.assert_allclose(squares, np.sum((rows @ matrix.T) ** 2, axis=1), rtol=1e-4)
 
 
 def seconds_of_scan(steps: int) -> float:
-    scan = jax.jit(lambda start: jax.lax.scan(lambda carry, _: (carry + 1, carry), start, length=steps))
-    compiled = scan.lower(0.0).compile(USUAL_COMPILER)
+    scan = usual_jit(lambda start: jax.lax.scan(lambda carry, _: (carry + 1, carry), start, length=steps))
+    compiled = scan.lower(0.0).compile()
     times = []
     while len(times) < 5 and sum(times) < 1:  # With the bug, a single run takes long enough.
         begin = time.process_time()
