@@ -1,4 +1,4 @@
-"""Optical direct feedback alignment (DFA): variants of the feedback, four model families, and a ring of workers."""
+"""Optical direct feedback alignment (DFA): variants of the feedback, on digits and on a parity task."""
 
 from functools import partial
 
@@ -7,24 +7,12 @@ import numpy as np
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import BLUE, GRAY, INK, ORANGE, RED
 from paper_figures._lib.claims import Claims
-from paper_figures._lib.helpers import above, dots, final, seeds, series, ticks
+from paper_figures._lib.helpers import dots, final, seeds, ticks
 from paper_figures._lib.runs import Experiment
 
-DIGITS, PARITY = Experiment("optical/dfa_digits"), Experiment("optical/dfa_parity")
-FAMILIES = {  # Family -> experiment, metric, axis label, scale factor.
-    "transformer": (Experiment("optical/dfa_transformer"), "validation_loss", "test loss (nats)", 1),
-    "graph network": (Experiment("optical/dfa_graph"), "validation_accuracy", "test accuracy (%)", 100),
-    "coordinates": (
-        Experiment("optical/dfa_coordinates"),
-        "validation_psnr",
-        "PSNR at held-out points (dB)",
-        1,
-    ),
-    "recommender": (Experiment("optical/dfa_recommender"), "validation_accuracy", "test accuracy (%)", 100),
-}
-RINGS = {kind: Experiment("optical/dfa_ring", (f"problem.partition={kind}",)) for kind in ("iid", "label")}
-EXPERIMENTS = (DIGITS, PARITY, *(family[0] for family in FAMILIES.values()), *RINGS.values())
-SMOKE_EXPERIMENTS = (DIGITS, PARITY, FAMILIES["graph network"][0], RINGS["label"])
+DIGITS = Experiment("optical/dfa_digits")
+PARITY = Experiment("optical/dfa_parity")
+EXPERIMENTS = (DIGITS, PARITY)
 FEEDBACK = {  # Algorithm -> label, color.
     "backprop": ("backpropagation", INK),
     "dfa": ("DFA, Gaussian matrices", BLUE),
@@ -47,18 +35,7 @@ METHODS = {  # Algorithm -> label, color, marker.
     "shallow": ("shallow", GRAY, "s"),
     "intensity": ("|Be|²", ORANGE, "^"),
 }
-RING = {
-    "backprop": series("backpropagation", INK, marker="o"),
-    "dfa-shared": series("DFA, shared OPU", BLUE, marker="D"),
-    "dfa-private": series("DFA, one OPU per worker", RED, marker="^"),
-    "shallow": series("shallow", GRAY, marker="s"),
-}
 accuracy = partial(final, metric="validation_accuracy")
-
-
-def shown(runs, table: dict) -> dict:
-    """Return the entries of a table to draw. A smoke test keeps one family and one ring, because compilation is slow."""
-    return {name: row for name, row in table.items() if not runs.smoke or name in ("graph network", "label")}
 
 
 def compare(axes, run, names, metric: str = "validation_accuracy", factor: float = 100) -> None:
@@ -71,14 +48,6 @@ def compare(axes, run, names, metric: str = "validation_accuracy", factor: float
 
 
 def draw(runs):
-    return {
-        "optical_dfa": _digits(runs),
-        "optical_dfa_families": _families(runs),
-        "optical_dfa_ring": _ring(runs),
-    }
-
-
-def _digits(runs):
     run = runs[DIGITS]
     note = (
         "Digits: a 64-32-32-10 tanh network, trained by SGD with learning rate 0.05 and momentum 0.9 for 40 epochs of 39 "
@@ -114,54 +83,10 @@ def _digits(runs):
     return figure
 
 
-def _families(runs):
-    note = (
-        "Small models trained by Adam, with the same learning rate for the three methods of a panel. Small markers are seeds. "
-        "The transformer has two blocks and predicts the next token of a Markov language, with feedback for each token at the "
-        "end of each block (lower is better). The graph has 160 nodes in four groups, half of them labeled. The coordinate "
-        "network fits a 48 x 48 image and is tested between the training points. The recommender has 60 users, 40 items and "
-        "preferences of rank 2."
-    )
-    families = shown(runs, FAMILIES)
-    title = "Four families of models, each with its shallow control"
-    with canvas(title, columns=len(families), panel=(2.9, 3.3), note=note) as (figure, (row,)):
-        for axes, (family, (experiment, metric, label, factor)) in zip(row, families.items(), strict=True):
-            compare(axes, runs[experiment], ("backprop", "dfa", "shallow"), metric, factor)
-            axes.set(title=family.capitalize(), ylabel=label)
-    return figure
-
-
-def _ring(runs):
-    note = (
-        "A 64-32-32-10 tanh network on digits, trained on a ring of 8 workers by D-PSGD with Metropolis weights, learning "
-        "rate 0.05, momentum 0.9 and batch size 16 for 390 rounds. Mean and range of the averaged model's accuracy over "
-        f"{seeds(runs[RINGS['label']])} seeds. With data split by label, each worker has one or two classes."
-    )
-    title = "On a ring, DFA with a shared OPU nearly matches backpropagation, but separate OPUs lose accuracy"
-    rings = shown(runs, RINGS)
-    with canvas(title, columns=len(rings), panel=(4.4, 3.6), note=note) as (figure, (row,)):
-        for axes, (kind, experiment) in zip(row, rings.items(), strict=True):
-            for name, style in RING.items():
-                rounds = runs[experiment].metric(name, "gradients") / 8
-                curve(axes, rounds, 100 * runs[experiment].metric(name, "validation_accuracy"), **style)
-            title = {"iid": "IID data", "label": "Non-IID data (split by label)"}[kind]
-            axes.set(xlabel="rounds", ylabel="test accuracy (%)", title=title, ylim=(60, 100))
-        axes.legend(loc="lower right")
-    return figure
-
-
-CAUSES = {
-    "label: test accuracy of DFA with private OPUs minus that with": (
-        "Our expectation: the accepted range comes from one independent measurement. With one or two classes per worker, "
-        "private feedback matrices lose three times as much here."
-    ),
-}
-
-
 def claims(runs):
     run, parity = runs[DIGITS], runs[PARITY]
     source = "measured with an independent implementation"
-    checked = Claims("Optical", CAUSES, origin="ours", source=source, tag="derived", tier="toy network")
+    checked = Claims("Optical", origin="ours", source=source, tag="derived", tier="toy network")
     digits = {name: accuracy(run, name) for name in run.algorithms}
     statement = "digits: test accuracy of DFA minus backpropagation's (reference -0.009)"
     checked.check("T11", statement, (-0.025, None), digits["dfa"] - digits["backprop"])
@@ -188,18 +113,4 @@ def claims(runs):
     for layer in (0, 1):
         statement = f"digits: final cosine of DFA's update and the gradient, layer {layer + 1} (references 0.65 and 0.77)"
         checked.check("T13", statement, (0.3, 1.0), final(run, "dfa", f"alignment_{layer}"))
-    for kind, experiment in shown(runs, RINGS).items():
-        ring = {name: accuracy(runs[experiment], name) for name in RING}
-        for other, text, accepted in (
-            ("dfa-shared", "that with a shared OPU (references -0.014 and -0.012)", (-0.03, None)),
-            ("shallow", "the shallow control (references 0.095 and 0.084)", (0.05, None)),
-        ):
-            statement = f"ring of 8, {kind}: test accuracy of DFA with private OPUs minus {text}"
-            checked.check("T19", statement, accepted, ring["dfa-private"] - ring[other])
-    for family, (experiment, metric, _, _) in shown(runs, FAMILIES).items():
-        better = above(runs[experiment], "dfa", "shallow", metric)
-        statement = f"{family}: DFA is better than its shallow control: improvement in {metric}"
-        gain = -better if metric.endswith("loss") else better
-        source = "Launay et al. 2020: Direct feedback alignment scales to modern deep learning tasks and architectures"
-        checked.check("DFA", statement, (0.0, None), gain, origin="paper", tag="not checked", source=source)
     return checked

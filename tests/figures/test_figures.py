@@ -3,6 +3,7 @@
 import json
 import re
 import sys
+from decimal import Decimal
 
 import pytest
 
@@ -288,6 +289,23 @@ def test_every_open_claim_has_a_cause_and_every_cause_an_open_claim():
         checked = table.get(key, [])
         given = {claim["cause"] for claim in checked if claim["verdict"] != "holds"}
         assert given == set(getattr(import_script(path), "CAUSES", {}).values()), path.name
+
+
+def test_the_gallery_quotes_the_recorded_measurements():
+    table = json.loads((ROOT / "docs" / "claims.json").read_text())
+    gallery = (ROOT / "paper_figures" / "README.md").read_text().partition("<!-- gallery ends -->")[0]
+    sections = gallery.split("\n## ")[1:]
+    assert len(sections) == 7
+    for section in sections:
+        (script,) = re.findall(r"--paper ([\w/]+)", section)
+        assert len(find_scripts(script)) == 1
+        measurements = [claim["measured"] for claim in table[f"paper_figures/{script}.py"]]
+        bold_numbers = re.findall(r"\*\*(-?\d[\d.,e-]*%?)\*\*", section)
+        assert bold_numbers, script
+        for text in bold_numbers:
+            number = Decimal(text.replace(",", "").replace("%", "e-2"))
+            last_digit = 10.0 ** number.as_tuple().exponent
+            assert pytest.approx(float(number), abs=last_digit / 2) in measurements, f"{script}: {text}"
 
 
 def test_command_line_rejects_invalid_input(root, monkeypatch, capsys):
