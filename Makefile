@@ -38,11 +38,8 @@ $(VENV)/.installed-run: pyproject.toml | $(BIN)/python
 	$(BIN)/python -m pip install --quiet --editable .
 	@touch $@
 
-# The quick tests import a small part of the installed modules, and Python compiles those on first use.
-$(VENV)/.installed-test: PIP_FLAGS := --no-compile
-
 $(VENV)/.installed-%: pyproject.toml | $(BIN)/python
-	$(BIN)/python -m pip install --quiet $(PIP_FLAGS) --editable '.[$*]'
+	$(BIN)/python -m pip install --quiet --editable '.[$*]'
 	@touch $@
 
 install: $(VENV)/.installed-test ## create .venv with the package (editable) and what the quick tests need
