@@ -132,10 +132,17 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
             f"{name}, n={n}: the consensus distance {distance} is not finite or did not decrease."
         )
     return {
-        "workload": name, "n": n, "events": len(trace), "events_per_row": len(trace) / plan.n_rows,
-        "fill": plan.fill(), "us_per_row": 1e6 * best["run_s"] / plan.n_rows, "events_per_s": len(trace) / best["run_s"],
-        "gb_per_s": moved / best["run_s"] / 1e9, "compile_s": best["compile_s"], **compiled,
-    }  # fmt: skip
+        "workload": name,
+        "n": n,
+        "events": len(trace),
+        "events_per_row": len(trace) / plan.n_rows,
+        "fill": plan.fill(),
+        "us_per_row": 1e6 * best["run_s"] / plan.n_rows,
+        "events_per_s": len(trace) / best["run_s"],
+        "gb_per_s": moved / best["run_s"] / 1e9,
+        "compile_s": best["compile_s"],
+        **compiled,
+    }
 
 
 def _moved_bytes(run) -> float:
@@ -177,20 +184,41 @@ def hardware() -> dict[str, Any]:
         else (found.group(1) if found else platform.processor())
     )
     return {
-        "platform": device.platform, "device": kind,
-        "cores": len(os.sched_getaffinity(0)), "load": os.getloadavg()[0],
-        "jax": jax.__version__, "decentral": decentral.__version__, "python": platform.python_version(),
+        "platform": device.platform,
+        "device": kind,
+        "cores": len(os.sched_getaffinity(0)),
+        "load": os.getloadavg()[0],
+        "jax": jax.__version__,
+        "decentral": decentral.__version__,
+        "python": platform.python_version(),
         "date": datetime.datetime.now(datetime.UTC).date().isoformat(),
-    }  # fmt: skip
+    }
 
 
 COLUMNS = (
-    ("workload", "{}"), ("n", "{:,}"), ("events", "{:,}"), ("events_per_row", "{:,.1f}"), ("us_per_row", "{:,.1f}"),
-    ("events_per_s", "{:,.0f}"), ("gb_per_s", "{:,.2f}"), ("compile_s", "{:.1f}"), ("bank_mib", "{:,.1f}"),
+    ("workload", "{}"),
+    ("n", "{:,}"),
+    ("events", "{:,}"),
+    ("events_per_row", "{:,.1f}"),
+    ("us_per_row", "{:,.1f}"),
+    ("events_per_s", "{:,.0f}"),
+    ("gb_per_s", "{:,.2f}"),
+    ("compile_s", "{:.1f}"),
+    ("bank_mib", "{:,.1f}"),
     ("temporary_mib", "{:,.1f}"),
-)  # fmt: skip
-HEADS = ("workload", "workers", "events", "events per row", "µs per row", "events/s", "GB/s", "compile (s)", "state (MiB)",
-         "temporary (MiB)")  # fmt: skip
+)
+HEADS = (
+    "workload",
+    "workers",
+    "events",
+    "events per row",
+    "µs per row",
+    "events/s",
+    "GB/s",
+    "compile (s)",
+    "state (MiB)",
+    "temporary (MiB)",
+)
 
 
 def table(lines: list[dict[str, Any]]) -> str:

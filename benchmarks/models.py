@@ -95,11 +95,15 @@ def jax_model(model: str):
         return {"layers": layers, "head": matrix(16 * CHANNELS[-1], 10)}, state, cnn
     blocks = [
         {
-            "first": norm(WIDTH), "qkv": matrix(WIDTH, 3 * WIDTH), "out": matrix(WIDTH, WIDTH),
-            "second": norm(WIDTH), "up": matrix(WIDTH, 4 * WIDTH), "down": matrix(4 * WIDTH, WIDTH),
+            "first": norm(WIDTH),
+            "qkv": matrix(WIDTH, 3 * WIDTH),
+            "out": matrix(WIDTH, WIDTH),
+            "second": norm(WIDTH),
+            "up": matrix(WIDTH, 4 * WIDTH),
+            "down": matrix(4 * WIDTH, WIDTH),
         }
         for _ in range(LAYERS)
-    ]  # fmt: skip
+    ]
     ends = {"tokens": matrix(VOCABULARY, WIDTH), "positions": matrix(LENGTH, WIDTH), "last": norm(WIDTH)}
     return ends | {"blocks": blocks}, None, transformer
 
@@ -173,9 +177,13 @@ def setting(model: str) -> dict:
         algorithm = decentral.DiLoCo({"kind": "adamw", "learning_rate": 3e-4}, local_steps=LOCAL_STEPS)
         protocol, cluster = decentral.Rounds(), None
     return {
-        "topology": decentral.topology.named("ring", n=WORKERS[model]), "algorithm": algorithm, "protocol": protocol,
-        "cluster": cluster, "stop": HORIZON_S[model], "record": decentral.Record(count=1),
-    }  # fmt: skip
+        "topology": decentral.topology.named("ring", n=WORKERS[model]),
+        "algorithm": algorithm,
+        "protocol": protocol,
+        "cluster": cluster,
+        "stop": HORIZON_S[model],
+        "record": decentral.Record(count=1),
+    }
 
 
 def events_of(model: str) -> list[list]:

@@ -22,13 +22,15 @@ for _name in ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS", "NPR
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
 
 SPEC = {
-    "name": "bench", "seed": 0, "seeds": 1,
+    "name": "bench",
+    "seed": 0,
+    "seeds": 1,
     "topology": {"kind": "ring", "n": 64},
     "problem": {"kind": "quadratic", "d": 50, "dtype": "float32"},
     "stop": {"kind": "time", "time_s": 1000.0},
     "record": {"count": 10},
     "algorithm": [{"kind": "gossip", "optimizer": {"kind": "sgd", "learning_rate": 0.05}}],
-}  # fmt: skip
+}
 RATE = "algorithm.optimizer.learning_rate"
 SHARE, READ_S = 0.6, 2.0
 

@@ -49,10 +49,11 @@ def network(device, devices, node, gbit_per_s, inside_bytes_per_s=235e9, latency
         "port_bytes_per_s": inside_bytes_per_s,
     }
     return {
-        "name": "published", "graph": {"n": devices},
+        "name": "published",
+        "graph": {"n": devices},
         "hardware": {"device": device},
         "links": links | {"inter_latency_s": latency_s, "nic_bytes_per_s": gbit_per_s * 1e9 / 8},
-    }  # fmt: skip
+    }
 
 
 def published():

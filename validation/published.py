@@ -228,12 +228,28 @@ def device_of(row: Mapping[str, Any]) -> Device:
 
 
 _SHORT = {
-    "a100-80": "A100-SXM4-80GB", "a100": "A100-SXM4-40GB", "h100-96": "H100-96GB-HBM2e-500W", "h100": "H100-SXM5-80GB",
-    "h800": "H800-SXM", "h200": "H200-SXM", "gb300": "GB300 (per GPU)", "gb200": "GB200 (per GPU)",
-    "b200": "B200-SXM", "b300": "B300-SXM",
-    "v100": "V100-SXM2-32GB", "l40s": "L40S", "a40": "A40", "t4": "T4", "mi300x": "MI300X", "rtx 4090": "RTX 4090",
-    "tpu v3": "TPU v3 (chip)", "tpu v4": "TPU v4", "tpu v5e": "TPU v5e", "tpu v5p": "TPU v5p", "tpu v6e": "TPU v6e (Trillium)",
-}  # fmt: skip
+    "a100-80": "A100-SXM4-80GB",
+    "a100": "A100-SXM4-40GB",
+    "h100-96": "H100-96GB-HBM2e-500W",
+    "h100": "H100-SXM5-80GB",
+    "h800": "H800-SXM",
+    "h200": "H200-SXM",
+    "gb300": "GB300 (per GPU)",
+    "gb200": "GB200 (per GPU)",
+    "b200": "B200-SXM",
+    "b300": "B300-SXM",
+    "v100": "V100-SXM2-32GB",
+    "l40s": "L40S",
+    "a40": "A40",
+    "t4": "T4",
+    "mi300x": "MI300X",
+    "rtx 4090": "RTX 4090",
+    "tpu v3": "TPU v3 (chip)",
+    "tpu v4": "TPU v4",
+    "tpu v5e": "TPU v5e",
+    "tpu v5p": "TPU v5p",
+    "tpu v6e": "TPU v6e (Trillium)",
+}
 
 
 def _precision(row: Mapping[str, Any]) -> str:
@@ -337,11 +353,18 @@ def _training(row: Mapping[str, Any]) -> list[Measurement]:
         cluster = found[0].cluster if found else of_device(DEVICES["H100-SXM5-80GB"], layout.devices, 1, 1.0)
         found += [
             Measurement(
-                f"{row['id']}-{kind}", row["source"]["paper"], "memory", kind, size, cluster, model, layout,
+                f"{row['id']}-{kind}",
+                row["source"]["paper"],
+                "memory",
+                kind,
+                size,
+                cluster,
+                model,
+                layout,
                 extra={"optimizer_bytes": optimizer_bytes},
             )
             for kind, size in figures.items()
-        ]  # fmt: skip
+        ]
     return found
 
 
@@ -386,16 +409,29 @@ def _configuration(row: Mapping[str, Any]) -> tuple[Transformer, Layout]:
     group = laid.get("hsdp_shard")
     baseline = "MegaScale" in source and str(row.get("notes")).startswith("Megatron-LM")
     layout = Layout(
-        tp=tp, pp=pp, dp=dp, cp=cp, ep=laid.get("ep") or 1, workers=dp / group if group else 1.0,
-        global_batch=sequences, micro_batch=micro, virtual=virtual,
-        schedule="interleaved" if virtual > 1 else "1f1b", sharding=sharding, recompute=recompute,
-        recompute_share=share, sequence_parallel=bool(laid.get("sequence_parallel")),
+        tp=tp,
+        pp=pp,
+        dp=dp,
+        cp=cp,
+        ep=laid.get("ep") or 1,
+        workers=dp / group if group else 1.0,
+        global_batch=sequences,
+        micro_batch=micro,
+        virtual=virtual,
+        schedule="interleaved" if virtual > 1 else "1f1b",
+        sharding=sharding,
+        recompute=recompute,
+        recompute_share=share,
+        sequence_parallel=bool(laid.get("sequence_parallel")),
         async_tensor=any(word in stated for word in HIDDEN_TENSOR) and not baseline,
         overlap=not (old or baseline) or sharding == "zero_3",
-        fused=any(word.lower() in stated.lower() for word in FUSED), precision=precision, etp=laid.get("etp") or 1,
-        dispatcher=dispatcher, exchange_overlap=bool(laid.get("a2a_overlap")),
+        fused=any(word.lower() in stated.lower() for word in FUSED),
+        precision=precision,
+        etp=laid.get("etp") or 1,
+        dispatcher=dispatcher,
+        exchange_overlap=bool(laid.get("a2a_overlap")),
         cuda_graph=laid.get("cuda_graph") or "none",
-    )  # fmt: skip
+    )
     return model, layout
 
 
@@ -499,12 +535,17 @@ def _all_reduces(row: Mapping[str, Any]) -> list[Measurement]:
     pairs = zip(sizes, rates, strict=True) if isinstance(rates, list) else [(sizes, rates)]
     return [
         Measurement(
-            f"{row['id']}-{size / 2**20:g}MiB", row["source"]["paper"], "all-reduce", "GB/s", float(rate), cluster,
+            f"{row['id']}-{size / 2**20:g}MiB",
+            row["source"]["paper"],
+            "all-reduce",
+            "GB/s",
+            float(rate),
+            cluster,
             extra={"size": float(size), "n": count, "per_node": min(node, count)},
         )
         for size, rate in pairs
         if size >= 2**20  # Smaller payloads mostly measure the benchmark's own latency.
-    ]  # fmt: skip
+    ]
 
 
 def _bus_bandwidth(one: Measurement) -> Any:
@@ -524,11 +565,16 @@ def _all_to_alls(row: Mapping[str, Any]) -> list[Measurement]:
     }
     return [
         Measurement(
-            f"{row['id']}-{what}", row["source"]["paper"], "all-to-all", "GB/s", float(measured[f"{what}_GBps_per_gpu"]),
-            cluster, extra=extra | {"width": width},
+            f"{row['id']}-{what}",
+            row["source"]["paper"],
+            "all-to-all",
+            "GB/s",
+            float(measured[f"{what}_GBps_per_gpu"]),
+            cluster,
+            extra=extra | {"width": width},
         )
         for what, width in (("dispatch", 1.0), ("combine", 2.0))
-    ]  # fmt: skip
+    ]
 
 
 def _dispatch_bandwidth(one: Measurement) -> Any:

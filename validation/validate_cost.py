@@ -193,10 +193,13 @@ def constant_hfu(found: Sequence[tuple[str, Measurement]], regime: str) -> list[
         return result
     for source, own in shares.items():
         others = {
-            device: [np.mean([s for kind, s, _ in rows if kind == device]) for name, rows in shares.items()
-                     if name != source and any(kind == device for kind, _, _ in rows)]
+            device: [
+                np.mean([s for kind, s, _ in rows if kind == device])
+                for name, rows in shares.items()
+                if name != source and any(kind == device for kind, _, _ in rows)
+            ]
             for device in {device for rows in shares.values() for device, _, _ in rows}
-        }  # fmt: skip
+        }
         overall = np.mean([mean for means in others.values() for mean in means])
         errors = [
             np.mean(others[device]) - share if others[device] else overall - share for device, share, _ in own

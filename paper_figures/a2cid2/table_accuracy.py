@@ -76,13 +76,25 @@ def claims(runs):
     statement = "With 16 workers the method hardly matters: best minus worst accuracy of six methods"
     checked.check("C7", statement, (0.0, 0.01), max(means) - min(means), note="of means over the seeds")
     ring = "64 workers, ring"
-    for better, worse, text in () if runs.smoke else (
-        ("all-reduce", "complete, gossip", "64 workers: all-reduce is at least as good as the complete graph"),
-        ("complete, gossip", "ring, gossip, rate 2", "64 workers: the complete graph beats a ring at rate 2"),
-        ("ring, gossip, rate 2", "ring, gossip, rate 1", f"{ring}: rate 2 is better than rate 1"),
-        ("ring, A2CiD2, rate 1", "ring, gossip, rate 1", f"{ring}, rate 1: A2CiD2 is better than gossip"),
-        ("ring, A2CiD2, rate 2", "ring, gossip, rate 2", f"{ring}, rate 2: A2CiD2 is better than gossip"),
-    ):  # fmt: skip
+    for better, worse, text in (
+        ()
+        if runs.smoke
+        else (
+            (
+                "all-reduce",
+                "complete, gossip",
+                "64 workers: all-reduce is at least as good as the complete graph",
+            ),
+            (
+                "complete, gossip",
+                "ring, gossip, rate 2",
+                "64 workers: the complete graph beats a ring at rate 2",
+            ),
+            ("ring, gossip, rate 2", "ring, gossip, rate 1", f"{ring}: rate 2 is better than rate 1"),
+            ("ring, A2CiD2, rate 1", "ring, gossip, rate 1", f"{ring}, rate 1: A2CiD2 is better than gossip"),
+            ("ring, A2CiD2, rate 2", "ring, gossip, rate 2", f"{ring}, rate 2: A2CiD2 is better than gossip"),
+        )
+    ):
         difference = accuracy(runs, better, 64) - accuracy(runs, worse, 64)
         checked.check("C7", f"{text}: difference of accuracies", (0.0, None), difference)
     return checked

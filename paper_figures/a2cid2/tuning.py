@@ -63,11 +63,19 @@ def tuned(n: int, smoke: bool) -> list[dict[str, float]]:
     """
     own = theory(n)
     found = tune_by_gradient(
-        quadratic(n=n, d=20, structure="scalar", heterogeneity=0.0, initial="per_worker", seed=0, dtype="float32"),
-        named("ring", n=n), dataclasses.replace(own, eta=WRONG * own.eta, alpha_tilde=own.alpha_tilde / WRONG),
-        Poisson(gradients_per_s=0.0), tune=("eta", "alpha_tilde"), stop=RINGS[n][-1], seeds=2 if smoke else 32,
-        steps=5 if smoke else 200, record=Record(count=1, evaluate=False), metric="consensus_distance",
-    )  # fmt: skip
+        quadratic(
+            n=n, d=20, structure="scalar", heterogeneity=0.0, initial="per_worker", seed=0, dtype="float32"
+        ),
+        named("ring", n=n),
+        dataclasses.replace(own, eta=WRONG * own.eta, alpha_tilde=own.alpha_tilde / WRONG),
+        Poisson(gradients_per_s=0.0),
+        tune=("eta", "alpha_tilde"),
+        stop=RINGS[n][-1],
+        seeds=2 if smoke else 32,
+        steps=5 if smoke else 200,
+        record=Record(count=1, evaluate=False),
+        metric="consensus_distance",
+    )
     steps = zip(*(found.history[name].tolist() for name in ("eta", "alpha_tilde")), strict=True)
     return [*({"eta": eta, "alpha_tilde": alpha_tilde} for eta, alpha_tilde in steps), dict(found.values)]
 
@@ -125,10 +133,15 @@ def claims(runs):
         )
     with jax.enable_x64(True):
         tuning = tune_by_gradient(
-            quadratic(n=16, d=10, heterogeneity=1.0, dtype="float64"), named("ring", n=16), A2CiD2(),
-            tune=("optimizer.learning_rate", "eta", "alpha_tilde"), stop=20.0 if runs.smoke else 200.0, steps=1,
-            record=Record(count=1, evaluate=False), metric="distance_to_optimum",
-        )  # fmt: skip
+            quadratic(n=16, d=10, heterogeneity=1.0, dtype="float64"),
+            named("ring", n=16),
+            A2CiD2(),
+            tune=("optimizer.learning_rate", "eta", "alpha_tilde"),
+            stop=20.0 if runs.smoke else 200.0,
+            steps=1,
+            record=Record(count=1, evaluate=False),
+            metric="distance_to_optimum",
+        )
     checked.check(
         "C13",
         "The gradient of a run on a ring of 16 with respect to learning rate, eta and alpha_tilde matches finite differences of "

@@ -41,10 +41,12 @@ EXPERIMENTS = ()
 SGD_1 = {"kind": "sgd", "learning_rate": 1.0}  # With this optimizer, a equals the curvature.
 METHODS = {
     "DDP": Method(GRAY, SGD(SGD_1), 2.0, lambda a: [1, a - 1], ((0.5, 5e-3), (0.1, 5e-3))),
-    "ACCO": Method(ORANGE, ACCO(SGD_1), 2.0, lambda a: [1, 1.5 * a - 1, a * (a - 1) / 2], ((0.5, 5e-3), (0.45, 5e-3))),
+    "ACCO": Method(
+        ORANGE, ACCO(SGD_1), 2.0, lambda a: [1, 1.5 * a - 1, a * (a - 1) / 2], ((0.5, 5e-3), (0.45, 5e-3))
+    ),
     "DPU": Method(BLUE, DPU(SGD_1), 1.0, lambda a: [1, -1, a], ((0.707, 5e-4), (0.95, 5e-3))),
     "WP": Method(PURPLE, WP(SGD_1), 0.618, lambda a: [1, -1, 2 * a, -a], ((0.879, 5e-4), (1.25, 5e-3))),
-}  # fmt: skip
+}
 COARSE = np.round(np.arange(0.1, 2.25, 0.1), 1)
 FINE = np.linspace(0.98, 1.02, 41)  # Multiples of a stability limit.
 # The window, in updates, over which the maximum is taken, because complex roots make the iterates oscillate.

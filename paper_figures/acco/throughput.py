@@ -22,8 +22,14 @@ EXPERIMENTS = ()
 # Reference values. All-reduce time T in micro-batch times -> DDP's gradients per worker and micro-batch time, and ACCO's
 # gradients per update.
 LISTED = {
-    0.0: (1.0, 16), 0.5: (0.8, 16), 1.0: (0.67, None), 2.0: (0.5, 32), 4.0: (0.33, 64), 8.0: (0.2, 129), 16.0: (0.11, 258),
-}  # fmt: skip
+    0.0: (1.0, 16),
+    0.5: (0.8, 16),
+    1.0: (0.67, None),
+    2.0: (0.5, 32),
+    4.0: (0.33, 64),
+    8.0: (0.2, 129),
+    16.0: (0.11, 258),
+}
 STEPS = np.arange(1.0, 16.0)  # The times at which ACCO's batch grows by one micro-batch.
 TIMES = np.unique(np.round([*np.geomspace(0.125, 16, 99), *STEPS, *(STEPS + 1e-6)], 9))
 METHODS = {  # Name -> line style, and the arguments of DDP's AllReduce (None for ACCO).

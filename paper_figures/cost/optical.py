@@ -136,11 +136,18 @@ def claims(runs):
     full = f"only because the memory is full; sharded, {first('Gen-2', 1000, 'dense', units=SHARDED).summary}"
     published = {"source": "LightOn's claim; arXiv 2104.14429 has 12k and about 70k", "tag": "not checked"}
     for statement, found, note in (
-        ("one vector, real, frame of 1.2 ms, V100, dense in 16 bits", crossover(one, v100),
-         "at the 420 GB/s that were measured in fp32, it is 11,300"),
+        (
+            "one vector, real, frame of 1.2 ms, V100, dense in 16 bits",
+            crossover(one, v100),
+            "at the 420 GB/s that were measured in fp32, it is 11,300",
+        ),
         ("batch 1,000, real, Gen-2, anchor, A100, dense", first("Gen-2", 1000, "dense"), full),
-        ("one vector, real, Gen-3, anchor, A100, Walsh-Hadamard", first("Gen-3", 1, "hadamard"), "no such size"),
-    ):  # fmt: skip
+        (
+            "one vector, real, Gen-3, anchor, A100, Walsh-Hadamard",
+            first("Gen-3", 1, "hadamard"),
+            "no such size",
+        ),
+    ):
         text = f"An optical unit is faster than a GPU beyond a size of 12,000 ({statement})"
         checked.check("O3", text, (None, 12_600), found.first or math.inf, note=note, **published)
     for measure, statement in MEASURES.items():

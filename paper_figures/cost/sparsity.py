@@ -66,9 +66,16 @@ def scattered(experts: int, top_k: int, over: int, skew: float = SKEW) -> float:
 
 
 def projected(
-    experts, precision: str, regime: str = INSIDE, *, top_k: Any = TOP_K, width: Any = WIDTH, overlap=False, uneven=None,
+    experts,
+    precision: str,
+    regime: str = INSIDE,
+    *,
+    top_k: Any = TOP_K,
+    width: Any = WIDTH,
+    overlap=False,
+    uneven=None,
     device=DEVICE,
-):  # fmt: skip
+):
     """Return the cost estimate of the model family, whose arrays broadcast over ``experts``, ``top_k`` and ``uneven``."""
     most, limited = REGIMES[regime]
     over = np.minimum(experts, most)  # expert-parallel ranks
@@ -77,12 +84,28 @@ def projected(
     limit = np.maximum(over / NODE / 2, 1) if limited else None
     moe = MoE(np.asarray(experts), np.asarray(top_k), width, imbalance=uneven, node_limit=limit)
     model = Transformer(
-        layers=32, hidden=4096, heads=32, kv_heads=8, ffn=8192, vocab=131072, sequence=TOKENS, gated=True, moe=moe
-    )  # fmt: skip
+        layers=32,
+        hidden=4096,
+        heads=32,
+        kv_heads=8,
+        ffn=8192,
+        vocab=131072,
+        sequence=TOKENS,
+        gated=True,
+        moe=moe,
+    )
     layout = Layout(
-        dp=GPUS, ep=over, workers=1, global_batch=GPUS * MICRO * ACCUMULATED, micro_batch=MICRO, sharding="zero_1",
-        precision=precision, overlap=overlap, exchange_overlap=overlap, dispatcher="deepep" if limited else "alltoall",
-    )  # fmt: skip
+        dp=GPUS,
+        ep=over,
+        workers=1,
+        global_batch=GPUS * MICRO * ACCUMULATED,
+        micro_batch=MICRO,
+        sharding="zero_1",
+        precision=precision,
+        overlap=overlap,
+        exchange_overlap=overlap,
+        dispatcher="deepep" if limited else "alltoall",
+    )
     cluster = of_device(device, GPUS, NODE, NODE * NIC, precision=precision)
     return estimate(model, layout, cluster)
 

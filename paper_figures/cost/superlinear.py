@@ -136,11 +136,21 @@ def claims(runs):
     everything, whole = "tensor, pipeline and data parallel", "GPT-2 to ten trillion"
     for statement, name, models, note in (
         (f"data parallel; {whole}", "data", ALL, ""),
-        (f"{everything}; {whole}", "3D", ALL, f"with 5,000 tokens per replica {few:.2f}, with 1,000,000 {many:.2f}"),
+        (
+            f"{everything}; {whole}",
+            "3D",
+            ALL,
+            f"with 5,000 tokens per replica {few:.2f}, with 1,000,000 {many:.2f}",
+        ),
         (f"{everything}; GPT-2 to GPT-3", "3D", FIRST, ""),
-        (f"{everything}; GPT-3 to ten trillion", "3D", LAST, f"layers of the last model split over 8 GPUs; over 64: {wider:.2f}"),
+        (
+            f"{everything}; GPT-3 to ten trillion",
+            "3D",
+            LAST,
+            f"layers of the last model split over 8 GPUs; over 64: {wider:.2f}",
+        ),
         (f"{everything}, without tensor-parallel traffic; {whole}", "outside layers", ALL, ""),
-    ):  # fmt: skip
+    ):
         text = f"{faster} ({statement}): exponent minus that of compute"
         checked.check("S1", text, (FASTER, None), slope(name, models) - slope("compute", models), note=note)
     return checked

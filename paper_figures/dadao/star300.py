@@ -13,8 +13,12 @@ STAR = Experiment("dadao/star300")
 EXPERIMENTS = (STAR,)
 COUNT = 6e4
 LABELS = {
-    "dadao": "DADAO", "msda": "MSDA", "adom": "ADOM+", "adom-mc": "ADOM+ M.-C.", "continuized": "Continuized",
-}  # fmt: skip
+    "dadao": "DADAO",
+    "msda": "MSDA",
+    "adom": "ADOM+",
+    "adom-mc": "ADOM+ M.-C.",
+    "continuized": "Continuized",
+}
 
 
 def distances(run, algorithm: str, axis: str) -> tuple[np.ndarray, np.ndarray]:

@@ -48,13 +48,36 @@ def claims(runs):
     )
     ratio = "at equal gradients: ratio of final losses"
     for name, baseline, text, at_most, axis in (
-        ("diloco", "async-nesterov", f"DiLoCo beats asynchronous Nesterov with momentum 0.9 {ratio}", 1.0, ""),
-        ("dn-dylu", "async-nesterov", f"DN + DyLU beats asynchronous Nesterov with momentum 0.9 {ratio}", 1.0, ""),
-        ("dn-dylu-notebook", "diloco-notebook", f"with the notebook's outer step, DN + DyLU matches DiLoCo {ratio}",
-         MATCHES, ""),
+        (
+            "diloco",
+            "async-nesterov",
+            f"DiLoCo beats asynchronous Nesterov with momentum 0.9 {ratio}",
+            1.0,
+            "",
+        ),
+        (
+            "dn-dylu",
+            "async-nesterov",
+            f"DN + DyLU beats asynchronous Nesterov with momentum 0.9 {ratio}",
+            1.0,
+            "",
+        ),
+        (
+            "dn-dylu-notebook",
+            "diloco-notebook",
+            f"with the notebook's outer step, DN + DyLU matches DiLoCo {ratio}",
+            MATCHES,
+            "",
+        ),
         ("dn-dylu", "diloco", f"when both are tuned, DN + DyLU matches DiLoCo {ratio}", MATCHES, ""),
-        ("dn-dylu", "diloco", "time until the loss stays below a common level, DiLoCo over DN + DyLU", 1.0, "time_s"),
-    ):  # fmt: skip
+        (
+            "dn-dylu",
+            "diloco",
+            "time until the loss stays below a common level, DiLoCo over DN + DyLU",
+            1.0,
+            "time_s",
+        ),
+    ):
         statement = f"Authors' toy problem: {text}"
         compare(checked, "N9", runs[TOY], name, baseline, at_most=at_most, axis=axis, statement=statement)
     return checked

@@ -157,7 +157,7 @@ def draw(runs):
         f"checked against the paper), and {BYTES} bytes per parameter. Workers that share a NIC send at the same time. Each "
         "cluster has one device type, so its spread is 1. Ratios above 30 are off the axis. The clusters and their ratios "
         f"are: {clusters}."
-    )  # fmt: skip
+    )
     with canvas("", columns=2, panel=(5.2, 4.6), note=note) as (figure, (row,)):
         for axes, (partition, title) in zip(row, PARTITIONS.items(), strict=True):
             for (where, ratio, spread), experiment in CELLS.items():
@@ -236,41 +236,99 @@ def claims(runs):
     bias = "gossip and AD-PSGD minimize sum r_i f_i, where r_i is the gradient rate of worker i"
     # The last two entries are the cell and methods of the numerator and of the denominator.
     for id, text, source, accepted, *sides in (
-        ("M1", "Fast links, equal speeds, iid: best asynchronous over best synchronous",
-         "with equal compute times averaging all workers' fresh gradients is optimal (Tyurin, Richtárik 2023, not checked)",
-         (1.0, None), (fast_equal, ASYNCHRONOUS), (fast_equal, SYNCHRONOUS)),
-        ("M2", "Fast links, iid: all-reduce at spread 8 over all-reduce at spread 1",
-         "a round takes the slowest worker's 0.34 s, against 0.12 s for the last of 16 equal ones",
-         (2.4, 3.4), (fast_spread, ("all-reduce",)), (fast_equal, ("all-reduce",))),
-        ("M3", "Fast links, iid, spread 8: all-reduce over the best method that does not wait for all workers",
-         "in the slowest worker's 0.34 s, all-reduce computes 16 gradients and workers that never wait compute 54",
-         (1.5, None), (fast_spread, ("all-reduce",)), (fast_spread, waits_less)),
-        ("M4", "Fast links, iid: gossip at spread 8 over gossip at spread 1",
-         "no worker waits, and the number of gradients per second is the same",
-         (None, 1.5), (fast_spread, ("gossip",)), (fast_equal, ("gossip",))),
-        ("M5", "Slow links, equal speeds, iid: all-reduce over the best that communicates less than once per gradient",
-         "at ratio 10 all-reduce spends 1.8 of 1.9 s per gradient on messages",
-         (2.0, None), (slow_equal, ("all-reduce",)), (slow_equal, SENDS_LESS)),
-        ("M6", "Slow links, equal speeds, iid: Ringmaster over all-reduce",
-         "the server's NIC carries one gradient per second, all-reduce 16 in 1.9 s",
-         (2.0, None), (slow_equal, ("ringmaster",)), (slow_equal, ("all-reduce",))),
-        ("M7", "Fast links, spread 8, Dirichlet: m-synchronous over all-reduce",
-         "the slowest four workers' data are never used",
-         (1.0, None), (non_iid, ("m-synchronous",)), (non_iid, ("all-reduce",))),
-        ("M8", "Fast links, spread 8, Dirichlet: gossip without rescaling over gossip with it",
-         bias, (1.0, None), (PLAIN, ("gossip",)), (non_iid, ("gossip",))),
-        ("M8", "Fast links, spread 8, Dirichlet: AD-PSGD without rescaling over AD-PSGD with it",
-         bias, (1.0, None), (PLAIN, ("ad-psgd",)), (non_iid, ("ad-psgd",))),
-        ("M9", "Fast links, equal speeds, iid: gossip over A2CiD2, within 10 %",
-         "workers that see the same data hardly drift apart, and on the exponential graph chi_1 is not much above chi_2",
-         (0.9, 1.1), (fast_equal, ("gossip",)), (fast_equal, ("a2cid2",))),
-    ):  # fmt: skip
+        (
+            "M1",
+            "Fast links, equal speeds, iid: best asynchronous over best synchronous",
+            "with equal compute times averaging all workers' fresh gradients is optimal (Tyurin, Richtárik 2023, not checked)",
+            (1.0, None),
+            (fast_equal, ASYNCHRONOUS),
+            (fast_equal, SYNCHRONOUS),
+        ),
+        (
+            "M2",
+            "Fast links, iid: all-reduce at spread 8 over all-reduce at spread 1",
+            "a round takes the slowest worker's 0.34 s, against 0.12 s for the last of 16 equal ones",
+            (2.4, 3.4),
+            (fast_spread, ("all-reduce",)),
+            (fast_equal, ("all-reduce",)),
+        ),
+        (
+            "M3",
+            "Fast links, iid, spread 8: all-reduce over the best method that does not wait for all workers",
+            "in the slowest worker's 0.34 s, all-reduce computes 16 gradients and workers that never wait compute 54",
+            (1.5, None),
+            (fast_spread, ("all-reduce",)),
+            (fast_spread, waits_less),
+        ),
+        (
+            "M4",
+            "Fast links, iid: gossip at spread 8 over gossip at spread 1",
+            "no worker waits, and the number of gradients per second is the same",
+            (None, 1.5),
+            (fast_spread, ("gossip",)),
+            (fast_equal, ("gossip",)),
+        ),
+        (
+            "M5",
+            "Slow links, equal speeds, iid: all-reduce over the best that communicates less than once per gradient",
+            "at ratio 10 all-reduce spends 1.8 of 1.9 s per gradient on messages",
+            (2.0, None),
+            (slow_equal, ("all-reduce",)),
+            (slow_equal, SENDS_LESS),
+        ),
+        (
+            "M6",
+            "Slow links, equal speeds, iid: Ringmaster over all-reduce",
+            "the server's NIC carries one gradient per second, all-reduce 16 in 1.9 s",
+            (2.0, None),
+            (slow_equal, ("ringmaster",)),
+            (slow_equal, ("all-reduce",)),
+        ),
+        (
+            "M7",
+            "Fast links, spread 8, Dirichlet: m-synchronous over all-reduce",
+            "the slowest four workers' data are never used",
+            (1.0, None),
+            (non_iid, ("m-synchronous",)),
+            (non_iid, ("all-reduce",)),
+        ),
+        (
+            "M8",
+            "Fast links, spread 8, Dirichlet: gossip without rescaling over gossip with it",
+            bias,
+            (1.0, None),
+            (PLAIN, ("gossip",)),
+            (non_iid, ("gossip",)),
+        ),
+        (
+            "M8",
+            "Fast links, spread 8, Dirichlet: AD-PSGD without rescaling over AD-PSGD with it",
+            bias,
+            (1.0, None),
+            (PLAIN, ("ad-psgd",)),
+            (non_iid, ("ad-psgd",)),
+        ),
+        (
+            "M9",
+            "Fast links, equal speeds, iid: gossip over A2CiD2, within 10 %",
+            "workers that see the same data hardly drift apart, and on the exponential graph chi_1 is not much above chi_2",
+            (0.9, 1.1),
+            (fast_equal, ("gossip",)),
+            (fast_equal, ("a2cid2",)),
+        ),
+    ):
         sides = [(runs[experiment], names) for experiment, names in sides]
         best = [(run, ranking(run, names)[0]) for run, names in sides]
         measured, note, undecided = compared(best, accepted)
         edge = "; ".join(filter(None, (edge_of_tuning(run, *names) for run, names in sides)))
         checked.check(
-            id, f"{text}, time to target", accepted, measured, source=source, rule="overlaps" if id == "M9" else "inside",
-            undecided=edge or undecided, note=note,
-        )  # fmt: skip
+            id,
+            f"{text}, time to target",
+            accepted,
+            measured,
+            source=source,
+            rule="overlaps" if id == "M9" else "inside",
+            undecided=edge or undecided,
+            note=note,
+        )
     return checked

@@ -105,28 +105,53 @@ def claims(runs):
     checked = Claims("Slow links", origin="ours", tag="derived", tier="convex")
     run = cells[8, 200]
     checked.check(
-        "L1", "200 ms, speeds 8 times apart: seconds per round of the ring all-reduce", near(6.44, share=0.03),
+        "L1",
+        "200 ms, speeds 8 times apart: seconds per round of the ring all-reduce",
+        near(6.44, share=0.03),
         final(run, "ring-all-reduce", "time_s") / final(run, "ring-all-reduce", "updates"),
         source="a round is the slowest gradient (0.44 s) and 2 (16 - 1) latencies",
-    )  # fmt: skip
+    )
     checked.check(
-        "L2", "DADAO's final error over the target, in the worst panel and seed", (None, 1.0),
+        "L2",
+        "DADAO's final error over the target, in the worst panel and seed",
+        (None, 1.0),
         max(final(run, "dadao", ERROR).max() / target(run) for run in cells.values()),
         source="the default step sizes account for delays and speeds",
-    )  # fmt: skip
+    )
     momentum = "momentum lowers the error floor on a ring, which permits a larger learning rate"
     for id, (spread, latency_ms), slower, faster, source in (
         ("L3", (1, 2), "gossip", "a2cid2", momentum),
         ("L3", (8, 200), "gossip", "a2cid2", momentum),
-        ("L4", (1, 2), "a2cid2", "ring-all-reduce", "exact averaging costs less than one gradient and leaves no error floor"),
-        ("L5", (8, 200), "ring-all-reduce", "a2cid2", "the workers of the all-reduce compute for only 2 % of the time"),
-        ("L6", (8, 200), "a2cid2", "tree-all-reduce", "a round takes 8 latencies, the least in which data can cross the ring"),
-    ):  # fmt: skip
+        (
+            "L4",
+            (1, 2),
+            "a2cid2",
+            "ring-all-reduce",
+            "exact averaging costs less than one gradient and leaves no error floor",
+        ),
+        (
+            "L5",
+            (8, 200),
+            "ring-all-reduce",
+            "a2cid2",
+            "the workers of the all-reduce compute for only 2 % of the time",
+        ),
+        (
+            "L6",
+            (8, 200),
+            "a2cid2",
+            "tree-all-reduce",
+            "a round takes 8 latencies, the least in which data can cross the ring",
+        ),
+    ):
         run = cells[spread, latency_ms]
         speeds = "equal speeds" if spread == 1 else f"speeds {spread} times apart"
         checked.check(
-            id, f"{latency_ms} ms, {speeds}: time to target of {slower} over that of {faster}", (1.0, None),
-            paired(seconds_to_target(run, slower), seconds_to_target(run, faster)), source=source,
+            id,
+            f"{latency_ms} ms, {speeds}: time to target of {slower} over that of {faster}",
+            (1.0, None),
+            paired(seconds_to_target(run, slower), seconds_to_target(run, faster)),
+            source=source,
             undecided=edge_of_tuning(run, slower, faster),
-        )  # fmt: skip
+        )
     return checked

@@ -31,8 +31,13 @@ def check(case: str, smoke: bool):
 
     def build(width: int):
         return problem.mlp(
-            1, data="teacher", hidden=(width,) * 3, batch_size=64, partition="shared", parametrization=parametrization
-        )  # fmt: skip
+            1,
+            data="teacher",
+            hidden=(width,) * 3,
+            batch_size=64,
+            partition="shared",
+            parametrization=parametrization,
+        )
 
     widths, seeds = (WIDTHS[:2], 1) if smoke else (WIDTHS, SEEDS)
     optimizer = Optimizer(kind, parametrization=parametrization, **arguments)
@@ -56,9 +61,18 @@ def claims(runs):
         "grows with the width (64 to 1024; reference value 0.55)",
     )
     for case, text, layer, narrowest, accepted in (
-        *[("µLO", f"µLO, {{}}: {flat}", layer, 0, (-0.1, 0.1)) for layer in ("layer 1", "layer 2", "layer 3", "logits")],
-        ("LO, standard", f"a learned optimizer in the standard parametrization, {{}}: {grows}", "layer 2", 1, (0.4, 0.7)),
-    ):  # fmt: skip
+        *[
+            ("µLO", f"µLO, {{}}: {flat}", layer, 0, (-0.1, 0.1))
+            for layer in ("layer 1", "layer 2", "layer 3", "logits")
+        ],
+        (
+            "LO, standard",
+            f"a learned optimizer in the standard parametrization, {{}}: {grows}",
+            "layer 2",
+            1,
+            (0.4, 0.7),
+        ),
+    ):
         found = check(case, runs.smoke)
         wide = dataclasses.replace(found, widths=found.widths[narrowest:], change=found.change[narrowest:])
         mean, half = wide.slopes()[layer]

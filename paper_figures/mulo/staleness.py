@@ -11,8 +11,10 @@ from paper_figures._lib.runs import Experiment
 SPEC, TRAINED_AT = "mulo/stale", 8  # workers
 STALE = {n: Experiment(SPEC, (f"topology.n={n}",), folder=f"mulo-stale-{n}") for n in (4, 8, 16)}
 SYNCHRONOUS = Experiment(
-    SPEC, ("protocol.kind=all_reduce", "problem.batch_size=8", "stop.gradients=1600"), folder="mulo-stale-synchronous"
-)  # fmt: skip
+    SPEC,
+    ("protocol.kind=all_reduce", "problem.batch_size=8", "stop.gradients=1600"),
+    folder="mulo-stale-synchronous",
+)
 EXPERIMENTS = (*STALE.values(), SYNCHRONOUS)
 SMOKE_EXPERIMENTS = (STALE[TRAINED_AT], SYNCHRONOUS)
 OPTIMIZERS = {

@@ -131,11 +131,32 @@ def claims(runs):
     figure_3 = {"origin": "paper", "tag": "read", "source": "figure 3; the accepted range is ours"}
     flat, grows = (None, 1.05), (1.3, None)
     for target, of, kind, step, accepted, text in (
-        ("U5", "mup", "learned", 200, flat, "µLO transfers to wider networks: loss at width 512 over that at 64, 200 steps"),
-        ("U5", "standard", "learned", 200, grows, "A standard LO degrades: loss at width 512 over that at 64, 200 steps"),
+        (
+            "U5",
+            "mup",
+            "learned",
+            200,
+            flat,
+            "µLO transfers to wider networks: loss at width 512 over that at 64, 200 steps",
+        ),
+        (
+            "U5",
+            "standard",
+            "learned",
+            200,
+            grows,
+            "A standard LO degrades: loss at width 512 over that at 64, 200 steps",
+        ),
         ("U3", "mup", "hand-made", 100, flat, "hand-made, µP: loss at width 512 over that at 64, 100 steps"),
-        ("U3", "standard", "hand-made", 100, grows, "hand-made, standard: loss at width 512 over that at 64, 100 steps"),
-    ):  # fmt: skip
+        (
+            "U3",
+            "standard",
+            "hand-made",
+            100,
+            grows,
+            "hand-made, standard: loss at width 512 over that at 64, 100 steps",
+        ),
+    ):
         found = over_widths(runs, of, kind, step, WIDTHS[2:])
         known = figure_3 if kind == "learned" else {}
         checked.check(target, text, accepted, ratio_over_seeds(found[:, -1], found[:, 0]), **known)

@@ -286,14 +286,22 @@ def claims(runs):
             checked.check("OF5", text, (-0.4, None), steps.min())
     ours, raw = mnist["optical, 1 bit", 5000], mnist["raw"]
     checked.check(
-        "OF6", "MNIST, 2,500 images to train: 5,000 features of one bit a pixel above ridge on pixels, points", (5, None),
-        (ours - raw).mean(), note=f"{raw.mean():.1f} to {ours.mean():.1f}, 2 splits", tag="read",
+        "OF6",
+        "MNIST, 2,500 images to train: 5,000 features of one bit a pixel above ridge on pixels, points",
+        (5, None),
+        (ours - raw).mean(),
+        note=f"{raw.mean():.1f} to {ours.mean():.1f}, 2 splits",
+        tag="read",
         source="published, real OPU with 10,000 features of 60,000 images: 86.04 to 96.57",
-    )  # fmt: skip
+    )
     checked.check(
-        "OF7", "Fashion-MNIST: a real OPU is within half a point of a simulated one, if its ridge is tuned on its own features",
-        (0, 0.5), PUBLISHED["simulated, 2·$10^4$"] - PUBLISHED["real OPU, 2·$10^4$, retuned"], tag="read", tier="exact",
+        "OF7",
+        "Fashion-MNIST: a real OPU is within half a point of a simulated one, if its ridge is tuned on its own features",
+        (0, 0.5),
+        PUBLISHED["simulated, 2·$10^4$"] - PUBLISHED["real OPU, 2·$10^4$, retuned"],
+        tag="read",
+        tier="exact",
         source="published data files of opu-kernel-experiments; we measured none of it",
         note="1.5 to 1.7 with the penalty of the simulation: most of that gap was tuning",
-    )  # fmt: skip
+    )
     return checked

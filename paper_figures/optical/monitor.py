@@ -47,9 +47,14 @@ def watched(what: str, features: str) -> dict[str, np.ndarray]:
         algorithm = Faulty(monitored("consensus", recipe), worker=BAD, after=CHANGE, fault="zeros")
     end = CHANGE + 8.0 * WINDOW
     result = decentral.simulate(
-        problem, named("ring", n=WORKERS), algorithm, Poisson(), stop=StopAtTime(end), seeds=SEEDS,
+        problem,
+        named("ring", n=WORKERS),
+        algorithm,
+        Poisson(),
+        stop=StopAtTime(end),
+        seeds=SEEDS,
         record=Record(count=int(end) // EVERY + 1, evaluate=False, states=True),
-    )  # fmt: skip
+    )
     own = [state.own if what == "drift" else state.inner.own for state in result.states]
     columns = {
         "alarms": [part.alarms for part in own],

@@ -125,9 +125,14 @@ def claims(runs):
     study = "reference study for this project, NumPy prototype, 3 streams"
     checked = Claims("NEWMA", CAUSES, origin="ours", tag="derived", tier="toy network")
     checked.check(
-        "N1", "Features that NEWMA's heuristic gives for a window of 250", (3457, 3457), newma_parameters(250).features,
-        source="lightonai/newma 73ebf8f: a tenth of its 34,570", tag="code", tier="exact",
-    )  # fmt: skip
+        "N1",
+        "Features that NEWMA's heuristic gives for a window of 250",
+        (3457, 3457),
+        newma_parameters(250).features,
+        source="lightonai/newma 73ebf8f: a tenth of its 34,570",
+        tag="code",
+        tier="exact",
+    )
 
     def scores(case):
         found = fixed(case)[1]

@@ -195,14 +195,42 @@ def claims(runs):
         ("Speed-up of a step, P = 2, M = 256: towards 1.5", (1.5, 1.51), speed_up(2, 256), targets),
         ("Speed-up of a step, P = 256, M = 1: towards 3", (2.98, 3), speed_up(256, 1), targets),
         ("Consecutive steps have no bubble if M >= P: largest error of the period 2 M", (0, 0), bubbles, own),
-        ("An OPU that takes 2 - 2/M passes for an error is hidden: makespan, P = M = 8", (23, 23),
-         makespan("dfa", 8, 8, feedback_s=1.75), own),
-        ("An OPU that takes 4.5 passes makes a step as slow as 1F1B: ratio, P = M = 8", (1, 1), speed_up(8, 8, 1.0, 4.5), own),
-        ("Break-even parameters, 10 TFLOP/s, 1 frame a token", (2.55e9, 2.65e9), break_even_parameters(1, 10e12), hand),
-        ("Break-even parameters, 100 TFLOP/s, 2 frames a token", (4.5e10, 5.5e10), break_even_parameters(2, 100e12), hand),
-        ("Break-even parameters, 400 TFLOP/s, 2 frames a token", (1.5e11, 2.5e11), break_even_parameters(2, 400e12), hand),
-        ("One OPU for 8 stages that never flush breaks even at P/3 as many parameters: ratio of rates there",
-         (1 - 1e-6, 1 + 1e-6), shared, own),
-    ):  # fmt: skip
+        (
+            "An OPU that takes 2 - 2/M passes for an error is hidden: makespan, P = M = 8",
+            (23, 23),
+            makespan("dfa", 8, 8, feedback_s=1.75),
+            own,
+        ),
+        (
+            "An OPU that takes 4.5 passes makes a step as slow as 1F1B: ratio, P = M = 8",
+            (1, 1),
+            speed_up(8, 8, 1.0, 4.5),
+            own,
+        ),
+        (
+            "Break-even parameters, 10 TFLOP/s, 1 frame a token",
+            (2.55e9, 2.65e9),
+            break_even_parameters(1, 10e12),
+            hand,
+        ),
+        (
+            "Break-even parameters, 100 TFLOP/s, 2 frames a token",
+            (4.5e10, 5.5e10),
+            break_even_parameters(2, 100e12),
+            hand,
+        ),
+        (
+            "Break-even parameters, 400 TFLOP/s, 2 frames a token",
+            (1.5e11, 2.5e11),
+            break_even_parameters(2, 400e12),
+            hand,
+        ),
+        (
+            "One OPU for 8 stages that never flush breaks even at P/3 as many parameters: ratio of rates there",
+            (1 - 1e-6, 1 + 1e-6),
+            shared,
+            own,
+        ),
+    ):
         checked.check("T21", text, accepted, measured, source=source)
     return checked

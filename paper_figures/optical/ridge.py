@@ -102,9 +102,12 @@ def claims(runs):
     for text, measured, accepted in (
         (f"{points}: shared OPU: gossip minus a worker alone", one - alone, (2, None)),
         (f"{points}: private OPUs: gossip minus a worker alone", own - alone, (None, -2)),
-        ("With private OPUs the weights still agree: consensus distance of gossip over that of workers alone",
-         apart[0] / apart[1], (None, 0.1)),
-    ):  # fmt: skip
+        (
+            "With private OPUs the weights still agree: consensus distance of gossip over that of workers alone",
+            apart[0] / apart[1],
+            (None, 0.1),
+        ),
+    ):
         source = "weights behind different matrices have nothing in common"
         checked.check("OR2", text, accepted, measured, source=source)
     return checked

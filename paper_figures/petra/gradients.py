@@ -35,9 +35,16 @@ class SameBatches(ModelProblem):
 @cache
 def problem(seed: int) -> SameBatches:
     drawn = mlp(
-        1, data="clusters", hidden=(32,), activation="tanh", blocks=J - 2, reversible=True,
-        initialization="lecun_normal", batch_size=BATCH_SIZE, seed=seed,
-    )  # fmt: skip
+        1,
+        data="clusters",
+        hidden=(32,),
+        activation="tanh",
+        blocks=J - 2,
+        reversible=True,
+        initialization="lecun_normal",
+        batch_size=BATCH_SIZE,
+        seed=seed,
+    )
     samples = drawn.data[0].read_all()
     return SameBatches(
         drawn.model,

@@ -13,8 +13,12 @@ from paper_figures._lib.helpers import LOCKSTEP, pipeline_trace, ticks
 
 EXPERIMENTS = ()
 DEPTHS = {  # J -> color, and the reference mean delay of the first stage over batches 20 J to 40 J without a window.
-    2: (GRAY, 41), 4: (YELLOW, 84), 8: (BLUE, 169), 16: (PURPLE, 340), 32: (RED, 681),
-}  # fmt: skip
+    2: (GRAY, 41),
+    4: (YELLOW, 84),
+    8: (BLUE, 169),
+    16: (PURPLE, 340),
+    32: (RED, 681),
+}
 ACCUMULATED = {1: RED, 2: PURPLE, 4: BLUE}
 ENDLESS = Pipeline(window="unlimited")
 

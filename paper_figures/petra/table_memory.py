@@ -131,10 +131,13 @@ def draw(runs):
         table.set_title("Table 1: costs of a stage")
         drawn = table.table(
             [(name, *cells) for name, cells in TABLE.items()],
-            edges="horizontal", cellLoc="left", colLoc="left",
+            edges="horizontal",
+            cellLoc="left",
+            colLoc="left",
             colLabels=("", "activations", "parameters", "sent", "FLOPs", "time"),
-            colWidths=(0.37, 0.16, 0.15, 0.07, 0.18, 0.08), bbox=(-0.04, 0.05, 1.06, 0.95),
-        )  # fmt: skip
+            colWidths=(0.37, 0.16, 0.15, 0.07, 0.18, 0.08),
+            bbox=(-0.04, 0.05, 1.06, 0.95),
+        )
         drawn.auto_set_font_size(False)
         drawn.set_fontsize(7.5)
         for cell in drawn.get_celld().values():

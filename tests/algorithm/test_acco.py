@@ -398,10 +398,14 @@ def test_acco_learns_and_counts_its_updates():
     """The run uses ``simulate`` on a heterogeneous cluster. Each update takes two all-reduces."""
     problem = decentral.problem.mlp(n=4, hidden=(8,), batch_size=4)
     result = simulate(
-        problem, named("complete", n=4), ACCO(ADAMW), Overlapped(),
+        problem,
+        named("complete", n=4),
+        ACCO(ADAMW),
+        Overlapped(),
         cluster=Cluster(speeds=(1.0, 1.0, 1.0, 0.25), links=Links(latency_s=0.25)),
-        stop=StopAtGradients(240), record=Record(count=1),
-    )  # fmt: skip
+        stop=StopAtGradients(240),
+        record=Record(count=1),
+    )
     loss = result.metrics["loss"]
     assert (loss[:, -1] < loss[:, 0] - 0.1).all()
     assert result.metrics["updates"][0, -1] == result.trace.counts["reduce"] // 2

@@ -172,9 +172,13 @@ def test_compressed_exchanges_conserve_the_sum(kind, cls):
         events.append(("exchange_start", i, j, 2 * k, 2 * k + 1))
         events += [("exchange_commit", i, 2 * k, -1, -1), ("exchange_commit", j, 2 * k + 1, -1, -1)]
     trace = Trace.from_arrays(
-        np.arange(len(events)) / 10, [e[0] for e in events], [e[1:] for e in events],
-        n_workers=n, ops=["exchange", "exchange_start", "exchange_commit"], seed=0,
-    )  # fmt: skip
+        np.arange(len(events)) / 10,
+        [e[0] for e in events],
+        [e[1:] for e in events],
+        n_workers=n,
+        ops=["exchange", "exchange_start", "exchange_commit"],
+        seed=0,
+    )
     numbers = {} if cls is Gossip else {"eta": 0.1, "alpha_tilde": 0.6}
     algorithm = cls(optimizer=SGD, compressor=kind, **numbers)
     problem = Quadratic.of(np.ones(n), np.zeros((n, d)))
@@ -315,9 +319,14 @@ def test_choco_with_a_fixed_sketch_stops_at_its_null_space():
         compressor = {"kind": "sketch", "fraction": 0.5, "allow_rank_deficient": True, **sketch}
         algorithm = CHOCO(optimizer={"kind": "sgd", "learning_rate": 0.0}, gamma=0.15, compressor=compressor)
         result = simulate(
-            problem, named("ring", n=n), algorithm, Rounds(), stop=StopAtGradients(n * 300), initial=start,
+            problem,
+            named("ring", n=n),
+            algorithm,
+            Rounds(),
+            stop=StopAtGradients(n * 300),
+            initial=start,
             record=Record(count=2, evaluate=False),
-        )  # fmt: skip
+        )
         curve = result.metrics["consensus_distance"][0]
         return curve[-1] / curve[0]
 

@@ -190,11 +190,15 @@ def test_axes_and_memory():
     inputs = [0, BATCH * WIDTH, BATCH * WIDTH, BATCH * WIDTH]
     own = decentral.analysis.pipeline.in_flight(trace)
     expected = [
-        (2 * p + own.batches[0, j] * (i + p) + own.activations[0, j] * BATCH * WIDTH * (j < 3) + own.errors[0,
-            j] * BATCH * CLASSES)
+        (
+            2 * p
+            + own.batches[0, j] * (i + p)
+            + own.activations[0, j] * BATCH * WIDTH * (j < 3)
+            + own.errors[0, j] * BATCH * CLASSES
+        )
         * 8
         for j, (p, i) in enumerate(zip(state, inputs, strict=True))
-    ]  # fmt: skip
+    ]
     scalars = 3 * 8 + 1  # These are the accumulated weight and the log of the last batch.
     assert held == [size + scalars for size in expected]
     assert own.batches.tolist() == [[3, 3, 3, 3]]

@@ -539,9 +539,11 @@ def test_released_order_takes_gradient_and_message_before_it_flows():
     )
     problem = Quadratic.of(np.array([2.0, 3.0]), np.array([[1.0], [-1.0]]))
     trace = decentral.Trace.from_arrays(
-        [0.5, 0.75, 1.25, 1.5], ["gradient", "exchange", "exchange", "gradient"],
-        [[0, -1], [0, 1], [0, 1], [1, -1]], n_workers=2,
-    )  # fmt: skip
+        [0.5, 0.75, 1.25, 1.5],
+        ["gradient", "exchange", "exchange", "gradient"],
+        [[0, -1], [0, 1], [0, 1], [1, -1]],
+        n_workers=2,
+    )
     final = replay(trace, problem, algorithm, initial=np.array([[4.0], [2.0]])).final
     x, xt = np.array([4.0, 2.0]), np.array([4.0, 2.0])
 

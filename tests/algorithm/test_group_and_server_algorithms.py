@@ -722,10 +722,15 @@ def test_diloco_restores_workers_that_missed_outer_steps(on_return):
     no_effect = warns_with(UserWarning, "on_return")
     with contextlib.nullcontext() if on_return is None else no_effect:
         result = simulate(
-            Quadratic.of(np.ones(3), center[:, None]), named("complete", n=3), DiLoCo(sgd(rate), local_steps=2), Rounds(),
+            Quadratic.of(np.ones(3), center[:, None]),
+            named("complete", n=3),
+            DiLoCo(sgd(rate), local_steps=2),
+            Rounds(),
             cluster=Cluster(faults=Faults(down=((2, 3.0, 7.0), (0, 9.0, 9.5)), on_return=on_return)),
-            stop=12.0, record=Record(count=1), initial=np.zeros(1),
-        )  # fmt: skip
+            stop=12.0,
+            record=Record(count=1),
+            initial=np.zeros(1),
+        )
     np.testing.assert_allclose(result.final.x[:, 0], anchor, rtol=1e-12)
 
 

@@ -138,8 +138,11 @@ def test_a_monitor_changes_nothing_but_adds_its_metrics(problem):
     for name, values in plain.metrics.items():
         np.testing.assert_allclose(seen.metrics[name], values, rtol=1e-6, err_msg=name)
     assert set(seen.metrics) - set(plain.metrics) == {
-        "alarms", "alarms_worst", "statistic", "statistic_worst",
-    }  # fmt: skip
+        "alarms",
+        "alarms_worst",
+        "statistic",
+        "statistic_worst",
+    }
     of_workers = np.asarray(seen.states[-1].own.statistic).reshape(2, 4)
     np.testing.assert_allclose(seen.metrics["statistic"][:, -1], of_workers.mean(1), rtol=1e-6)
     np.testing.assert_allclose(seen.metrics["statistic_worst"][:, -1], of_workers.max(1), rtol=1e-6)
@@ -351,10 +354,13 @@ def test_such_a_spec_runs_and_its_folder_has_one_like_it(tmp_path):
         ("window = 10", "window = 1", raises_invalid("algorithm.faulty.inner.detector.window", got=1)),
         ("levels = 2", "levels = 0", raises_invalid("algorithm.faulty.inner.code.levels", got=0)),
         ("newma", "newmo", raises_invalid("algorithm.faulty.inner.detector.kind", "'newma'", got="newmo")),
-        ("inner = { kind = \"logistic\", d = 5, samples_per_worker = 20, batch_size = 4, dtype = \"float32\" }", "",
-         raises_invalid("problem.inner")),
+        (
+            'inner = { kind = "logistic", d = 5, samples_per_worker = 20, batch_size = 4, dtype = "float32" }',
+            "",
+            raises_invalid("problem.inner"),
+        ),
     ],
-)  # fmt: skip
+)
 def test_what_is_wrong_inside_is_said_with_its_place(tmp_path, old, new, rejected):
     path = tmp_path / "watch.toml"
     path.write_text(SPEC.replace(old, new))
@@ -369,7 +375,10 @@ def test_what_is_wrong_inside_is_said_with_its_place(tmp_path, old, new, rejecte
         (lambda: Monitored(3), raises_invalid("algorithm.inner", got=3)),
         (lambda: Monitored(SGD()), raises_invalid("algorithm.inner", "SGD")),
         (lambda: Monitored(PETRA()), raises_invalid("algorithm.inner", "PETRA")),
-        (lambda: Monitored(Faulty(ADPSGD())), raises_invalid("algorithm.inner", "inner=Monitored", got="Faulty")),
+        (
+            lambda: Monitored(Faulty(ADPSGD())),
+            raises_invalid("algorithm.inner", "inner=Monitored", got="Faulty"),
+        ),
         (lambda: Monitored(stream="gradients"), raises_invalid("algorithm.stream", "'gradient'")),
         (lambda: Monitored(features="optical", code=Direction()), raises_invalid("algorithm.code.levels", 1)),
         (lambda: Monitored(features="opticle"), raises_invalid("features.kind", "'optical'")),
@@ -379,19 +388,29 @@ def test_what_is_wrong_inside_is_said_with_its_place(tmp_path, old, new, rejecte
         (lambda: Direction(0), raises_invalid("code.size")),
         (lambda: Features("fourier", 0), raises_invalid("features.rows")),
         (lambda: Features("fourier", scale=0.0), raises_invalid("features.scale", got=0.0)),
-        (lambda: Features("fourier", 4)(jnp.zeros(3)), raises_invalid("features.scale", "median_distance", got=None)),
+        (
+            lambda: Features("fourier", 4)(jnp.zeros(3)),
+            raises_invalid("features.scale", "median_distance", got=None),
+        ),
         (lambda: as_features(Direction()), raises_invalid("features", "Direction")),
         (lambda: median_distance(np.ones((5, 2))), raises_invalid("samples")),
         (lambda: median_distance(np.ones(5)), raises_invalid("samples")),
         (lambda: drifting(quadratic(4)), raises_invalid("problem.inner", got="Quadratic")),
         (lambda: drifting(drifting(logistic(3, d=2, samples_per_worker=4))), raises_invalid("problem.inner")),
-        (lambda: drifting(logistic(3, d=2, samples_per_worker=4), worker=3), raises_invalid("problem.worker", 0, 2)),
-        (lambda: drifting(logistic(3, d=2, samples_per_worker=4), change="label"),
-         raises_invalid("problem.change", "'labels'", got="label")),
-        (lambda: drifting(logistic(3, d=2, samples_per_worker=4), change=lambda s, rng: s["target"]),
-         raises_invalid("problem.change", got=(4,))),
+        (
+            lambda: drifting(logistic(3, d=2, samples_per_worker=4), worker=3),
+            raises_invalid("problem.worker", 0, 2),
+        ),
+        (
+            lambda: drifting(logistic(3, d=2, samples_per_worker=4), change="label"),
+            raises_invalid("problem.change", "'labels'", got="label"),
+        ),
+        (
+            lambda: drifting(logistic(3, d=2, samples_per_worker=4), change=lambda s, rng: s["target"]),
+            raises_invalid("problem.change", got=(4,)),
+        ),
     ],
-)  # fmt: skip
+)
 def test_invalid_arguments_are_rejected(build, rejected):
     with rejected:
         build()

@@ -324,5 +324,9 @@ def test_a_run_that_diverges_reports_where():
     task = small(4, dtype="float32")
     with raises_with(decentral.Diverged, "pipeline 0"):
         simulate(
-            task, topology.named("path", n=4), PETRA(optimizer={"kind": "sgd", "learning_rate": 1e12}), Pipeline(), stop=200.0
-        )  # fmt: skip
+            task,
+            topology.named("path", n=4),
+            PETRA(optimizer={"kind": "sgd", "learning_rate": 1e12}),
+            Pipeline(),
+            stop=200.0,
+        )

@@ -118,7 +118,8 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     # One fragment, one region, no delay
     "streaming, one fragment": (Run("streaming_diloco", ONE_FRAGMENT), DILOCO),
     "streaming, one fragment, crashes": (
-        Run("streaming_diloco", ONE_FRAGMENT, cluster=CRASHES), DILOCO._replace(cluster=CRASHES),
+        Run("streaming_diloco", ONE_FRAGMENT, cluster=CRASHES),
+        DILOCO._replace(cluster=CRASHES),
     ),
     "streaming, one fragment, top-k": (
         Run("streaming_diloco", ONE_FRAGMENT | {"compressor": {"kind": "top_k", "fraction": 0.5}}),
@@ -128,9 +129,13 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
         Run("halos", NESTEROV | {"buffer": 2}, FEDERATED, cluster=DELAYED),
         Run("async_local_sgd", NESTEROV | {"buffer": 2}, FEDERATED, cluster=DELAYED),
     ),
-    "dpu, no delay": (Run("dpu", {}, Overlapped(warm_up=100), cluster=DELAYED), Run("sgd", {}, AllReduce(), cluster=DELAYED)),
+    "dpu, no delay": (
+        Run("dpu", {}, Overlapped(warm_up=100), cluster=DELAYED),
+        Run("sgd", {}, AllReduce(), cluster=DELAYED),
+    ),
     "gossip, blocking pair": (
-        Run("gossip", {}, Rendezvous(count="fixed", wait=True), graph="path", n=2), DPSGD._replace(graph="path", n=2),
+        Run("gossip", {}, Rendezvous(count="fixed", wait=True), graph="path", n=2),
+        DPSGD._replace(graph="path", n=2),
     ),
     "gossip, blocking pair, atomic": (
         Run("gossip", {}, Rendezvous(count="fixed", wait=True, messages="atomic"), graph="path", n=2),
@@ -138,30 +143,60 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     ),
     "adpsgd, no delay": (Run("adpsgd", {}, Poisson()), GOSSIP),
     # No compression
-    "choco, everything kept": (Run("choco", {"compressor": {"kind": "top_k", "fraction": 1.0}, "gamma": 1.0}), DPSGD),
+    "choco, everything kept": (
+        Run("choco", {"compressor": {"kind": "top_k", "fraction": 1.0}, "gamma": 1.0}),
+        DPSGD,
+    ),
     "event-triggered, no threshold": (Run("event_triggered", {"gamma": 1.0}), DPSGD),
     "diloco, everything kept": (
-        Run("diloco", NESTEROV | {"compressor": {"kind": "random_k", "fraction": 1.0}, "error_feedback": 0.9}), DILOCO,
+        Run(
+            "diloco", NESTEROV | {"compressor": {"kind": "random_k", "fraction": 1.0}, "error_feedback": 0.9}
+        ),
+        DILOCO,
     ),
     "sparseloco, everything kept": (Run("sparse_loco", NESTEROV | {"compressor": EVERYTHING}), DILOCO),
     "demo, everything kept": (
-        Run("demo", {"outer_optimizer": SIGNS, "compressor": EVERYTHING | {"transform": "dct"}}, optimizer=None),
+        Run(
+            "demo",
+            {"outer_optimizer": SIGNS, "compressor": EVERYTHING | {"transform": "dct"}},
+            optimizer=None,
+        ),
         Run("sgd", {}, AllReduce(), SIGNS),
     ),
     # A buffer of one
     "fedbuff, buffer of one": (
-        Run("fedbuff", NO_MOMENTUM | {"buffer": 1, "discount": 0.0}, FEDERATED, cluster=DELAYED), ASYNC_PLAIN,
+        Run("fedbuff", NO_MOMENTUM | {"buffer": 1, "discount": 0.0}, FEDERATED, cluster=DELAYED),
+        ASYNC_PLAIN,
     ),
     "fedbuff, buffer of one, one step": (
-        Run("fedbuff", {"buffer": 1, "discount": 0.0, "local_steps": 1}, FEDERATED, PLAIN, UNEQUAL), ASYNC_SGD,
+        Run("fedbuff", {"buffer": 1, "discount": 0.0, "local_steps": 1}, FEDERATED, PLAIN, UNEQUAL),
+        ASYNC_SGD,
     ),
     "delayed nesterov, buffer of one": (
-        Run("async_local_sgd", NESTEROV | {"buffer": 1, "activation": 0.2, "local_steps": 1}, FEDERATED, PLAIN, UNEQUAL),
-        Run("sgd", {}, Server(), PLAIN | {"learning_rate": 0.6 * RATE, "momentum": 0.35, "nesterov": True}, UNEQUAL),
+        Run(
+            "async_local_sgd",
+            NESTEROV | {"buffer": 1, "activation": 0.2, "local_steps": 1},
+            FEDERATED,
+            PLAIN,
+            UNEQUAL,
+        ),
+        Run(
+            "sgd",
+            {},
+            Server(),
+            PLAIN | {"learning_rate": 0.6 * RATE, "momentum": 0.35, "nesterov": True},
+            UNEQUAL,
+        ),
     ),
-    "decoupled, quorum of one": (Run("decoupled_diloco", NESTEROV, FEDERATED, cluster=DELAYED), ASYNC_NESTEROV),
+    "decoupled, quorum of one": (
+        Run("decoupled_diloco", NESTEROV, FEDERATED, cluster=DELAYED),
+        ASYNC_NESTEROV,
+    ),
     # Rennala SGD discards stale gradients, so with a batch of one it is asynchronous SGD that accepts no delay.
-    "rennala, batch of one": (ASYNC_SGD._replace(protocol=Server(batch=1)), ASYNC_SGD._replace(protocol=Server(max_delay=1))),
+    "rennala, batch of one": (
+        ASYNC_SGD._replace(protocol=Server(batch=1)),
+        ASYNC_SGD._replace(protocol=Server(max_delay=1)),
+    ),
     "ringmaster, no limit reached": (ASYNC_SGD._replace(protocol=Server(max_delay=100)), ASYNC_SGD),
     # A quorum of all workers
     "decoupled, quorum of all": (Run("decoupled_diloco", NESTEROV | {"merge": "mean"}, LOCKSTEP), DILOCO),
@@ -177,7 +212,12 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     "dpsgd, complete graph": (Run("dpsgd", {}, optimizer=PLAIN, graph="complete"), DESCENT),
     "noloco, one pair": (
         Run("noloco", NESTEROV, graph="path", n=2),
-        Run("diloco", {"local_steps": H, "outer_optimizer": PLAIN | {"learning_rate": 0.6, "momentum": 0.35}}, graph="path", n=2),
+        Run(
+            "diloco",
+            {"local_steps": H, "outer_optimizer": PLAIN | {"learning_rate": 0.6, "momentum": 0.35}},
+            graph="path",
+            n=2,
+        ),
     ),
     "noloco, no momentum": (
         Run("noloco", AVERAGING | {"coupling": 1.0}, Poisson(exchanges_per_time_unit=0.5)),
@@ -187,9 +227,13 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     "gasloc, complete graph": (Run("gasloc", {"local_steps": H}, graph="complete"), LOCAL_SGD),
     "sgp, doubly stochastic weights": (Run("sgp", {}), DPSGD),
     "a2cid2, no momentum, delays": (
-        Run("a2cid2", {"eta": 0.0, "alpha_tilde": 0.8}, Poisson(), cluster=DELAYED), GOSSIP._replace(cluster=DELAYED),
+        Run("a2cid2", {"eta": 0.0, "alpha_tilde": 0.8}, Poisson(), cluster=DELAYED),
+        GOSSIP._replace(cluster=DELAYED),
     ),
-    "look-ahead, no momentum": (Run("momentum_look_ahead", NO_MOMENTUM, FEDERATED, cluster=DELAYED), ASYNC_PLAIN),
+    "look-ahead, no momentum": (
+        Run("momentum_look_ahead", NO_MOMENTUM, FEDERATED, cluster=DELAYED),
+        ASYNC_PLAIN,
+    ),
     # One worker
     "sgd, one worker": (alone("sgd", {}, AllReduce()), ONE_ADAM),
     "sgd, one worker, server": (alone("sgd", {}, Server()), ONE_ADAM),
@@ -204,23 +248,30 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     "event-triggered, one worker": (alone("event_triggered", {"threshold": 0.3}), ONE_ADAM),
     "extra, one worker": (alone("extra", {"learning_rate": RATE}, optimizer=None), ONE_SGD),
     "d2, one worker": (alone("d2", {"learning_rate": RATE}, optimizer=None), ONE_SGD),
-    "gradient tracking, one worker": (alone("gradient_tracking", {"learning_rate": RATE}, optimizer=None), ONE_SGD),
+    "gradient tracking, one worker": (
+        alone("gradient_tracking", {"learning_rate": RATE}, optimizer=None),
+        ONE_SGD,
+    ),
     # Without gradient noise, the estimate of ACCO is exact. It takes two gradients per update.
     "acco, one worker": (alone("acco", {}, Overlapped()), ONE_ADAM._replace(steps=STEPS // 2)),
     "diloco, one worker": (alone("diloco", NESTEROV), NESTEROV_LOOKAHEAD),
     "streaming, one worker": (alone("streaming_diloco", AVERAGING | {"fragments": H, "delay": 0}), ONE_ADAM),
     "sparseloco, one worker": (alone("sparse_loco", NO_MOMENTUM | {"compressor": EVERYTHING}), LOOKAHEAD),
     "demo, one worker": (
-        alone("demo", {"outer_optimizer": SIGNS, "compressor": EVERYTHING}, optimizer=None), Sequential(optax.sign_sgd(RATE)),
+        alone("demo", {"outer_optimizer": SIGNS, "compressor": EVERYTHING}, optimizer=None),
+        Sequential(optax.sign_sgd(RATE)),
     ),
-    "noloco, one worker": (alone("noloco", NESTEROV), ONE_ADAM),  # A worker without a partner takes no outer step.
+    "noloco, one worker": (
+        alone("noloco", NESTEROV),
+        ONE_ADAM,
+    ),  # A worker without a partner takes no outer step.
     "gasloc, one worker": (alone("gasloc", {"local_steps": H, "outer_learning_rate": 0.6}), LOOKAHEAD),
     "delayed nesterov, one worker": (alone("async_local_sgd", NESTEROV, FEDERATED), NESTEROV_LOOKAHEAD),
     "halos, one worker": (alone("halos", NESTEROV | {"buffer": 1}, FEDERATED), NESTEROV_LOOKAHEAD),
     "fedbuff, one worker": (alone("fedbuff", NO_MOMENTUM, FEDERATED), LOOKAHEAD),
     "look-ahead, one worker": (alone("momentum_look_ahead", NO_MOMENTUM, FEDERATED), LOOKAHEAD),
     "decoupled, one worker": (alone("decoupled_diloco", NESTEROV, FEDERATED), NESTEROV_LOOKAHEAD),
-}  # fmt: skip
+}
 """The name of a special case, a run of it, and the base method that it must equal."""
 
 NOT_IN_THE_TABLE = {

@@ -133,14 +133,17 @@ def test_large_and_dense_graphs_are_drawn_as_matrices(kind, n, cells):
 @pytest.mark.slow
 def test_the_report_draws_links_and_notes_missing_data(tmp_path):
     tables = {
-        "name": "links", "topology": {"kind": "path", "n": 2}, "problem": {"kind": "quadratic", "d": 10, "dtype": "float64"},
-        "stop": {"kind": "time", "time_s": 20.0}, "record": {"count": 2},
+        "name": "links",
+        "topology": {"kind": "path", "n": 2},
+        "problem": {"kind": "quadratic", "d": 10, "dtype": "float64"},
+        "stop": {"kind": "time", "time_s": 20.0},
+        "record": {"count": 2},
         "cluster": {"links": {"bandwidth_bytes_per_s": MODEL_BYTES}},
         "algorithm": [
             {"kind": "dpsgd", "optimizer": SGD, "protocol": {"kind": "rounds"}},
             {"kind": "sgd", "optimizer": SGD, "protocol": {"kind": "all_reduce"}},
         ],
-    }  # fmt: skip
+    }
     page = report(decentral.run(tables, out=tmp_path / "run").folder).read_text()
     assert "carried 40.0 B/s. The highest utilization of a link is 50%" in page
     assert re.search(r"<h3>sgd</h3><p>The load of \d+ messages is not available per link", page)

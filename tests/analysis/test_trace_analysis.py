@@ -128,10 +128,22 @@ REJOINED = trace_of(
     horizon_s=3.0,
 )
 EVERY = {
-    "rejoined": REJOINED, "offered": OFFERED, "sampled": SAMPLED,
-    "paired": PAIRED, "one_sided": ONE_SIDED, "served": SERVED, "grouped": GROUPED, "back": COME_BACK, "ideal": IDEAL,
-    "submitted": SUBMITTED, "overlapped": OVERLAPPED, "asked": ASKED, "answered": ANSWERED, "held": HELD, "gathered": GATHERED,
-}  # fmt: skip
+    "rejoined": REJOINED,
+    "offered": OFFERED,
+    "sampled": SAMPLED,
+    "paired": PAIRED,
+    "one_sided": ONE_SIDED,
+    "served": SERVED,
+    "grouped": GROUPED,
+    "back": COME_BACK,
+    "ideal": IDEAL,
+    "submitted": SUBMITTED,
+    "overlapped": OVERLAPPED,
+    "asked": ASKED,
+    "answered": ANSWERED,
+    "held": HELD,
+    "gathered": GATHERED,
+}
 
 
 # -- activity ----------------------------------------------------------------------------------------------------------
@@ -145,26 +157,46 @@ COMPUTED = {
     # Worker 1 computes 1.5 s before the second collective begins; worker 0's two gradients are one interval.
     "grouped": [(0, 0.0, 1.5, 0), (0, 2.5, 3.5, 0), (1, 0.0, 1.0, 0), (1, 2.5, 4.0, 0), (2, 0.0, 2.0, 0)],
     # A submit event contributes its own computation, and the step contributes a gradient of zero duration.
-    "submitted": [(0, 0.5, 1.5, 0), (0, 2.0, 2.0, 0), (1, 0.5, 2.0, 0), (1, 2.0, 2.0, 0), (2, 1.0, 3.0, 0), (2, 3.0, 4.0, 0)],
-}  # fmt: skip
+    "submitted": [
+        (0, 0.5, 1.5, 0),
+        (0, 2.0, 2.0, 0),
+        (1, 0.5, 2.0, 0),
+        (1, 2.0, 2.0, 0),
+        (2, 1.0, 3.0, 0),
+        (2, 3.0, 4.0, 0),
+    ],
+}
 SENT = {
     "one_sided": [(0, 1.0, 2.5, DONE, 0, 2), (1, 1.0, 3.0, LOST, 1, 2), (2, 3.5, 4.0, OPEN, 2, UNKNOWN)],
     "served": [
-        (0, 0.0, 0.5, DONE, SERVER, 0), (0, 1.5, 2.0, DONE, 0, SERVER), (0, 2.0, 2.0, DONE, SERVER, 0),
-        (0, 3.5, 4.0, LOST, 0, SERVER), (1, 0.0, 0.5, DONE, SERVER, 1), (1, 2.5, 3.5, DONE, 1, SERVER),
+        (0, 0.0, 0.5, DONE, SERVER, 0),
+        (0, 1.5, 2.0, DONE, 0, SERVER),
+        (0, 2.0, 2.0, DONE, SERVER, 0),
+        (0, 3.5, 4.0, LOST, 0, SERVER),
+        (1, 0.0, 0.5, DONE, SERVER, 1),
+        (1, 2.5, 3.5, DONE, 1, SERVER),
     ],
     "submitted": [
-        (0, 0.5, 0.5, 0, SERVER, 0), (0, 1.5, 1.5, 0, 0, SERVER), (1, 0.5, 0.5, 0, SERVER, 1), (1, 2.0, 2.0, 0, 1, SERVER),
-        (2, 1.0, 1.0, 0, SERVER, 2), (2, 3.0, 3.0, 0, 2, SERVER),
+        (0, 0.5, 0.5, 0, SERVER, 0),
+        (0, 1.5, 1.5, 0, 0, SERVER),
+        (1, 0.5, 0.5, 0, SERVER, 1),
+        (1, 2.0, 2.0, 0, 1, SERVER),
+        (2, 1.0, 1.0, 0, SERVER, 2),
+        (2, 3.0, 3.0, 0, 2, SERVER),
     ],
     "grouped": [(0, 4.5, 5.0, 0, 0, 1), (1, 4.5, 5.0, 0, 1, 0)],
     "answered": [  # Lost messages are resent. Incoming messages also keep a worker busy.
-        (0, 1.0, 2.0, LOST, 0, SERVER), (0, 2.0, 3.0, DONE, 0, SERVER), (0, 3.0, 4.0, LOST, SERVER, 0),
-        (0, 4.0, 5.0, DONE, SERVER, 0), (1, 3.0, 4.0, DONE, 1, SERVER), (1, 4.0, 5.0, DONE, SERVER, 1),
-        (2, 5.5, 5.5, DONE, SERVER, 2), (2, 5.5, 5.5, DONE, 2, SERVER),
+        (0, 1.0, 2.0, LOST, 0, SERVER),
+        (0, 2.0, 3.0, DONE, 0, SERVER),
+        (0, 3.0, 4.0, LOST, SERVER, 0),
+        (0, 4.0, 5.0, DONE, SERVER, 0),
+        (1, 3.0, 4.0, DONE, 1, SERVER),
+        (1, 4.0, 5.0, DONE, SERVER, 1),
+        (2, 5.5, 5.5, DONE, SERVER, 2),
+        (2, 5.5, 5.5, DONE, 2, SERVER),
     ],
     "asked": [],
-}  # fmt: skip
+}
 
 
 def test_activity_intervals():
@@ -173,9 +205,15 @@ def test_activity_intervals():
     for name, expected in SENT.items():
         assert rows(activity(EVERY[name]).messages, 6) == expected, name
     assert rows(activity(PAIRED).communication) == [  # An exchange keeps both workers busy.
-        (0, 0.5, 1.5, DONE), (0, 4.5, 5.0, DONE), (0, 4.5, 6.0, OPEN), (1, 0.5, 1.5, DONE), (1, 1.0, 2.5, LOST),
-        (1, 4.5, 5.0, DONE), (2, 1.0, 2.5, LOST), (2, 4.5, 6.0, OPEN),
-    ]  # fmt: skip
+        (0, 0.5, 1.5, DONE),
+        (0, 4.5, 5.0, DONE),
+        (0, 4.5, 6.0, OPEN),
+        (1, 0.5, 1.5, DONE),
+        (1, 1.0, 2.5, LOST),
+        (1, 4.5, 5.0, DONE),
+        (2, 1.0, 2.5, LOST),
+        (2, 4.5, 6.0, OPEN),
+    ]
     everyone, two = [(2.0, 2.5), (5.5, 6.0)], [(4.25, 4.5), (4.5, 5.0)]
     assert rows(activity(GROUPED).communication) == sorted(
         (worker, *span, DONE) for worker in range(3) for span in everyone + two * (worker < 2)
@@ -246,8 +284,13 @@ def links(traffic):
 def test_bytes_per_link():
     traffic = bytes_per_link(PAIRED, 10)
     assert links(traffic) == {
-        (0, 1): (2, 0), (1, 0): (2, 0), (0, 2): (1, 0), (2, 0): (1, 0), (1, 2): (1, 1), (2, 1): (1, 1),
-    }  # fmt: skip
+        (0, 1): (2, 0),
+        (1, 0): (2, 0),
+        (0, 2): (1, 0),
+        (2, 0): (1, 0),
+        (1, 2): (1, 1),
+        (2, 1): (1, 1),
+    }
     assert (traffic.bytes_sent.sum(), traffic.bytes_lost.sum()) == (10 * PAIRED.messages_of_events.sum(), 20)
     assert links(bytes_per_link(ONE_SIDED, 10)) == {(0, 2): (1, 0), (1, 2): (1, 1)}
     traffic = bytes_per_link(SERVED, 10, model_bytes=40)
@@ -260,8 +303,9 @@ def test_bytes_per_link():
     traffic = bytes_per_link(GROUPED, 10, model_bytes=40)
     assert links(traffic) == {(0, 1): (1, 0), (1, 0): (1, 0)}
     assert traffic.collectives == {
-        "step": {"events": 2, "messages": 6, "bytes": 240}, "average": {"events": 1, "messages": 4, "bytes": 40},
-    }  # fmt: skip
+        "step": {"events": 2, "messages": 6, "bytes": 240},
+        "average": {"events": 1, "messages": 4, "bytes": 40},
+    }
 
 
 SERVED_OPS = ("pull", "evaluate", "push", "abandon", "step", "work")
@@ -335,17 +379,29 @@ def test_user_defined_ops():
         Op("swap", (worker, worker), messages=2),
     )
     events = [
-        (0.0, "post", 0, 0), (1.0, "post", 0, 1), (1.0, "gradient_start", 0, 0), (2.0, "swap", 0, 2), (2.5, "deliver", 1, 0),
-        (3.0, "gradient_commit", 0, 0), (4.0, "burn", 2, 1),
-    ]  # fmt: skip
+        (0.0, "post", 0, 0),
+        (1.0, "post", 0, 1),
+        (1.0, "gradient_start", 0, 0),
+        (2.0, "swap", 0, 2),
+        (2.5, "deliver", 1, 0),
+        (3.0, "gradient_commit", 0, 0),
+        (4.0, "burn", 2, 1),
+    ]
     time_s, op, *operands = zip(*events, strict=True)
     trace = Trace.from_arrays(
-        time_s, op, np.transpose(operands), ops=("gradient_start", "gradient_commit", *own), n_workers=3,
+        time_s,
+        op,
+        np.transpose(operands),
+        ops=("gradient_start", "gradient_commit", *own),
+        n_workers=3,
         duration_s=np.array([0, 0, 0, 0.5, 2.5, 2, 0]),
-    )  # fmt: skip
+    )
     assert rows(activity(trace).messages, 6) == [
-        (0, 0.0, 2.5, DONE, 0, 1), (0, 1.0, 4.0, LOST, 0, 2), (0, 1.5, 2.0, DONE, 2, 0), (2, 1.5, 2.0, DONE, 0, 2),
-    ]  # fmt: skip
+        (0, 0.0, 2.5, DONE, 0, 1),
+        (0, 1.0, 4.0, LOST, 0, 2),
+        (0, 1.5, 2.0, DONE, 2, 0),
+        (2, 1.5, 2.0, DONE, 0, 2),
+    ]
     stale = staleness(trace)
     assert (stale.updates.tolist(), stale.message_age_s.tolist()) == ([1], [2.5])
     assert links(bytes_per_link(trace, 10)) == {(0, 1): (1, 0), (0, 2): (2, 1), (2, 0): (1, 0)}

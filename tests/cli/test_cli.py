@@ -113,9 +113,18 @@ def test_run_prints_a_table_and_where_everything_is(decentral):
 @pytest.mark.slow
 def test_run_takes_overrides_seeds_and_a_folder(decentral):
     output = decentral(
-        "run", "tiny.toml", "--set", "stop.time_s=2", "record.count=2", "--set", "algorithm=[{kind='gossip'}]",
-        "--seeds", 3, "--out", "here",
-    )  # fmt: skip
+        "run",
+        "tiny.toml",
+        "--set",
+        "stop.time_s=2",
+        "record.count=2",
+        "--set",
+        "algorithm=[{kind='gossip'}]",
+        "--seeds",
+        3,
+        "--out",
+        "here",
+    )
     assert output.status == 0, output.err
     with np.load("here/metrics.npz") as metrics:
         assert metrics["gossip/loss"].shape == (3, 3)
@@ -148,7 +157,7 @@ def test_run_takes_overrides_seeds_and_a_folder(decentral):
         (["topology", "ring", "--n", "100000000"], ["100,000,000", "99,999,999", "20.0 GB"]),
         (["topology", "random_regular", "--n", "8", "--set", "degree=x"], ["degree:", "'x'", " 7"]),
     ],
-)  # fmt: skip
+)
 def test_bad_input_is_one_message_and_exit_2(arguments, words, decentral):
     rejected(decentral(*arguments), *words)
     assert not Path("runs").exists()
@@ -355,8 +364,12 @@ def test_a_reader_that_has_gone_is_no_error():
     with os.fdopen(write, "w") as gone:
         done = subprocess.run(
             [sys.executable, "-m", "decentral", "topology", "ring", "--n", "8"],
-            stdout=gone, stderr=subprocess.PIPE, text=True, timeout=300, env=buffered,
-        )  # fmt: skip
+            stdout=gone,
+            stderr=subprocess.PIPE,
+            text=True,
+            timeout=300,
+            env=buffered,
+        )
     assert (done.returncode, done.stderr) == (0, "")
 
 
@@ -528,11 +541,17 @@ def test_compare_several_folders(finished, decentral):
     decentral("run", "tiny.toml", "--smoke", "--out", "c/run")
     labels = lambda output: [line.split("  ")[0] for line in output.out.splitlines()[2:6]]  # noqa: E731
     assert labels(decentral("compare", "a/run", "b/other")) == [
-        "run: gossip", "run: a2cid2", "other: gossip", "other: a2cid2",
-    ]  # fmt: skip
+        "run: gossip",
+        "run: a2cid2",
+        "other: gossip",
+        "other: a2cid2",
+    ]
     assert labels(decentral("compare", "a/run", "c/run")) == [
-        "a/run: gossip", "a/run: a2cid2", "c/run: gossip", "c/run: a2cid2",
-    ]  # fmt: skip
+        "a/run: gossip",
+        "a/run: a2cid2",
+        "c/run: gossip",
+        "c/run: a2cid2",
+    ]
     rejected(decentral("compare", "a/run", "a/../a/run"), "a/../a/run")
     rejected(decentral("compare", "a/run", "nowhere"), "'nowhere'", "manifest.json")
 

@@ -32,9 +32,14 @@ from tests.helpers.paths import ROOT
 PAGE = (ROOT / "docs/clusters.md").read_text()
 RTT, MINE = (re.findall(rf"```{language}\n(.*?)```", PAGE, re.DOTALL)[0] for language in ("text", "toml"))
 CONFIG = {
-    "model_type": "llama", "hidden_size": 768, "intermediate_size": 2048, "num_hidden_layers": 12,
-    "num_attention_heads": 12, "vocab_size": 32000, "max_position_embeddings": 2048,
-}  # fmt: skip
+    "model_type": "llama",
+    "hidden_size": 768,
+    "intermediate_size": 2048,
+    "num_hidden_layers": 12,
+    "num_attention_heads": 12,
+    "vocab_size": 32000,
+    "max_position_embeddings": 2048,
+}
 FILE = "lab/mine.toml"
 RUN = {
     "name": "run",
@@ -196,21 +201,44 @@ def test_a_file_cannot_build_on_itself():
 
 FUZZED = {
     "sites": {
-        "name": "all", "workers": 4, "speeds": [1.0], "flops_per_gradient": 1e12, "latency_factor": 2.0,
+        "name": "all",
+        "workers": 4,
+        "speeds": [1.0],
+        "flops_per_gradient": 1e12,
+        "latency_factor": 2.0,
         "graph": {"sites": ["Paris", "Oslo"], "edges": [["Paris", "Oslo"]], "coordinates": [[0, 0], [1, 1]]},
         "hardware": {"device": "A40", "peaks": {"fp8": 1e15}, "devices_per_worker": 2},
-        "sites": {"Oslo": {"device": "x", "peak_flops_per_s": 1e13, "memory_bytes": 2e10, "prices": {"device_hour": 1.0}}},
-        "links": {"latency_s": {"file": "lab/rtt.csv", "unit": "ms", "round_trip": True}, "nic_bytes_per_s": [1e8, 1e9]},
+        "sites": {
+            "Oslo": {
+                "device": "x",
+                "peak_flops_per_s": 1e13,
+                "memory_bytes": 2e10,
+                "prices": {"device_hour": 1.0},
+            }
+        },
+        "links": {
+            "latency_s": {"file": "lab/rtt.csv", "unit": "ms", "round_trip": True},
+            "nic_bytes_per_s": [1e8, 1e9],
+        },
         "faults": {"trace": {"file": "down.csv", "unit": "s", "start": 0.5}, "down": [[0, 1, 2]]},
-        "prices": {"device_hour": 1.0, "traffic_gb": 0.1}, "sources": {"links": "assumed: x"},
+        "prices": {"device_hour": 1.0, "traffic_gb": 0.1},
+        "sources": {"links": "assumed: x"},
     },
     "nodes": {
-        "file": "opu_rack", "devices": 16, "workers": 2, "graph": {"n": 16}, "optical_units": [{"device": "LightOn OPU Gen-3"}],
-        "links": {"node_size": 8, "nic_bytes_per_s": 1e9}, "compute": {"kind": "constant", "mean_s": 1.0},
+        "file": "opu_rack",
+        "devices": 16,
+        "workers": 2,
+        "graph": {"n": 16},
+        "optical_units": [{"device": "LightOn OPU Gen-3"}],
+        "links": {"node_size": 8, "nic_bytes_per_s": 1e9},
+        "compute": {"kind": "constant", "mean_s": 1.0},
     },
     "uniform": {"graph": {"n": 8, "degree": 3}, "file": "home_broadband", "links": {"up_bytes_per_s": [1e6]}},
-    "table": {"links": {"latency_s": [[0, 0.1], [0.1, 0]], "placement": [0, 1]}, "sites": {"0": {"workers": 1}}},
-}  # fmt: skip
+    "table": {
+        "links": {"latency_s": [[0, 0.1], [0.1, 0]], "placement": [0, 1]},
+        "sites": {"0": {"workers": 1}},
+    },
+}
 VALUES = (
     0,
     -1,

@@ -44,9 +44,13 @@ PROTOCOLS = {
     "federated": (Federated(local_steps=1), COMPLETE, {"patterns": ("sync",)}),
     "regions": (Federated(local_steps=1, regions=3), COMPLETE, {"patterns": ("sync",)}),
     "spanning tree": (SpanningTree(everyone=True), COMPLETE, {"patterns": ("gradient",)}),
-    "pipeline": (Pipeline("gpipe", micro_batches=8), PIPELINES, {"patterns": ("stages",), "stages": shapes(3), "local_steps": 8}),
+    "pipeline": (
+        Pipeline("gpipe", micro_batches=8),
+        PIPELINES,
+        {"patterns": ("stages",), "stages": shapes(3), "local_steps": 8},
+    ),
     "feedback": (Pipeline("dfa"), PIPELINES, {"patterns": ("feedback",), "stages": shapes(3)}),
-}  # fmt: skip
+}
 """Every node protocol, with a topology of N workers and the algorithm's requirements."""
 ignores_saturation = pytest.mark.filterwarnings("ignore:.*is saturated")
 
@@ -262,9 +266,14 @@ def test_slow_clients_do_not_block_a_server_with_an_unlimited_nic():
     algorithm = decentral.FedBuff({"kind": "sgd", "learning_rate": 0.1}, local_steps=10, buffer=5)
     cluster = Cluster(Constant(1.0), Links(bandwidth_bytes_per_s=100.0))
     result = decentral.simulate(
-        problem, named("complete", n=n), algorithm, Federated(), cluster=cluster, stop=3000.5,
+        problem,
+        named("complete", n=n),
+        algorithm,
+        Federated(),
+        cluster=cluster,
+        stop=3000.5,
         record=decentral.Record(count=1),
-    )  # fmt: skip
+    )
     assert result.trace.counts["answer"] == 2000
 
 
@@ -299,13 +308,29 @@ def test_a_run_that_waits_only_for_a_shared_transmission_is_not_deadlocked():
 # iperf between cloud machines, as (round-trip time in ms, streams, Gb/s). Source: Erben, Mayer, Jacobsen: How can we train
 # deep learning models across clouds and continents? (arXiv:2306.03163), cirquit/hivemind-multi-cloud at 654cc02.
 ONE_STREAM = (
-    (103.11, 1, 0.21), (157.09, 1, 0.13), (176.19, 1, 0.12), (253.1, 1, 0.08), (271.98, 1, 0.07), (131.45, 1, 0.16),
-    (0.66, 1, 6.9), (15.3, 1, 1.52), (13.85, 1, 1.81), (51.22, 1, 0.45), (49.8, 1, 0.47),
-)  # fmt: skip
+    (103.11, 1, 0.21),
+    (157.09, 1, 0.13),
+    (176.19, 1, 0.12),
+    (253.1, 1, 0.08),
+    (271.98, 1, 0.07),
+    (131.45, 1, 0.16),
+    (0.66, 1, 6.9),
+    (15.3, 1, 1.52),
+    (13.85, 1, 1.81),
+    (51.22, 1, 0.45),
+    (49.8, 1, 0.47),
+)
 MANY_STREAMS = (
-    (0.665, 10, 6.84), (0.629, 1, 6.86), (0.63, 5, 6.75), (103.095, 10, 2.11), (103.137, 1, 0.21), (103.118, 20, 4.27),
-    (103.084, 40, 6.17), (103.181, 5, 1.06), (103.134, 80, 6.22),
-)  # fmt: skip
+    (0.665, 10, 6.84),
+    (0.629, 1, 6.86),
+    (0.63, 5, 6.75),
+    (103.095, 10, 2.11),
+    (103.137, 1, 0.21),
+    (103.118, 20, 4.27),
+    (103.084, 40, 6.17),
+    (103.181, 5, 1.06),
+    (103.134, 80, 6.22),
+)
 
 
 @pytest.mark.parametrize(("measurements", "mean_error"), [(ONE_STREAM, 0.07), (MANY_STREAMS, 0.04)])
@@ -351,10 +376,15 @@ def test_a_network_file_sets_nics_and_wide_area_costs():
 @pytest.mark.parametrize(
     "settings",
     [
-        {"tcp_window_bytes": 0.0}, {"tcp_window_bytes": math.nan}, {"tcp_streams": 0}, {"tcp_streams": 1.5},
-        {"host_s_per_message": -1.0}, {"host_s_per_byte": math.inf}, {"duplex": "half", "up_bytes_per_s": 1.0},
+        {"tcp_window_bytes": 0.0},
+        {"tcp_window_bytes": math.nan},
+        {"tcp_streams": 0},
+        {"tcp_streams": 1.5},
+        {"host_s_per_message": -1.0},
+        {"host_s_per_byte": math.inf},
+        {"duplex": "half", "up_bytes_per_s": 1.0},
     ],
-)  # fmt: skip
+)
 def test_invalid_settings_are_rejected(settings):
     with raises_invalid(f"cluster.links.{next(iter(settings))}"):
         Links(**settings)
@@ -417,7 +447,7 @@ def test_a_server_names_a_network_that_is_too_slow(links):
         ("ring", NodeLinks(3, nic_bytes_per_s=50.0), r"NIC\D*\d \(\D*1\D*\)"),
         ("star", Links(1.0, tcp_window_bytes=100.0), r"worker 1\D*worker 0 .* tcp_streams"),
     ],
-)  # fmt: skip
+)
 def test_the_warning_names_the_saturated_resource(graph, links, message):
     with pytest.warns(UserWarning, match=message):
         timeline(Mailbox(peer="cyclic"), named(graph, n=N), Cluster(links=links), 1000.0, message_bytes=100)

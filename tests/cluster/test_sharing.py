@@ -50,8 +50,10 @@ def test_finish_times_equal_those_of_progressive_filling(shape):
         np.testing.assert_allclose(
             finish_times_ns(table, links, start_ns, sizes) / 1e9,
             reference_finish_s(uses, capacity, links, start_ns / 1e9, sizes),
-            atol=1e-6, rtol=0, err_msg=f"seed {seed}",
-        )  # fmt: skip
+            atol=1e-6,
+            rtol=0,
+            err_msg=f"seed {seed}",
+        )
 
 
 def test_links_without_a_finite_capacity_take_no_time():

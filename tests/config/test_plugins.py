@@ -81,8 +81,11 @@ def shell(folder: Path, *words: str) -> subprocess.CompletedProcess:
     root = str(ROOT)
     return subprocess.run(
         [sys.executable, "-P", "-m", "decentral", *words],
-        cwd=folder, env={**os.environ, "PYTHONPATH": root}, capture_output=True, text=True,
-    )  # fmt: skip
+        cwd=folder,
+        env={**os.environ, "PYTHONPATH": root},
+        capture_output=True,
+        text=True,
+    )
 
 
 @pytest.mark.slow

@@ -20,7 +20,10 @@ GEMMA_1B = config("gemma3_text", 26, 1152, 4, 1, 6912, vocab_size=262144, slidin
 # The counts are those of the checkpoints on the Hugging Face Hub, or of the model's report if they are rounded.
 PUBLISHED = {
     "Llama 3.1 8B": (LLAMA, 8_030_261_248),
-    "Llama 3.2 1B": (config("llama", 16, 2048, 32, 8, 8192, vocab_size=128256, tie_word_embeddings=True), 1_235_814_400),
+    "Llama 3.2 1B": (
+        config("llama", 16, 2048, 32, 8, 8192, vocab_size=128256, tie_word_embeddings=True),
+        1_235_814_400,
+    ),
     "Mistral 7B": ({"model_type": "mistral"}, 7_241_732_096),
     "Mixtral 8x7B": ({"model_type": "mixtral", "num_local_experts": 8}, 46_702_792_704),
     "Qwen2.5 0.5B": (config("qwen2", 24, 896, 14, 2, 4864, tie_word_embeddings=True), 494_032_768),
@@ -33,7 +36,15 @@ PUBLISHED = {
     "Gemma 3 1B": (GEMMA_1B, 999_885_952),
     "DeepSeek-V2-Lite": (
         config(
-            "deepseek_v2", 27, 2048, 16, 16, 10944, q_lora_rank=None, moe_intermediate_size=1408, num_experts_per_tok=6,
+            "deepseek_v2",
+            27,
+            2048,
+            16,
+            16,
+            10944,
+            q_lora_rank=None,
+            moe_intermediate_size=1408,
+            num_experts_per_tok=6,
             first_k_dense_replace=1,
         ),
         15_706_484_224,
@@ -50,8 +61,11 @@ PUBLISHED = {
     "Phi-4": (config("phi3", 40, 5120, 40, 10, 17920, vocab_size=100352), 14_659_507_200),
     "SmolLM3": ({"model_type": "smollm3"}, 3_075_098_624),
     "GPT-2": ({"model_type": "gpt2"}, 124_439_808),
-    "GPT-2 XL": ({"model_type": "gpt2", "n_layer": 48, "n_embd": 1600, "n_head": 25, "n_inner": None}, 1_557_611_200),
-}  # fmt: skip
+    "GPT-2 XL": (
+        {"model_type": "gpt2", "n_layer": 48, "n_embd": 1600, "n_head": 25, "n_inner": None},
+        1_557_611_200,
+    ),
+}
 VARIANTS = [
     config("llama", 2, 64, 4, 2, 96, vocab_size=100, attention_bias=True, mlp_bias=True, head_dim=32),
     config("qwen2", 5, 64, 4, 2, 96, vocab_size=100, use_sliding_window=True, max_window_layers=2),

@@ -586,9 +586,15 @@ def test_incomplete_rows_are_named_and_not_guessed(name, table):
 
 def test_odd_values_in_rows_are_no_reason_to_stop():
     for table, key, value in (
-        ("parallelism", "tp", "auto"), ("model", "ffn", "4h"), ("measured", "step_time_s_derived", "n/a"), ("model", "seq", 0),
-        ("model", "layers", -1), ("hardware", "gpu", "Cray-1"), ("hardware", "gpu", "H100 NVL"), ("hardware", "count", 0),
-    ):  # fmt: skip
+        ("parallelism", "tp", "auto"),
+        ("model", "ffn", "4h"),
+        ("measured", "step_time_s_derived", "n/a"),
+        ("model", "seq", 0),
+        ("model", "layers", -1),
+        ("hardware", "gpu", "Cray-1"),
+        ("hardware", "gpu", "H100 NVL"),
+        ("hardware", "count", 0),
+    ):
         row = copy_of("narayanan21-t1-1.7B")
         row[table][key] = value
         assert isinstance(read(row), str), (table, key, value)

@@ -31,9 +31,18 @@ IDEAL = Constants(sustained=1.0, epilogue=0.0, launch_s=0.0)
 def ideal_gpu(flops=1e30, bytes_per_s=1e30, memory=1e30, watts=None):
     """Return a device that achieves exactly the given FLOP/s and bandwidth, without tile or wave quantization."""
     gpu = Device(
-        "ideal", "", {"fp16": flops, "fp32": flops}, memory, bytes_per_s / 0.8, None, None, watts, ("test",), "derived",
+        "ideal",
+        "",
+        {"fp16": flops, "fp32": flops},
+        memory,
+        bytes_per_s / 0.8,
+        None,
+        None,
+        watts,
+        ("test",),
+        "derived",
         ceilings={"fp16": flops},
-    )  # fmt: skip
+    )
     return replace(of_device(gpu, 1, 1, 1e9, precision="fp16"), compute_units=1e-12)
 
 
@@ -53,8 +62,12 @@ def test_the_units_are_what_the_optical_study_read():
     assert GEN2.frame_s == HARDWARE["opu"][0]["default_frametime_s"] == 5e-4
     assert GEN3.frame_s == 1 / 8e3
     assert {name: mode.frames() for name, mode in GEN2.modes.items()} == {
-        "intensity": 1, "anchor": 2, "four_phase": 2, "off_axis": 1, "vendor": HARDWARE["opu"][0]["linear_mode_slowdown"],
-    }  # fmt: skip
+        "intensity": 1,
+        "anchor": 2,
+        "four_phase": 2,
+        "off_axis": 1,
+        "vendor": HARDWARE["opu"][0]["linear_mode_slowdown"],
+    }
     assert GEN2.mode("four_phase").frames(complex_rows=True) == 4
     assert not GEN2.mode("intensity").linear
 
@@ -364,10 +377,23 @@ def test_a_verdict_names_what_it_depends_on():
     hardware = ProjectionHardware(GEN2, A100)
     words = cost.verdict(RandomProjection(20_000, 20_000, 1, "anchor"), hardware)
     for part in (
-        "20,000 -> 20,000", "batch 1,", "real rows", "1 bit unsigned", "anchor mode (linear; 2 frames", "LightOn OPU Gen-2",
-        "without its host", "A100-SXM4-80GB dense in 16 bits", "800 MB stored", "Walsh-Hadamard (padded to 32,768)",
-        "Time:", "Energy:", "loses to dense by a factor of", "wins over dense by", "loses to hadamard", "1.01 ms",
-    ):  # fmt: skip
+        "20,000 -> 20,000",
+        "batch 1,",
+        "real rows",
+        "1 bit unsigned",
+        "anchor mode (linear; 2 frames",
+        "LightOn OPU Gen-2",
+        "without its host",
+        "A100-SXM4-80GB dense in 16 bits",
+        "800 MB stored",
+        "Walsh-Hadamard (padded to 32,768)",
+        "Time:",
+        "Energy:",
+        "loses to dense by a factor of",
+        "wins over dense by",
+        "loses to hadamard",
+        "1.01 ms",
+    ):
         assert part in words, part
     large = cost.verdict(RandomProjection(300_000, 300_000, 10, "intensity", True), hardware)
     assert "complex rows" in large
@@ -431,18 +457,31 @@ def test_feedback_of_a_step():
         (lambda: ProjectionHardware(GEN2, A100, matrix="lost"), raises_invalid("matrix")),
         (lambda: ProjectionHardware(GEN2, A100, units=0), raises_invalid("units")),
         (lambda: ProjectionHardware(GEN2, A100, exposure_s=-1), raises_invalid("exposure_s")),
-        (lambda: ProjectionHardware(GEN2, A100, link_bytes_per_s=0), raises_invalid("link_bytes_per_s", got=0)),
-        (lambda: cost.dense_cost(RandomProjection(1, 1), ProjectionHardware(GEN2, ideal_gpu())), raises_invalid("watts")),
+        (
+            lambda: ProjectionHardware(GEN2, A100, link_bytes_per_s=0),
+            raises_invalid("link_bytes_per_s", got=0),
+        ),
+        (
+            lambda: cost.dense_cost(RandomProjection(1, 1), ProjectionHardware(GEN2, ideal_gpu())),
+            raises_invalid("watts"),
+        ),
         (lambda: on_opu(RandomProjection(1, 1, mode="linear")), raises_invalid("mode", got="linear")),
         (lambda: on_opu(RandomProjection(1, 1, 1, "anchor", True)), raises_invalid("mode", got="anchor")),
-        (lambda: cost.crossover(RandomProjection(1, 1), ProjectionHardware(GEN2, A100), "cpu"), raises_invalid("against")),
-        (lambda: cost.crossover(RandomProjection(1, 1), ProjectionHardware(GEN2, A100), measure="euro"),
-            raises_invalid("measure")),
-        (lambda: cost.feedback(10, 10, 2, 10, ProjectionHardware(GEN2, A100), mode="intensity"),
-            raises_invalid("mode", got="intensity")),
+        (
+            lambda: cost.crossover(RandomProjection(1, 1), ProjectionHardware(GEN2, A100), "cpu"),
+            raises_invalid("against"),
+        ),
+        (
+            lambda: cost.crossover(RandomProjection(1, 1), ProjectionHardware(GEN2, A100), measure="euro"),
+            raises_invalid("measure"),
+        ),
+        (
+            lambda: cost.feedback(10, 10, 2, 10, ProjectionHardware(GEN2, A100), mode="intensity"),
+            raises_invalid("mode", got="intensity"),
+        ),
         (lambda: cost.feedback(10, 10, 0, 10, ProjectionHardware(GEN2, A100)), raises_invalid("layers")),
     ],
-)  # fmt: skip
+)
 def test_bad_input_is_rejected(call, rejected):
     with rejected:
         call()

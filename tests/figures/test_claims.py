@@ -14,9 +14,15 @@ from tests.helpers.errors import raises_invalid
 
 def claim(measured=0.5, interval=None, **other):
     fields = {
-        "id": "B3", "paper": "DADAO", "statement": "gradients grow as sqrt(kappa)", "source": "abstract", "tag": "read",
-        "origin": "paper", "tier": "convex", "accepted": (0.42, 0.56),
-    }  # fmt: skip
+        "id": "B3",
+        "paper": "DADAO",
+        "statement": "gradients grow as sqrt(kappa)",
+        "source": "abstract",
+        "tag": "read",
+        "origin": "paper",
+        "tier": "convex",
+        "accepted": (0.42, 0.56),
+    }
     return Claim(**fields | other, measured=measured, interval=interval)
 
 
@@ -145,8 +151,12 @@ def test_decay_rates_of_the_records_that_count():
 
 @pytest.mark.parametrize(
     ("measured", "interval", "times"),
-    [(0.54, (0.49, 0.59), "up to 7 times"), (0.40, (0.37, 0.43), "up to 3 times"), (0.56, (0.5, 0.6), "over 100 times")],
-)  # fmt: skip
+    [
+        (0.54, (0.49, 0.59), "up to 7 times"),
+        (0.40, (0.37, 0.43), "up to 3 times"),
+        (0.56, (0.5, 0.6), "over 100 times"),
+    ],
+)
 def test_an_undecided_claim_reports_how_many_seeds_would_decide_it(measured, interval, times):
     """The factor is (half-width / distance to the nearest bound)^2, which is (0.05 / 0.02)^2 and (0.03 / 0.02)^2 here."""
     assert times in claim(measured, interval).reason

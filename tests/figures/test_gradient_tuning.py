@@ -112,16 +112,30 @@ def test_errors_name_the_hyperparameter_that_cannot_be_tuned():
     for algorithm, tune, options, rejected in (
         (ours, ("etta",), {}, raises_invalid("tune", "'eta'", got="etta")),
         (ours, ("order",), {}, raises_invalid("tune", got="order")),
-        (Gossip(optimizer=SGD | {"momentum": None}), ("optimizer.momentum",), {},
-         raises_invalid("tune", got="optimizer.momentum")),
-        (Gossip(optimizer=SGD | {"momentum": 0.0}), ("optimizer.momentum",), {}, raises_invalid("tune", 0, 1)),
-        (Gossip(optimizer=SGD | {"learning_rate": 0.0}), RATE, {}, raises_invalid("tune", "learning_rate", 0)),
+        (
+            Gossip(optimizer=SGD | {"momentum": None}),
+            ("optimizer.momentum",),
+            {},
+            raises_invalid("tune", got="optimizer.momentum"),
+        ),
+        (
+            Gossip(optimizer=SGD | {"momentum": 0.0}),
+            ("optimizer.momentum",),
+            {},
+            raises_invalid("tune", 0, 1),
+        ),
+        (
+            Gossip(optimizer=SGD | {"learning_rate": 0.0}),
+            RATE,
+            {},
+            raises_invalid("tune", "learning_rate", 0),
+        ),
         (ours, ("eta", "eta"), {}, raises_invalid("tune", got=("eta", "eta"))),
         (ours, "eta", {}, raises_invalid("tune", got="eta")),
         (Hasty(optimizer=SGD), ("alpha",), {}, raises_invalid("tune", got="alpha")),
         (gossip, ("alpha",), {"metric": "los"}, raises_invalid("metric", got="los")),
         (gossip, ("alpha",), {"steps": 0}, raises_invalid("steps", got=0)),
         (gossip, ("alpha",), {"step_size": 0.0}, raises_invalid("step_size")),
-    ):  # fmt: skip
+    ):
         with rejected:
             tuned(algorithm, tune, **options)

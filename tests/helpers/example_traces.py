@@ -11,10 +11,16 @@ def trace_of(*events, n=3, horizon_s=None, groups=None, seed=0):
     names = list(dict.fromkeys(event[2] for event in events))
     operands = np.array([[*event[3:], *[-1] * (7 - len(event))] for event in events]).reshape(-1, 4)
     return Trace.from_arrays(
-        [event[0] for event in events], [names.index(event[2]) for event in events], operands, n_workers=n, ops=names,
-        horizon_s=horizon_s, seed=seed, groups=groups or Groups.of([]),
+        [event[0] for event in events],
+        [names.index(event[2]) for event in events],
+        operands,
+        n_workers=n,
+        ops=names,
+        horizon_s=horizon_s,
+        seed=seed,
+        groups=groups or Groups.of([]),
         duration_s=np.array([event[1] for event in events], float),
-    )  # fmt: skip
+    )
 
 
 PAIRED = trace_of(

@@ -111,35 +111,55 @@ LOG = Recorded(str(DATA / "golden_log.csv"))
 COMPUTE, LINKS = LogNormal(1.0, 0.5), {"latency_s": 0.05, "bandwidth_bytes_per_s": 1e4}
 CLUSTERS = {
     "ideal": None,
-    "unequal": Cluster(COMPUTE, Links(latency_sigma=0.5, **LINKS), speeds=(1.0, 0.5, 2.0), slow_workers=1, slow_factor=2.0),
+    "unequal": Cluster(
+        COMPUTE, Links(latency_sigma=0.5, **LINKS), speeds=(1.0, 0.5, 2.0), slow_workers=1, slow_factor=2.0
+    ),
     "shared half-duplex cards": Cluster(
         COMPUTE, NodeLinks(node_size=2, inter_latency_s=0.05, nic_bytes_per_s=4e3, duplex="half")
     ),
     "jitter": Cluster(COMPUTE, Links(jitter="exponential", **LINKS)),
     "losses": Cluster(COMPUTE, Links(**LINKS), Faults(0.1, burst_start=0.1, burst_end=0.5, burst_loss=0.8)),
-    "crashes, reset": Cluster(COMPUTE, Links(**LINKS), Faults(crash_every_s=6.0, down_s=1.0, on_return="reset")),
-    "crashes, copy": Cluster(COMPUTE, Links(**LINKS), Faults(crash_every_s=6.0, down_s=1.0, on_return="copy")),
+    "crashes, reset": Cluster(
+        COMPUTE, Links(**LINKS), Faults(crash_every_s=6.0, down_s=1.0, on_return="reset")
+    ),
+    "crashes, copy": Cluster(
+        COMPUTE, Links(**LINKS), Faults(crash_every_s=6.0, down_s=1.0, on_return="copy")
+    ),
     "partition": Cluster(COMPUTE, Links(**LINKS), Faults(partitions=((3.0, 5.0, 2),))),
     "asymmetric": Cluster(
         LogNormal(0.7, 0.4),
-        Links(0.03, 2e4, up_bytes_per_s=(3e3, 9e3), down_bytes_per_s=(1.5e4, 5e3, 7e3), jitter="log_normal", jitter_sigma=0.6),
+        Links(
+            0.03,
+            2e4,
+            up_bytes_per_s=(3e3, 9e3),
+            down_bytes_per_s=(1.5e4, 5e3, 7e3),
+            jitter="log_normal",
+            jitter_sigma=0.6,
+        ),
         speed_sigma=0.4,
     ),
     "sites": Cluster(
         Markov(0.4, 1.7, 0.2, 0.4),
-        TableLinks(((0, 0.11, 0.4), (0.07, 0, 0.2), (0.9, 0.3, 0)), 6e3, same_latency_s=0.002, same_bytes_per_s=5e4),
+        TableLinks(
+            ((0, 0.11, 0.4), (0.07, 0, 0.2), (0.9, 0.3, 0)), 6e3, same_latency_s=0.002, same_bytes_per_s=5e4
+        ),
     ),
     # Round numbers make gradients, arrivals, crashes and partitions coincide, so these cells check the tie-breaking rules.
     "ties": Cluster(Constant(0.5), Links(latency_s=0.25), speeds=(1.0, 2.0, 0.5)),
     "ties, outages": Cluster(
-        Constant(0.5), Links(latency_s=0.25), Faults(down=((2, 0.0, 1.0), (0, 3.0, 4.5), (4, 4.0, 7.25), (5, 4.0, 4.5)))
+        Constant(0.5),
+        Links(latency_s=0.25),
+        Faults(down=((2, 0.0, 1.0), (0, 3.0, 4.5), (4, 4.0, 7.25), (5, 4.0, 4.5))),
     ),
-    "ties, partitions": Cluster(Constant(0.5), Links(), Faults(0.2, partitions=((2.0, 4.0, 2), (3.0, 6.5, 5)))),
+    "ties, partitions": Cluster(
+        Constant(0.5), Links(), Faults(0.2, partitions=((2.0, 4.0, 2), (3.0, 6.5, 5)))
+    ),
     "all faults": Cluster(
-        LogNormal(0.6, 0.5), Links(jitter="exponential", **LINKS),
+        LogNormal(0.6, 0.5),
+        Links(jitter="exponential", **LINKS),
         Faults(0.15, crash_every_s=9.0, down_s=0.7, partitions=((6.0, 8.0, 4),), on_return="copy"),
     ),
-}  # fmt: skip
+}
 PROTOCOLS: dict[str, tuple[Any, str]] = {
     "poisson": (Poisson(), "exchange"),
     "poisson, faster": (Poisson(2.0), "exchange"),
@@ -181,8 +201,10 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
     "pipeline, backprop": (Pipeline("backprop"), "stages"),
     "pipeline, dfa": (Pipeline("dfa", gossip_every=3, feedback_s=0.1), "feedback"),
     "recorded": (LOG, "exchange"),
-    "poisson, rates": (Poisson(exchanges_per_time_unit=2.3, schedule="random_geometric", switch_s=1.7,
-        rounds=4, radius=0.8), "exchange"),
+    "poisson, rates": (
+        Poisson(exchanges_per_time_unit=2.3, schedule="random_geometric", switch_s=1.7, rounds=4, radius=0.8),
+        "exchange",
+    ),
     "rendezvous, rate of the algorithm": (Rendezvous(None, wait=True), "exchange"),
     "rendezvous, greedy pairing": (Rendezvous(pairing="greedy"), "exchange"),
     "poisson, optical": (Poisson(max_utilization=0.2), "exchange"),
@@ -193,7 +215,10 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
     "rounds, several mixings": (Rounds("matchings"), "mix"),
     "rounds, common state": (Rounds(), "average"),
     "rounds, gathered and delayed": (Rounds(local_steps=2), "average"),
-    "all-reduce, given times": (AllReduce(first=5, overlap=0.3, accumulate=3, collective_s=0.37, optimizer_s=0.06), "gradient"),
+    "all-reduce, given times": (
+        AllReduce(first=5, overlap=0.3, accumulate=3, collective_s=0.37, optimizer_s=0.06),
+        "gradient",
+    ),
     "overlapped, given times": (Overlapped(group=3, warm_up=1, collective_s=2.3, optimizer_s=0.2), "batches"),
     "overlapped, tree": (Overlapped(collective="tree"), "batches"),
     "server, slow optimizer": (Server(max_delay=5), "gradient"),
@@ -205,12 +230,19 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
     "spanning tree, given root": (SpanningTree(batch=3, root=5), "gradient"),
     "spanning tree, everyone at a given root": (SpanningTree(batch=15, everyone=True, root=2), "gradient"),
     "pipeline, given costs": (
-        Pipeline(window=3, forward=0.3, backward=0.5, reconstruct=0.2, turn=0.9, streams=1, gossip_every=3), "stages"
+        Pipeline(window=3, forward=0.3, backward=0.5, reconstruct=0.2, turn=0.9, streams=1, gossip_every=3),
+        "stages",
     ),
-    "pipeline, gpipe with two streams": (Pipeline("gpipe", micro_batches=3, forward=0.4, streams=2), "stages"),
-    "pipeline, dfa with flushes": (Pipeline("dfa", micro_batches=3, forward=0.4, backward=0.7, streams=2), "feedback"),
+    "pipeline, gpipe with two streams": (
+        Pipeline("gpipe", micro_batches=3, forward=0.4, streams=2),
+        "stages",
+    ),
+    "pipeline, dfa with flushes": (
+        Pipeline("dfa", micro_batches=3, forward=0.4, backward=0.7, streams=2),
+        "feedback",
+    ),
     "pipeline, dfa with a slow unit": (Pipeline("dfa", window=2, forward=0.3, feedback_s=0.9), "feedback"),
-}  # fmt: skip
+}
 """The protocol and its communication pattern for each name."""
 SIZES = {"message_bytes": 700, "reply_bytes": 1900, "model_bytes": 1300}
 OPTICAL = {"service": Service(RandomProjection(inputs=100, outputs=400, batch=60), before=0.3, after=0.45)}
@@ -355,8 +387,19 @@ ALGORITHMS: dict[str, Any] = {
     "gossip": Gossip(ADAM, alpha=0.4, accumulators="average"),
     "a2cid2": A2CiD2(MOMENTUM, eta=0.3, alpha=0.45, alpha_tilde=0.7, compressor="int8"),
     "dadao": DADAO(
-        nu=0.6, eta=0.07, alpha=0.13, alpha_tilde=0.05, theta=0.9, beta=0.4, beta_tilde=2.3, gamma=0.11, gamma_tilde=0.21,
-        delta=0.15, delta_tilde=0.8, time_unit=1.15, step_sizes="paper",
+        nu=0.6,
+        eta=0.07,
+        alpha=0.13,
+        alpha_tilde=0.05,
+        theta=0.9,
+        beta=0.4,
+        beta_tilde=2.3,
+        gamma=0.11,
+        gamma_tilde=0.21,
+        delta=0.15,
+        delta_tilde=0.8,
+        time_unit=1.15,
+        step_sizes="paper",
     ),
     "adpsgd": ADPSGD(MOMENTUM, rescale="realized_rate"),
     "sgp": SGP(MOMENTUM, share=0.7),
@@ -365,32 +408,60 @@ ALGORITHMS: dict[str, Any] = {
     "momentum_look_ahead": MomentumLookAhead(MOMENTUM, 0.1, 0.7, local_steps=2),
     "fedbuff": FedBuff(MOMENTUM, buffer=3, discount=0.7, **OUTER),
     "halos": HALoS(
-        MOMENTUM, buffer=4, activation=0.1, discount=0.7, global_learning_rate=0.85, global_momentum=0.45, global_buffer=3,
-        merge=0.3, **OUTER,
+        MOMENTUM,
+        buffer=4,
+        activation=0.1,
+        discount=0.7,
+        global_learning_rate=0.85,
+        global_momentum=0.45,
+        global_buffer=3,
+        merge=0.3,
+        **OUTER,
     ),
     "decoupled_diloco": DecoupledDiLoCo(MOMENTUM, **OUTER),
     "continuized": Continuized(eta=0.15, gamma=0.4, gamma_tilde=0.9),
     "dpsgd": DPSGD(MOMENTUM | {"weight_decay": 0.1}, accumulators="average"),
     "local_sgd": LocalSGD(ADAM, accumulators="average", local_steps=2),
-    "diloco": DiLoCo(ADAM, outer_optimizer=ADAM | {"learning_rate": 0.4}, accumulators="average", local_steps=2),
+    "diloco": DiLoCo(
+        ADAM, outer_optimizer=ADAM | {"learning_rate": 0.4}, accumulators="average", local_steps=2
+    ),
     "sparse_loco": SparseLoCo(
-        MOMENTUM, compressor={"kind": "block_top_k", "fraction": 0.6, "side": 3, "bits": 3}, error_feedback=0.9,
+        MOMENTUM,
+        compressor={"kind": "block_top_k", "fraction": 0.6, "side": 3, "bits": 3},
+        error_feedback=0.9,
         **OUTER | {"outer_learning_rate": 0.75},
     ),
     "demo": DeMo(
-        {"kind": "sgd", "learning_rate": 0.2}, local_steps=2, error_feedback=0.9,
+        {"kind": "sgd", "learning_rate": 0.2},
+        local_steps=2,
+        error_feedback=0.9,
         outer_optimizer={"kind": "sign_sgd", "learning_rate": 0.35},
         compressor={"kind": "block_top_k", "k": 2, "side": 3, "transform": "dct"},
     ),
-    "streaming_diloco": StreamingDiLoCo(MOMENTUM, fragments=2, keep=0.3, delay=2, **OUTER | {"local_steps": 4}),
+    "streaming_diloco": StreamingDiLoCo(
+        MOMENTUM, fragments=2, keep=0.3, delay=2, **OUTER | {"local_steps": 4}
+    ),
     "gasloc": GASLoC(MOMENTUM, outer_learning_rate=0.85, gossip_step=1.2, momentum=0.15, local_steps=2),
     "ringleader": Ringleader(MOMENTUM),
     "choco": CHOCO(MOMENTUM, {"kind": "top_k", "fraction": 0.7}, 0.4),
     "event_triggered": EventTriggered(MOMENTUM, gamma=0.4, threshold=5.0, decay=0.7, neighbors=2.5),
     "msda": MSDA(mixings=3, c_2=1.7, c_3=1.4, eta=0.8, momentum=0.3),
     "adom": ADOM(
-        multi_consensus=True, mixings=2, scale=0.9, tau_1=0.55, tau_2=0.7, sigma_1=0.04, sigma_2=0.06, eta=0.65,
-        alpha=0.45, beta=0.25, delta=0.03, nu=0.6, gamma=0.35, theta=4.0, zeta=0.4,
+        multi_consensus=True,
+        mixings=2,
+        scale=0.9,
+        tau_1=0.55,
+        tau_2=0.7,
+        sigma_1=0.04,
+        sigma_2=0.06,
+        eta=0.65,
+        alpha=0.45,
+        beta=0.25,
+        delta=0.03,
+        nu=0.6,
+        gamma=0.35,
+        theta=4.0,
+        zeta=0.4,
     ),
     "extra": EXTRA(learning_rate=0.15),
     "d2": D2(learning_rate=0.3),
@@ -403,11 +474,13 @@ ALGORITHMS: dict[str, Any] = {
     "dfa": DFA(MOMENTUM, accumulate=2),
     "annealed": Annealed(DPSGD(MOMENTUM), until_s=30.0, unit_s=1.3),
     "monitored": Monitored(
-        DPSGD(MOMENTUM), {"kind": "newma", "window": 3, "quantile": 0.7, "warmup": 2},
-        features={"kind": "fourier", "rows": 8, "scale": 1.7, "seed": 3}, code={"size": 2, "levels": 15, "seed": 4},
+        DPSGD(MOMENTUM),
+        {"kind": "newma", "window": 3, "quantile": 0.7, "warmup": 2},
+        features={"kind": "fourier", "rows": 8, "scale": 1.7, "seed": 3},
+        code={"size": 2, "levels": 15, "seed": 4},
     ),
     "faulty": Faulty(DPSGD(MOMENTUM), worker=2, after=3, fault="noise", scale=0.3),
-}  # fmt: skip
+}
 """Every registered algorithm. Each runs in all the ``WAYS`` that support it."""
 VARIANTS: dict[str, Any] = {
     "gossip, theory | poisson": Gossip(),
@@ -477,11 +550,26 @@ WAYS: dict[str, tuple[Any, Any]] = {
 
 
 QUICK = (
-    "gossip | poisson", "gossip | mailbox", "a2cid2 | rendezvous", "dadao | poisson", "sgp | mailbox", "noloco | pairs",
-    "continuized | poisson", "dpsgd | rounds", "local_sgd | rounds", "diloco | rounds", "choco | rounds", "msda | rounds",
-    "extra | rounds", "d2 | rounds", "gradient_tracking | rounds", "sgd | all-reduce", "sgd | server", "acco | overlapped",
+    "gossip | poisson",
+    "gossip | mailbox",
+    "a2cid2 | rendezvous",
+    "dadao | poisson",
+    "sgp | mailbox",
+    "noloco | pairs",
+    "continuized | poisson",
+    "dpsgd | rounds",
+    "local_sgd | rounds",
+    "diloco | rounds",
+    "choco | rounds",
+    "msda | rounds",
+    "extra | rounds",
+    "d2 | rounds",
+    "gradient_tracking | rounds",
+    "sgd | all-reduce",
+    "sgd | server",
+    "acco | overlapped",
     "halos | regions",
-)  # fmt: skip
+)
 """The cells that the quick suite runs, in 64-bit and in 32-bit mode."""
 
 
@@ -524,9 +612,17 @@ def prepared(
         shapes = jax.eval_shape(problem(staged).initial, jax.random.key(0))
         start = jax.tree.map(lambda leaf: np.cos(np.arange(1.0 * leaf.size)).reshape(leaf.shape), shapes)
     return prepare(
-        task, graph, algorithm, protocol, cluster=cluster, stop=HORIZON_S, initial=start, seeds=seeds,
-        record=Record(count=9, trace=trace), may_stream=not trace,
-    )  # fmt: skip
+        task,
+        graph,
+        algorithm,
+        protocol,
+        cluster=cluster,
+        stop=HORIZON_S,
+        initial=start,
+        seeds=seeds,
+        record=Record(count=9, trace=trace),
+        may_stream=not trace,
+    )
 
 
 def numbers(result: Result) -> dict[str, np.ndarray]:

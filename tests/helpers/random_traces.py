@@ -94,6 +94,12 @@ def traces(draw, names=NAMES):
     gaps = draw(st.lists(st.floats(0, 1), min_size=len(op), max_size=len(op)))
     time_s = np.cumsum(gaps)
     return Trace.from_arrays(
-        time_s, op, np.array(operands).reshape(-1, 4), n_workers=N, ops=ops, groups=GROUPS, seed=draw(st.integers(0, 9)),
+        time_s,
+        op,
+        np.array(operands).reshape(-1, 4),
+        n_workers=N,
+        ops=ops,
+        groups=GROUPS,
+        seed=draw(st.integers(0, 9)),
         horizon_s=60.0,
-    )  # fmt: skip
+    )

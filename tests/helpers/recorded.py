@@ -20,10 +20,19 @@ from decentral.problem import Quadratic, least_squares_from_arrays, logistic_fro
 from decentral.trace.groups import Groups
 
 FIELDS = {  # name in the npz -> field of the state
-    "x": "x", "xt": "x_tilde",
-    "X": "x", "X_tilde": "x_tilde", "Y": "y", "Y_tilde": "y_tilde", "Z": "z", "Z_tilde": "z_tilde",
-    "M": "m", "X_f": "x_f", "Y_f": "y_f", "Z_f": "z_f",
-}  # fmt: skip
+    "x": "x",
+    "xt": "x_tilde",
+    "X": "x",
+    "X_tilde": "x_tilde",
+    "Y": "y",
+    "Y_tilde": "y_tilde",
+    "Z": "z",
+    "Z_tilde": "z_tilde",
+    "M": "m",
+    "X_f": "x_f",
+    "Y_f": "y_f",
+    "Z_f": "z_f",
+}
 CONSTANTS = (
     "nu",
     "eta",

@@ -55,10 +55,13 @@ FAULTS = st.builds(
 CLUSTERS = st.builds(
     Cluster,
     compute=st.sampled_from([Constant(1.0), LogNormal(1.0, 0.5), Exponential(0.7)]),
-    links=st.sampled_from([
-        Links(), Links(latency_s=0.05, bandwidth_bytes_per_s=1e4, latency_sigma=0.5, jitter="exponential"),
-        NodeLinks(node_size=2, inter_latency_s=0.1, inter_bytes_per_s=5e3, duplex="half"),
-    ]),
+    links=st.sampled_from(
+        [
+            Links(),
+            Links(latency_s=0.05, bandwidth_bytes_per_s=1e4, latency_sigma=0.5, jitter="exponential"),
+            NodeLinks(node_size=2, inter_latency_s=0.1, inter_bytes_per_s=5e3, duplex="half"),
+        ]
+    ),
     faults=FAULTS,
     speeds=st.sampled_from([(1.0,), (1.0, 0.3)]),
-)  # fmt: skip
+)

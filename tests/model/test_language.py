@@ -138,10 +138,16 @@ def test_bad_files_are_rejected(tmp_path):
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        ("heads", 3), ("layers", 10**6), ("dropout", 1.0), ("validation_fraction", 0.0), ("sequence_length", 0),
-        ("token_dtype", "uint16"), ("partition", "dirichlet"), ("compute_dtype", "float16"),
+        ("heads", 3),
+        ("layers", 10**6),
+        ("dropout", 1.0),
+        ("validation_fraction", 0.0),
+        ("sequence_length", 0),
+        ("token_dtype", "uint16"),
+        ("partition", "dirichlet"),
+        ("compute_dtype", "float16"),
     ],
-)  # fmt: skip
+)
 def test_bad_arguments_are_rejected(name, value):
     with raises_invalid(f"problem.{name}", got=value):
         tiny(**{name: value})

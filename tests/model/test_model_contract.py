@@ -81,9 +81,15 @@ def test_local_sgd_averages_the_model_state_only_if_asked(executor, rule):
 def test_gossip_with_latency_equals_a_hand_written_loop(executor):
     problem, cluster = models.network(N), Cluster(links=Links(latency_s=0.4), speeds=(1.0, 0.7, 1.6))
     result = simulate(
-        problem, GRAPH, decentral.Gossip(SGD), decentral.Rendezvous(), cluster=cluster, stop=8.0, record=ONCE,
+        problem,
+        GRAPH,
+        decentral.Gossip(SGD),
+        decentral.Rendezvous(),
+        cluster=cluster,
+        stop=8.0,
+        record=ONCE,
         executor=executor,
-    )  # fmt: skip
+    )
     params, states, steps, points, pairs = (
         [models.parameters()] * N,
         [models.statistics()] * N,

@@ -193,9 +193,12 @@ def test_features_that_trace_the_gradient_are_rejected(small_problem):
 def test_the_parameters_of_a_module_can_be_the_initial_point():
     data, other = (torch.ones(8, 2), torch.zeros(8, dtype=torch.int64)), torch.nn.Linear(2, 3)
     result = decentral.simulate(
-        decentral.Problem.from_torch(torch.nn.Linear(2, 3), data, n=3), {"kind": "ring", "n": 3},
-        decentral.Gossip({"kind": "sgd", "learning_rate": 0.01}), stop=3.0, record=decentral.Record(count=1),
+        decentral.Problem.from_torch(torch.nn.Linear(2, 3), data, n=3),
+        {"kind": "ring", "n": 3},
+        decentral.Gossip({"kind": "sgd", "learning_rate": 0.01}),
+        stop=3.0,
+        record=decentral.Record(count=1),
         initial=dict(other.named_parameters()),
-    )  # fmt: skip
+    )
     expected = torch.nn.functional.cross_entropy(other(data[0]), data[1]).item()
     assert result.metrics["loss"][0, 0] == pytest.approx(expected, rel=1e-5)

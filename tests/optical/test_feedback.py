@@ -26,7 +26,7 @@ SMALL = {
     "gcn": {"hidden": (6, 5)},
     "coordinates": {"side": 8, "hidden": (6, 5), "batch_size": 8},
     "recommender": {"users": 9, "items": 7, "samples": 60, "embedding": 4, "hidden": (5,), "batch_size": 8},
-}  # fmt: skip
+}
 
 
 def errors(rows=12, scores=10, seed=0):
@@ -122,9 +122,10 @@ def chain(widths=(5, 4, 4, 4, 3)):
         return Stage(lambda key: {"w": jax.random.normal(key, (a, b))}, lambda p, x: jnp.tanh(x @ p["w"]))
 
     kinds = {
-        "first": dense(*widths[:2]), "inner": dense(4, 4),
+        "first": dense(*widths[:2]),
+        "inner": dense(4, 4),
         "head": Stage(lambda key: {"w": jax.random.normal(key, widths[-2:])}, lambda p, x: x @ p["w"]),
-    }  # fmt: skip
+    }
     rng = np.random.default_rng(0)
     data = [(rng.normal(size=(9, widths[0])), rng.integers(widths[-1], size=9).astype(np.int32))]
     task = from_stages(kinds, ["first", "inner", "inner", "head"], data, n=1, batch_size=9)
@@ -231,9 +232,14 @@ def trained(feedback, task=None, *, gradients=40, seeds=1, algorithm=SGD, **opti
     task = mlp() if task is None else task
     protocol = AllReduce() if algorithm is SGD else Rounds()
     return simulate(
-        task, topology.named("complete", n=task.n_workers), algorithm(optimizer=OPTIMIZER, feedback=feedback),
-        protocol=protocol, stop=StopAtGradients(gradients), seeds=seeds, record=Record(count=2, **options),
-    )  # fmt: skip
+        task,
+        topology.named("complete", n=task.n_workers),
+        algorithm(optimizer=OPTIMIZER, feedback=feedback),
+        protocol=protocol,
+        stop=StopAtGradients(gradients),
+        seeds=seeds,
+        record=Record(count=2, **options),
+    )
 
 
 def test_unsupported_problems_and_algorithms_are_rejected():
@@ -289,8 +295,9 @@ def test_a_seed_has_the_same_opu_alone_and_in_a_batch(units):
     alone = trained(feedback, seeds=[5], algorithm=DPSGD, states=True)
     jax.tree.map(
         lambda both, one: np.testing.assert_allclose(both[2:], one, rtol=2e-4, atol=1e-6),
-        final(together).x, final(alone).x,
-    )  # fmt: skip
+        final(together).x,
+        final(alone).x,
+    )
 
 
 @pytest.mark.slow

@@ -138,7 +138,10 @@ def test_the_stream_of_mixtures_changes_its_variances_more_than_its_means():
         (lambda: Newma(20).run(np.array([[1.0], [math.nan]])), raises_invalid("features", "NaN", 1)),
         (lambda: Newma(20).run(np.full((2, 3, 1), np.inf)), raises_invalid("features", 0)),
         (lambda: Newma(20).run(np.zeros(5)), raises_invalid("features", "(5,)")),
-        (lambda: Newma(20).step(Newma(20).init(3), jnp.zeros(4)), raises_invalid("features", "(3,)", got=(4,))),
+        (
+            lambda: Newma(20).step(Newma(20).init(3), jnp.zeros(4)),
+            raises_invalid("features", "(3,)", got=(4,)),
+        ),
         (lambda: as_detector({"kind": "newmo"}), raises_invalid("detector.kind", "'newma'")),
         (lambda: as_detector({"kind": "newma", "windw": 20}), raises_invalid("detector.windw", "'window'")),
         (lambda: as_detector({"window": 20}), raises_invalid("detector.kind")),
@@ -149,7 +152,7 @@ def test_the_stream_of_mixtures_changes_its_variances_more_than_its_means():
         (lambda: matched(np.full(50, math.nan), [10], 1.0), raises_invalid("statistic")),
         (lambda: matched(np.ones(50), [10], -1.0), raises_invalid("false_alarms", got=-1.0)),
     ],
-)  # fmt: skip
+)
 def test_invalid_input_is_rejected(build, rejected):
     with rejected:
         build()

@@ -47,10 +47,14 @@ def test_one_linear_map_however_it_is_used(kind):
     one = cls(keys[0], 20, 33)
     of_x, of_z, both, back, held, single = jax.jit(
         lambda: (
-            one.apply(x), one.apply(z), one.apply(2 * x - z), one.adjoint(y),
-            one.hold().apply(x), one.apply(x.astype(jnp.float32)),
+            one.apply(x),
+            one.apply(z),
+            one.apply(2 * x - z),
+            one.adjoint(y),
+            one.hold().apply(x),
+            one.apply(x.astype(jnp.float32)),
         )
-    )()  # fmt: skip
+    )()
     np.testing.assert_allclose(both, 2 * of_x - of_z, atol=1e-12)
     np.testing.assert_allclose((of_x * y).sum(-1), (x * back).sum(-1), rtol=1e-10, atol=1e-12)
     np.testing.assert_allclose(held, of_x, rtol=1e-6, atol=1e-6)

@@ -47,7 +47,7 @@ def test_a_model_without_roles_has_no_learned_optimizer_in_mup():
 def teacher(batch_size=BATCH):
     return problem.mlp(
         n=N, data="teacher", hidden=(32, 32), batch_size=batch_size, partition="shared", parametrization="mup"
-    )  # fmt: skip
+    )
 
 
 @pytest.mark.slow
@@ -62,10 +62,15 @@ def test_a_distributed_learned_optimizer_matches_a_single_model_at_equal_samples
     def loss_of(algorithm, protocol, **arguments):
         return mean(
             decentral.simulate(
-                teacher(), topology.named("ring", n=N), algorithm, PROTOCOLS[protocol](**arguments), record=record,
-                stop=StopAtGradients(N * STEPS), seeds=SEEDS,
+                teacher(),
+                topology.named("ring", n=N),
+                algorithm,
+                PROTOCOLS[protocol](**arguments),
+                record=record,
+                stop=StopAtGradients(N * STEPS),
+                seeds=SEEDS,
             )
-        )  # fmt: skip
+        )
 
     alone = loss_of(decentral.SGD(LEARNED), "all_reduce")
     assert alone < 1.0  # The initial loss is ln 8 = 2.08.

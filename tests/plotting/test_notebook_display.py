@@ -119,9 +119,11 @@ def test_results_are_paired_by_what_they_ran_on_not_by_names():
 
     def run(name, power=2, target=1.0, seeds=2):
         own = decentral.Problem.from_sample_loss(
-            lambda params, sample: (params["w"] - sample["y"]) ** power, {"w": np.float32(0)},
-            {"y": np.full((2, 3), target, np.float32)}, dtype="float32",
-        )  # fmt: skip
+            lambda params, sample: (params["w"] - sample["y"]) ** power,
+            {"w": np.float32(0)},
+            {"y": np.full((2, 3), target, np.float32)},
+            dtype="float32",
+        )
         gossip, record = decentral.Gossip(optimizer={"learning_rate": 0.01}), decentral.Record(count=3)
         return decentral.simulate(
             own, topology.named("path", n=2), gossip, stop=5.0, seeds=seeds, record=record, name=name
@@ -155,9 +157,13 @@ def test_a_custom_score_needs_an_explicit_direction():
     """The parameter w moves from 0 to 1, so the score -|w - 1| rises from -1 to 0."""
     ones = np.ones((2, 3), np.float32)
     own = decentral.Problem.from_sample_loss(
-        lambda params, sample: (params["w"] - sample["y"]) ** 2, {"w": np.float32(0)}, {"y": ones}, validation={"y": ones[0]},
-        scores=lambda params, sample: {"closeness": -abs(params["w"] - sample["y"])}, dtype="float32",
-    )  # fmt: skip
+        lambda params, sample: (params["w"] - sample["y"]) ** 2,
+        {"w": np.float32(0)},
+        {"y": ones},
+        validation={"y": ones[0]},
+        scores=lambda params, sample: {"closeness": -abs(params["w"] - sample["y"])},
+        dtype="float32",
+    )
     run = own, topology.named("path", n=2), decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 0.1})
     result = decentral.simulate(*run, stop=20.0, record=decentral.Record(count=10))
     assert "validation_closeness_workers" in result.metrics
@@ -200,9 +206,13 @@ def test_idle_share_and_what_averaging_sends(both):
     """Three of four workers wait 3/4 of the time for a worker with 1/4 of their speed. Ideal clocks have no idle share."""
     assert both["gossip"].idle_share is None
     waiting = decentral.simulate(
-        both["gossip"].problems[0], topology.named("ring", n=4), decentral.DPSGD(optimizer={"kind": "sgd", "learning_rate": 0.1}),
-        decentral.Rounds(), cluster=decentral.Cluster(speeds=(1.0, 1.0, 1.0, 0.25)), stop=20.0,
-    )  # fmt: skip
+        both["gossip"].problems[0],
+        topology.named("ring", n=4),
+        decentral.DPSGD(optimizer={"kind": "sgd", "learning_rate": 0.1}),
+        decentral.Rounds(),
+        cluster=decentral.Cluster(speeds=(1.0, 1.0, 1.0, 0.25)),
+        stop=20.0,
+    )
     assert waiting.idle_share == pytest.approx(3 / 4 * 3 / 4, abs=0.05)
     assert "exchanges" not in waiting.metrics  # Exchanges count only pairwise communication.
     assert re.search(r"sent \(k?B\)", decentral.Comparison([waiting]).table())
@@ -245,9 +255,13 @@ def test_charts_call_workers_what_the_user_calls_them(tmp_path):
     names = ["10", "$9$", "Łódź", "x"]
     graph = topology.Topology.from_graph(nx.cycle_graph(names))
     result = decentral.simulate(
-        problem.quadratic(n=4, d=2, dtype="float32"), graph, decentral.Gossip(), decentral.Rendezvous(), stop=5.0,
+        problem.quadratic(n=4, d=2, dtype="float32"),
+        graph,
+        decentral.Gossip(),
+        decentral.Rendezvous(),
+        stop=5.0,
         record=decentral.Record(count=1),
-    )  # fmt: skip
+    )
     result.trace.save(tmp_path / "trace.npz")
     trace = decentral.Trace.load(tmp_path / "trace.npz")
     figure = plotting.gantt_figure(trace, title="four workers")

@@ -258,21 +258,42 @@ OWN = {"loss": lambda p, x: jnp.sum(p["a"] * x), "params": {"a": np.ones(2)}, "d
     [
         (lambda: student(8, "mu"), raises_invalid("problem.parametrization", got="mu")),
         (lambda: mlp(1, hidden=(), parametrization="mup"), raises_invalid("problem.hidden", got=[])),
-        (lambda: mlp(1, initialization="he_normal", parametrization="mup"),
-         raises_invalid("problem.initialization", got="he_normal")),
-        (lambda: speaker(8, initialization="he_normal"), raises_invalid("problem.initialization", got="he_normal")),
-        (lambda: Optimizer("lamb", **ADAM), raises_invalid("optimizer.parametrization", "'standard'", "lamb", got="mup")),
-        (lambda: Optimizer("adam", **ADAM).bound_to(student(8, "standard")),
-         raises_invalid("optimizer.parametrization", "mlp_teacher", got="mup")),
+        (
+            lambda: mlp(1, initialization="he_normal", parametrization="mup"),
+            raises_invalid("problem.initialization", got="he_normal"),
+        ),
+        (
+            lambda: speaker(8, initialization="he_normal"),
+            raises_invalid("problem.initialization", got="he_normal"),
+        ),
+        (
+            lambda: Optimizer("lamb", **ADAM),
+            raises_invalid("optimizer.parametrization", "'standard'", "lamb", got="mup"),
+        ),
+        (
+            lambda: Optimizer("adam", **ADAM).bound_to(student(8, "standard")),
+            raises_invalid("optimizer.parametrization", "mlp_teacher", got="mup"),
+        ),
         (lambda: Role("inner"), raises_invalid("role.kind", got="inner")),
         (lambda: Role("hidden", 0), raises_invalid("role.fan_in", got=0)),
         (lambda: from_sample_loss(**OWN, roles={"b": Role("vector")}), raises_invalid("roles")),
         (lambda: from_sample_loss(**OWN, roles={"a": 0.5}), raises_invalid("roles")),
-        (lambda: coordinate_check(scaled, (8,), Optimizer("sgd", learning_rate=1.0)), raises_invalid("widths", 2, got=[8])),
-        (lambda: coordinate_check(scaled, (8, 4), Optimizer("sgd", learning_rate=1.0)), raises_invalid("widths", got=[8, 4])),
-        (lambda: coordinate_check(scaled, (4, 8), Optimizer("sgd")), raises_invalid("optimizer.learning_rate", got=None)),
         (
-            lambda: coordinate_check(lambda w: from_sample_loss(**OWN), (4, 8), Optimizer("sgd", learning_rate=1.0)),
+            lambda: coordinate_check(scaled, (8,), Optimizer("sgd", learning_rate=1.0)),
+            raises_invalid("widths", 2, got=[8]),
+        ),
+        (
+            lambda: coordinate_check(scaled, (8, 4), Optimizer("sgd", learning_rate=1.0)),
+            raises_invalid("widths", got=[8, 4]),
+        ),
+        (
+            lambda: coordinate_check(scaled, (4, 8), Optimizer("sgd")),
+            raises_invalid("optimizer.learning_rate", got=None),
+        ),
+        (
+            lambda: coordinate_check(
+                lambda w: from_sample_loss(**OWN), (4, 8), Optimizer("sgd", learning_rate=1.0)
+            ),
             raises_invalid("build"),
         ),
         (
@@ -281,7 +302,7 @@ OWN = {"loss": lambda p, x: jnp.sum(p["a"] * x), "params": {"a": np.ones(2)}, "d
         ),
         (lambda: plot_coordinate_check({}, "a.png"), raises_invalid("checks")),
     ],
-)  # fmt: skip
+)
 def test_bad_input(call, rejected):
     with rejected:
         call()

@@ -453,8 +453,9 @@ def test_fewer_recorded_workers_leave_the_averaged_model_alone():
     graph, algorithm = decentral.topology.named("ring", n=4), A2CiD2(optimizer=MOMENTUM)
     problem = decentral.problem.quadratic(4, d=2, dtype="float32")
     one, every = (
-        decentral.simulate(problem, graph, algorithm, stop=5.0, record=Record(count=1, workers=k)).metrics for k in (1, 16)
-    )  # fmt: skip
+        decentral.simulate(problem, graph, algorithm, stop=5.0, record=Record(count=1, workers=k)).metrics
+        for k in (1, 16)
+    )
     np.testing.assert_allclose(one["loss"], every["loss"], rtol=1e-6)
     assert one["loss_workers"][0, -1] == one["loss_worst"][0, -1]
     assert every["loss_workers"][0, -1] < every["loss_worst"][0, -1]

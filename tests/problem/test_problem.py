@@ -280,8 +280,12 @@ def test_accuracy_and_scores_are_both_measured():
 
     samples = np.array([[[1.0], [-3.0]]])
     both = from_sample_loss(
-        score, np.ones(1), samples, accuracy=lambda *at: score(*at) > 0, scores=lambda *at: {"twice": 2 * score(*at)}
-    )  # fmt: skip
+        score,
+        np.ones(1),
+        samples,
+        accuracy=lambda *at: score(*at) > 0,
+        scores=lambda *at: {"twice": 2 * score(*at)},
+    )
     assert both.evaluate(np.ones(1), samples[0]) == {"loss": -1.0, "accuracy": 0.5, "twice": -2.0}
 
 

@@ -272,12 +272,17 @@ def test_partitions():
 @settings(max_examples=40, deadline=None)
 @given(
     cluster=CLUSTERS,
-    protocol=st.sampled_from([
-        AllReduce(), AllReduce(first=2, overlap=0.5), AllReduce(batches="speed", collective="tree", per_round=7),
-        AllReduce(accumulate=2, no_sync=False, overlap=0.5, optimizer_s=0.1), AllReduce(accumulate=2, first=2),
-    ]),
+    protocol=st.sampled_from(
+        [
+            AllReduce(),
+            AllReduce(first=2, overlap=0.5),
+            AllReduce(batches="speed", collective="tree", per_round=7),
+            AllReduce(accumulate=2, no_sync=False, overlap=0.5, optimizer_s=0.1),
+            AllReduce(accumulate=2, first=2),
+        ]
+    ),
     seed=st.integers(0, 5),
-)  # fmt: skip
+)
 def test_every_timeline(cluster, protocol, seed):
     """Timelines pass ``check_timeline``, and each group's weights sum to 1."""
     trace = check_timeline(

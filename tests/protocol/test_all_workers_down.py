@@ -133,9 +133,14 @@ def test_a_single_worker(name):
 )
 def test_metrics_stay_constant_while_all_workers_are_down(algorithm, protocol):
     result = decentral.simulate(
-        decentral.problem.quadratic(n=4, d=2), named("ring", n=4), algorithm({"kind": "sgd", "learning_rate": 0.05}), protocol,
-        cluster=Cluster(Constant(1.0), faults=everyone(4.5, math.inf, n=4)), stop=10.0, record=decentral.Record(count=10),
-    )  # fmt: skip
+        decentral.problem.quadratic(n=4, d=2),
+        named("ring", n=4),
+        algorithm({"kind": "sgd", "learning_rate": 0.05}),
+        protocol,
+        cluster=Cluster(Constant(1.0), faults=everyone(4.5, math.inf, n=4)),
+        stop=10.0,
+        record=decentral.Record(count=10),
+    )
     assert result.metrics["gradients"][0, -1] == 16
     loss = result.metrics["loss"][0]
     assert np.isfinite(loss).all()

@@ -222,9 +222,14 @@ def diloco(compressor, links, collective="auto", n=16):
     )
     algorithm = decentral.DiLoCo({"kind": "sgd", "learning_rate": 0.05}, local_steps=1, compressor=compressor)
     result = decentral.simulate(
-        problem, named("complete", n=n), algorithm, Rounds(collective=collective), cluster=Cluster(links=links),
-        stop=decentral.StopAtGradients(n), record=decentral.Record(count=1),
-    )  # fmt: skip
+        problem,
+        named("complete", n=n),
+        algorithm,
+        Rounds(collective=collective),
+        cluster=Cluster(links=links),
+        stop=decentral.StopAtGradients(n),
+        record=decentral.Record(count=1),
+    )
     trace = result.trace
     (duration_s,) = trace.duration_s[trace.op == len(trace.ops) - 1]
     return duration_s, result.metrics["bytes"][0, -1] / n

@@ -88,10 +88,15 @@ def test_a_sampled_client_starts_from_the_current_model(executor):
     targets = np.arange(5.0)
     problem = Problem.from_sample_loss(lambda w, y: 0.5 * (w - y) ** 2, np.float64(9), targets[:, None])
     result = simulate(
-        problem, named("complete", n=5), FedBuff(SGD, local_steps=2, buffer=1, discount=0.0), Federated(concurrency=2),
-        cluster=Cluster(**SLOW, faults=Faults(crash_every_s=6.0, down_s=2.0)), stop=60.0, record=Record(count=1),
+        problem,
+        named("complete", n=5),
+        FedBuff(SGD, local_steps=2, buffer=1, discount=0.0),
+        Federated(concurrency=2),
+        cluster=Cluster(**SLOW, faults=Faults(crash_every_s=6.0, down_s=2.0)),
+        stop=60.0,
+        record=Record(count=1),
         executor=executor,
-    )  # fmt: skip
+    )
     trace, server, starts = result.trace, 9.0, np.full(5, 9.0)
     assert trace.counts["abandon"] > 0
     for code, worker in zip(trace.op, trace.operands[:, 0], strict=True):

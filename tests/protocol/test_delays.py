@@ -193,9 +193,14 @@ def test_the_mean_is_conserved_under_delays_losses_and_crashes():
     cluster = d.Cluster(links=d.Links(1.5, 200.0, latency_sigma=0.8), faults=faults)
     start = np.arange(15.0).reshape(5, 3) ** 2
     result = d.simulate(
-        problem.quadratic(n=5, d=3), topology.named("complete", n=5), d.Gossip(SGD), d.Poisson(0.0), cluster=cluster,
-        stop=90.0, initial=start,
-    )  # fmt: skip
+        problem.quadratic(n=5, d=3),
+        topology.named("complete", n=5),
+        d.Gossip(SGD),
+        d.Poisson(0.0),
+        cluster=cluster,
+        stop=90.0,
+        initial=start,
+    )
     assert result.trace.counts["cancel"] > 10
     np.testing.assert_allclose(result.final.x.mean(axis=0), start.mean(axis=0), rtol=1e-12)
     assert (result.final.x.std(axis=0) < 0.05 * start.std(axis=0)).all()
@@ -255,9 +260,12 @@ def test_optimal_rates_are_optimal_under_the_capacities():
         return np.concatenate([eigenvalues - x[0], 1 / resistances - x[1], [3 - x[2:].sum()]])
 
     reference = minimize(
-        lambda x: -np.log(x[:2]).sum(), np.append([0.01, 0.01], np.minimum(limits, 0.2)), method="SLSQP",
-        bounds=[(1e-3, None)] * 2 + [(1e-6, limit) for limit in limits], constraints={"type": "ineq", "fun": slack},
-    )  # fmt: skip
+        lambda x: -np.log(x[:2]).sum(),
+        np.append([0.01, 0.01], np.minimum(limits, 0.2)),
+        method="SLSQP",
+        bounds=[(1e-3, None)] * 2 + [(1e-6, limit) for limit in limits],
+        constraints={"type": "ineq", "fun": slack},
+    )
     best = optimal.with_edge_rates(reference.x[2:])
     clipped = optimal.with_edge_rates(np.minimum(optimal.edge_rates, limits))
     root = [math.sqrt(each.chi_1 * each.chi_2) for each in (rated, best, clipped)]
@@ -488,9 +496,15 @@ def test_dadao_converges_at_the_rate_of_its_own_time_unit(kind, cluster, conditi
 def test_a2cid2_keeps_its_gain_when_every_second_link_is_slow(protocol):
     def settled(method, slow_s):
         result = d.simulate(
-            problem.quadratic(n=16, d=5), alternating_ring(16, slow_s), method(SGD), protocol,
-            cluster=d.Cluster(STEADY), stop=1500.0, seeds=3, record=d.Record(count=60),
-        )  # fmt: skip
+            problem.quadratic(n=16, d=5),
+            alternating_ring(16, slow_s),
+            method(SGD),
+            protocol,
+            cluster=d.Cluster(STEADY),
+            stop=1500.0,
+            seeds=3,
+            record=d.Record(count=60),
+        )
         return result.metrics["distance_to_optimum"][:, 30:].mean()
 
     accelerated = {slow_s: settled(d.A2CiD2, slow_s) for slow_s in (0.05, 2.0, 5.0)}

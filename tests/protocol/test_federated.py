@@ -178,19 +178,38 @@ QUORUM = Federated(steps="speed", overlap=True, quorum=2, grace_s=0.7)
 @pytest.mark.parametrize(
     ("kind", "options", "protocol", "cluster", "servers", "merge"),
     [
-        (AsyncLocalSGD, {"buffer": 2, "activation": 0.1, "discount": 0.5}, Federated(), CLUSTER,
-         [PlainServer(0.7, 0.9, 2, 0.1, 0.5)], None),
+        (
+            AsyncLocalSGD,
+            {"buffer": 2, "activation": 0.1, "discount": 0.5},
+            Federated(),
+            CLUSTER,
+            [PlainServer(0.7, 0.9, 2, 0.1, 0.5)],
+            None,
+        ),
         (AsyncLocalSGD, {"outer_momentum": 0.3}, QUORUM, CLUSTER, [PlainServer(beta=0.3)], None),
         # Without a buffer, the default momentum of 0.9 diverges on stale updates.
-        (AsyncLocalSGD, {"buffer": 1, "outer_momentum": 0.3}, Federated(), Cluster(LogNormal(1.0, 0.5)),
-         [PlainServer(beta=0.3, buffer=1)], None),
-        (AsyncLocalSGD, {"outer_momentum": 0.5, "buffer": 2}, REGIONS, CLUSTER, [PlainServer(0.7, 0.5, 2)] * 3, None),
+        (
+            AsyncLocalSGD,
+            {"buffer": 1, "outer_momentum": 0.3},
+            Federated(),
+            Cluster(LogNormal(1.0, 0.5)),
+            [PlainServer(beta=0.3, buffer=1)],
+            None,
+        ),
+        (
+            AsyncLocalSGD,
+            {"outer_momentum": 0.5, "buffer": 2},
+            REGIONS,
+            CLUSTER,
+            [PlainServer(0.7, 0.5, 2)] * 3,
+            None,
+        ),
         (FedBuff, {"buffer": 3}, Federated(overlap=True), CLUSTER, [PlainFedBuff(buffer=3)], None),
         (MomentumLookAhead, {}, Federated(), CLUSTER, [PlainLookAhead()], None),
         (HALoS, {}, REGIONS, CLUSTER, [PlainServer(0.3, 0.5, 2), *[PlainServer(3.2, 0.9, 16)] * 2], 0.25),
         (DecoupledDiLoCo, {}, QUORUM, CLUSTER, [PlainSyncer()], 1.0),
     ],
-)  # fmt: skip
+)
 def test_the_papers_equations(kind, options, protocol, cluster, servers, merge):
     algorithm = kind(ALGORITHM.optimizer, local_steps=3, **options)
     trace, environment = run(protocol, cluster, algorithm)
@@ -429,10 +448,16 @@ def test_streamed_events():
     """With two seeds and regional servers, streamed events give the same metrics as stored ones, including the bytes."""
     kept, drawn = (
         simulate(
-            PROBLEM, named("ring", n=N), ALGORITHM, Federated(regions=2), cluster=CLUSTER, stop=30.0, seeds=2,
+            PROBLEM,
+            named("ring", n=N),
+            ALGORITHM,
+            Federated(regions=2),
+            cluster=CLUSTER,
+            stop=30.0,
+            seeds=2,
             record=Record(count=3, trace=trace),
         ).metrics
         for trace in (True, False)
-    )  # fmt: skip
+    )
     for name, values in kept.items():
         np.testing.assert_allclose(drawn[name], values, rtol=1e-12, err_msg=name)

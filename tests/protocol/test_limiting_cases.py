@@ -174,9 +174,13 @@ def test_a_slow_round_is_not_the_last_one():
     """A run with a stop by gradient count continues even if a round takes far longer than its gradients."""
     links = decentral.Links(latency_s=200.0)
     result = decentral.simulate(
-        problem.quadratic(n=4, d=2), COMPLETE, DPSGD(optimizer=RATE), Rounds(), cluster=Cluster(links=links),
+        problem.quadratic(n=4, d=2),
+        COMPLETE,
+        DPSGD(optimizer=RATE),
+        Rounds(),
+        cluster=Cluster(links=links),
         stop=decentral.StopAtGradients(20),
-    )  # fmt: skip
+    )
     assert result.metrics["gradients"][0, -1] == 20
 
 
@@ -210,11 +214,16 @@ def test_canceled_exchanges_did_not_happen():
     cluster = Cluster(LogNormal(1.0, 0.3), faults=decentral.Faults(loss=0.5))
     ring = topology.named("ring", n=8)
     rates = [
-        Rendezvous(messages=messages).timeline(
-            Rendezvous().environment(ring, decentral.protocol.Requirements(), cluster), decentral.StopAtTime(400.0), 0
-        ).realized_topology().rate
+        Rendezvous(messages=messages)
+        .timeline(
+            Rendezvous().environment(ring, decentral.protocol.Requirements(), cluster),
+            decentral.StopAtTime(400.0),
+            0,
+        )
+        .realized_topology()
+        .rate
         for messages in ("paired", "atomic")
-    ]  # fmt: skip
+    ]
     # A quarter of 1,600 exchanges succeed, so four standard errors are 17 % (false-alarm rate 1e-4).
     np.testing.assert_allclose(rates, 0.25, rtol=0.17)
 
@@ -239,9 +248,13 @@ def test_a_cluster_that_never_computes_is_rejected():
     faults = decentral.Faults(crash_every_s=0.001, down_s=1e6)
     with raises_invalid("cluster", "cluster.faults", "100 s"):
         decentral.simulate(
-            problem.quadratic(n=4, d=2), COMPLETE, Gossip(optimizer=RATE), Rendezvous(), cluster=Cluster(faults=faults),
+            problem.quadratic(n=4, d=2),
+            COMPLETE,
+            Gossip(optimizer=RATE),
+            Rendezvous(),
+            cluster=Cluster(faults=faults),
             stop=100.0,
-        )  # fmt: skip
+        )
     with raises_invalid("cluster.compute.mean_s", got=1e300):
         Cluster(Exponential(1e300))
 

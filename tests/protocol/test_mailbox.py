@@ -116,9 +116,12 @@ def test_nics_of_a_node_are_shared_and_bypassed_within_it():
         (1.75, 2),
     ]
     both = timeline(
-        Mailbox(peer="cyclic"), named_directed("directed_ring", n=4), Cluster(links=links, compute=Constant(0.25)),
-        1.25, message_bytes=25,
-    )  # fmt: skip
+        Mailbox(peer="cyclic"),
+        named_directed("directed_ring", n=4),
+        Cluster(links=links, compute=Constant(0.25)),
+        1.25,
+        message_bytes=25,
+    )
     assert [row[0] for row in rows(both, "receive") if row[2] == 2] == [1.0, 1.25]
 
 
@@ -248,8 +251,11 @@ def test_losses_and_partitions():
 
 def test_bad_arguments():
     for arguments in (
-        {"messages_per_gradient": 0.0}, {"messages_per_gradient": np.inf}, {"peer": "nearest"}, {"reply": "yes"},
-    ):  # fmt: skip
+        {"messages_per_gradient": 0.0},
+        {"messages_per_gradient": np.inf},
+        {"peer": "nearest"},
+        {"reply": "yes"},
+    ):
         with raises_invalid(f"protocol.{next(iter(arguments))}"):
             Mailbox(**arguments)
     with raises_invalid("topology", "reply"):

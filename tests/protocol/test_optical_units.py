@@ -72,16 +72,24 @@ def test_workers_are_dealt_out_in_blocks():
         ({"device": GEN_2, "serves": []}, raises_invalid("cluster.optical_units", 0)),
         ({"device": GEN_2, "serves": [4]}, raises_invalid("cluster.optical_units", 0, 3)),
         ({"device": GEN_2, "serves": [1, 1]}, raises_invalid("cluster.optical_units", 0)),
-        ({"device": GEN_2, "serves": [0], "count": 1}, raises_invalid("cluster.optical_units", "serves", "count")),
+        (
+            {"device": GEN_2, "serves": [0], "count": 1},
+            raises_invalid("cluster.optical_units", "serves", "count"),
+        ),
         ({"device": GEN_2, "latency": 1}, raises_invalid("cluster.optical_units.latency", "latency_s")),
         ({"device": GEN_2, "latency_s": -1.0}, raises_invalid("cluster.optical_units.latency_s")),
-        ({"device": GEN_2, "bandwidth_bytes_per_s": 0.0}, raises_invalid("cluster.optical_units.bandwidth_bytes_per_s")),
+        (
+            {"device": GEN_2, "bandwidth_bytes_per_s": 0.0},
+            raises_invalid("cluster.optical_units.bandwidth_bytes_per_s"),
+        ),
         ({"count": 1}, raises_invalid("cluster.optical_units.device")),
-        ([{"device": GEN_2, "name": "a", "serves": [0]}, {"device": GEN_2, "name": "a", "serves": [1]}],
-         raises_invalid("cluster.optical_units")),
+        (
+            [{"device": GEN_2, "name": "a", "serves": [0]}, {"device": GEN_2, "name": "a", "serves": [1]}],
+            raises_invalid("cluster.optical_units"),
+        ),
         ("LightOn", raises_invalid("cluster.optical_units", got="LightOn")),
     ],
-)  # fmt: skip
+)
 def test_invalid_opus_are_rejected(units, rejected):
     with rejected:
         rack_of(4, units)

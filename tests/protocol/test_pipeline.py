@@ -285,9 +285,15 @@ def test_same_seed_same_trace_and_random_streams_are_shared():
     cluster = Cluster(
         LogNormal(1.0, 0.5), Links(latency_s=0.1, jitter="exponential", bandwidth_bytes_per_s=9.0)
     )
-    traces = [run(p, 4, 80.0, 2, cluster, seed, message_bytes=3) for p, seed in (
-        (Pipeline(), 1), (Pipeline(), 1), (Pipeline(), 2), (Pipeline(window=2, streams=1), 1),
-    )]  # fmt: skip
+    traces = [
+        run(p, 4, 80.0, 2, cluster, seed, message_bytes=3)
+        for p, seed in (
+            (Pipeline(), 1),
+            (Pipeline(), 1),
+            (Pipeline(), 2),
+            (Pipeline(window=2, streams=1), 1),
+        )
+    ]
     hashes = [trace.hash for trace in traces]
     assert hashes[0] == hashes[1]
     assert len(set(hashes)) == 3

@@ -99,12 +99,22 @@ def test_three_workers_on_a_triangle():
 def test_blocking_gossip_computes_when_no_exchange_is_pending():
     trace = timeline(Rendezvous(count="fixed", wait=True), named("path", n=2), Cluster(links=QUARTER), 2.5)
     expected = [
-        (0.0, "exchange_start"), (0.25, "exchange_commit"), (0.25, "exchange_commit"),
-        (0.25, "gradient_start"), (0.25, "gradient_start"),
-        (1.25, "gradient_commit"), (1.25, "gradient_commit"), (1.25, "exchange_start"),
-        (1.5, "exchange_commit"), (1.5, "exchange_commit"), (1.5, "gradient_start"), (1.5, "gradient_start"),
-        (2.5, "gradient_commit"), (2.5, "gradient_commit"), (2.5, "exchange_start"),
-    ]  # fmt: skip
+        (0.0, "exchange_start"),
+        (0.25, "exchange_commit"),
+        (0.25, "exchange_commit"),
+        (0.25, "gradient_start"),
+        (0.25, "gradient_start"),
+        (1.25, "gradient_commit"),
+        (1.25, "gradient_commit"),
+        (1.25, "exchange_start"),
+        (1.5, "exchange_commit"),
+        (1.5, "exchange_commit"),
+        (1.5, "gradient_start"),
+        (1.5, "gradient_start"),
+        (2.5, "gradient_commit"),
+        (2.5, "gradient_commit"),
+        (2.5, "exchange_start"),
+    ]
     assert [row[:2] for row in rows(trace)] == expected
 
 
@@ -325,9 +335,13 @@ def test_waiting_for_workers_that_stay_down():
 
 def test_bad_arguments():
     for arguments in (
-        {"exchanges_per_gradient": 0.0}, {"exchanges_per_gradient": -1.0}, {"exchanges_per_gradient": np.nan},
-        {"count": "poison"}, {"messages": "fresh"}, {"wait": 1},
-    ):  # fmt: skip
+        {"exchanges_per_gradient": 0.0},
+        {"exchanges_per_gradient": -1.0},
+        {"exchanges_per_gradient": np.nan},
+        {"count": "poison"},
+        {"messages": "fresh"},
+        {"wait": 1},
+    ):
         with raises_invalid(f"protocol.{next(iter(arguments))}"):
             Rendezvous(**arguments)
     with raises_invalid("topology", got="directed_ring"):

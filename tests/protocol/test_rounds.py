@@ -112,9 +112,13 @@ def test_some_clients_take_part_and_all_have_their_mean():
     """In FedAvg, each round samples three of the eight clients anew, and each takes two steps."""
     protocol, problem = Rounds(participants=3), Quadratic.of(np.ones((8, 2)), np.arange(16.0).reshape(8, 2))
     result = simulate(
-        problem, named("ring", n=8), LocalSGD({"kind": "sgd", "learning_rate": 1.0}, local_steps=2), protocol,
-        stop=400.0, record=Record(count=200, states=True),
-    )  # fmt: skip
+        problem,
+        named("ring", n=8),
+        LocalSGD({"kind": "sgd", "learning_rate": 1.0}, local_steps=2),
+        protocol,
+        stop=400.0,
+        record=Record(count=200, states=True),
+    )
     gradients, rounds = result.trace.gradients_of_workers, result.trace.counts["average"]
     assert gradients.sum() == 2 * 3 * rounds
     assert result.metrics["messages"][0, -1] == 2 * (3 - 1) * rounds
@@ -310,9 +314,10 @@ def test_a_returning_workers_state(way, barrier):
 
 def test_a_common_state_is_copied_from_a_reachable_worker():
     """Worker 2 returns at 2.5 s but cannot reach the others until 10 s. Worker 0 later copies from the first available worker."""
-    wish, faults = requirements("average", common_state=True), Faults(
-        down=((2, 1.5, 2.5), (0, 11.5, 12.5)), partitions=((1.2, 10.0, 2),), on_return="reset"
-    )  # fmt: skip
+    wish, faults = (
+        requirements("average", common_state=True),
+        Faults(down=((2, 1.5, 2.5), (0, 11.5, 12.5)), partitions=((1.2, 10.0, 2),), on_return="reset"),
+    )
     trace = run(Rounds(), wish, Cluster(faults=faults), stop=14.0, n=3)
     times, operands = ticks(trace, "copy")
     assert times.tolist() == [10.0, 13.0]

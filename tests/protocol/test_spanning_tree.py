@@ -158,9 +158,14 @@ def test_bounds_of_a_run(heterogeneity, per_s):
     objective = problem.Quadratic.of(np.ones((4, 50)), centers, noise=1.0)
     ring, cluster = named("ring", n=4), Cluster(speeds=(1.0, 0.1))
     result = simulate(
-        objective, ring, PLAIN, AllReduce(),
-        cluster=cluster, stop=1000.0, record=Record(count=4, gradient_norm=True),
-    )  # fmt: skip
+        objective,
+        ring,
+        PLAIN,
+        AllReduce(),
+        cluster=cluster,
+        stop=1000.0,
+        record=Record(count=4, gradient_norm=True),
+    )
     metrics = {name: values[0] for name, values in result.metrics.items()}
     np.testing.assert_allclose(metrics["squared_gradient_norm"], 2 * metrics["suboptimality"], rtol=1e-9)
     bounds = bounds_of(objective, AllReduce().environment(ring, REQUIREMENTS, cluster, COSTS), seed=0)

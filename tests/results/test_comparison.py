@@ -38,10 +38,13 @@ def folder(
     summary = {"name": "x", "seeds": list(seeds), "paired": "trace", "algorithms": algorithms}
     (path / "summary.json").write_text(json.dumps(summary))
     manifest = {
-        "status": "finished", "steps": dict.fromkeys(losses, "given"), "device": {"kind": "cpu"},
-        "trace": dict.fromkeys(losses, "shared"), "trace_hash": {"shared": [path.name]},
+        "status": "finished",
+        "steps": dict.fromkeys(losses, "given"),
+        "device": {"kind": "cpu"},
+        "trace": dict.fromkeys(losses, "shared"),
+        "trace_hash": {"shared": [path.name]},
         "wall_s": {name: {"run": 1700.0, "compile": 100.0} for name in losses},
-    } | manifest  # fmt: skip
+    } | manifest
     (path / "manifest.json").write_text(json.dumps(manifest))
     tables = {"problem": {"kind": "quadratic"}, "topology": {"kind": "ring", "n": 4}} | dict(spec)
     (path / "spec.toml").write_text(tomli_w.dumps(tables))

@@ -19,11 +19,23 @@ def printed(key: str, *values, format: str = "text") -> str:
 @pytest.mark.parametrize(
     ("key", "values", "expected"),
     [
-        ("bytes", [(23_889_300, 3_600), (2_400_000, 36_000)], ["sent (MB)", "23.889 ± 0.004", "2.400 ± 0.036"]),
+        (
+            "bytes",
+            [(23_889_300, 3_600), (2_400_000, 36_000)],
+            ["sent (MB)", "23.889 ± 0.004", "2.400 ± 0.036"],
+        ),
         ("bytes", [0, 480], ["sent (B)", "0", "480"]),
-        ("bytes_to_target_minus_best", [(-2500, 120), None], ["sent until target minus best (kB)", "-2.50 ± 0.12", "-"]),
+        (
+            "bytes_to_target_minus_best",
+            [(-2500, 120), None],
+            ["sent until target minus best (kB)", "-2.50 ± 0.12", "-"],
+        ),
         ("time_s", [0.0125, 0.05], ["simulated time (ms)", "12.50", "50.00"]),
-        ("time_s_to_target", [(12.34, 1.2), "not reached"], ["time to target (s)", "12.3 ± 1.2", "not reached"]),
+        (
+            "time_s_to_target",
+            [(12.34, 1.2), "not reached"],
+            ["time to target (s)", "12.3 ± 1.2", "not reached"],
+        ),
         ("gradients", [(12_800, 0), (9, 0)], ["gradients", "12800 ± 0", "9 ± 0"]),
         ("loss", [(0.4207, 0.0069), (2.5, 0.31)], ["loss", "0.4207 ± 0.0069", "2.5000 ± 0.3100"]),
         ("loss", [(0.5, 0.01), (1.5e-9, 2e-10)], ["loss", "5.000e-01 ± 1.0e-02", "1.500e-09 ± 2.0e-10"]),
@@ -32,7 +44,7 @@ def printed(key: str, *values, format: str = "text") -> str:
         ("loss", [(-1e-9, 0.25)], ["loss", "0.00 ± 0.25"]),
         ("my_score", [None], ["my_score", "-"]),
     ],
-)  # fmt: skip
+)
 def test_a_column_has_one_format_and_one_unit(key, values, expected):
     header, _, *rows = (re.split(r"  +", line)[1] for line in printed(key, *values).splitlines())
     assert [header, *rows] == expected

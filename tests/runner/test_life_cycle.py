@@ -48,10 +48,17 @@ def simulated(spec, **options):
     spec = load_spec(spec)
     ((name, algorithm),) = spec.algorithms().items()
     return decentral.simulate(
-        list(map(spec.problem_of, spec.seed_list)), list(map(spec.topology_of, spec.seed_list)), algorithm,
-        spec.protocols()[name], cluster=spec.cluster_object(), stop=spec.stop_object(), record=spec.record_object(),
-        seeds=spec.seed_list, name=name, **options,
-    )  # fmt: skip
+        list(map(spec.problem_of, spec.seed_list)),
+        list(map(spec.topology_of, spec.seed_list)),
+        algorithm,
+        spec.protocols()[name],
+        cluster=spec.cluster_object(),
+        stop=spec.stop_object(),
+        record=spec.record_object(),
+        seeds=spec.seed_list,
+        name=name,
+        **options,
+    )
 
 
 def all_models(result):

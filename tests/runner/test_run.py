@@ -109,10 +109,20 @@ def three(tmp_path_factory) -> Path:
 @pytest.mark.slow
 def test_metrics_and_manifest(three):
     assert set(contents(three)) == {
-        "spec.toml", "manifest.json", "metrics.npz", "summary.json", "trace_plain.npz", "trace_dadao.npz", "overview.png",
+        "spec.toml",
+        "manifest.json",
+        "metrics.npz",
+        "summary.json",
+        "trace_plain.npz",
+        "trace_dadao.npz",
+        "overview.png",
         "links.npz",
-        *(file.format(name) for file in ("model_{}.safetensors", "final_{}.npz") for name in ("plain", "a2cid2", "dadao")),
-    }  # fmt: skip
+        *(
+            file.format(name)
+            for file in ("model_{}.safetensors", "final_{}.npz")
+            for name in ("plain", "a2cid2", "dadao")
+        ),
+    }
     with np.load(three / "metrics.npz", allow_pickle=False) as file:
         metrics = dict(file)
     names = {"time_s", "gradients", "exchanges", "samples", "messages", "bytes", "loss", "suboptimality"}
@@ -201,10 +211,13 @@ def test_targets(tmp_path):
     # With Adam, gradients cannot be scaled by the workers' weights. A mean of all gradients needs no such scaling, whatever the
     # target.
     mean = tables(
-        problem={"kind": "digits", "weights": "samples"}, protocol={"kind": "all_reduce"},
+        problem={"kind": "digits", "weights": "samples"},
+        protocol={"kind": "all_reduce"},
         algorithm=[{"kind": "sgd", "optimizer": {"kind": "adam", "learning_rate": 0.01}}],
-        record={"count": 3, "target_metric": "loss"}, stop={"kind": "time", "time_s": 3.0}, seeds=1,
-    )  # fmt: skip
+        record={"count": 3, "target_metric": "loss"},
+        stop={"kind": "time", "time_s": 3.0},
+        seeds=1,
+    )
     assert run(mean, out=tmp_path / "mean")["sgd"].info["to_target"]["target"] > 0
 
 
@@ -226,10 +239,20 @@ def test_a_shell_gives_the_same_and_draws(whole, tmp_path):
 def test_a_trace_is_shared_where_the_clocks_agree():
     dadao, acid = {"kind": "dadao"}, {"kind": "a2cid2"}
     for algorithms, changes, paired, traces in (
-        ([dadao, GOSSIP, acid], {}, "random_streams", {"dadao": "dadao", "gossip": "gossip", "a2cid2": "gossip"}),
-        ([GOSSIP, dadao], {"protocol": {"exchanges_per_time_unit": 50}}, "trace", {"gossip": "gossip", "dadao": "gossip"}),
+        (
+            [dadao, GOSSIP, acid],
+            {},
+            "random_streams",
+            {"dadao": "dadao", "gossip": "gossip", "a2cid2": "gossip"},
+        ),
+        (
+            [GOSSIP, dadao],
+            {"protocol": {"exchanges_per_time_unit": 50}},
+            "trace",
+            {"gossip": "gossip", "dadao": "gossip"},
+        ),
         ([GOSSIP], {}, None, {"gossip": "gossip"}),
-    ):  # fmt: skip
+    ):
         pairing = manifest_events(checked_setups(load_spec(tables(algorithm=algorithms, **changes))))
         assert (pairing["paired"], pairing["trace"]) == (paired, traces)
         assert set(pairing["trace_hash"]) == set(traces.values())
@@ -640,9 +663,15 @@ def test_overwriting_replaces_what_the_run_wrote_and_nothing_else(cut, tmp_path)
         overwrite=True,
     )
     assert set(contents(folder)) == {
-        "spec.toml", "manifest.json", "metrics.npz", "summary.json", "overview.png", "notes.txt",
-        "model_a2cid2.safetensors", "final_a2cid2.npz",
-    }  # fmt: skip
+        "spec.toml",
+        "manifest.json",
+        "metrics.npz",
+        "summary.json",
+        "overview.png",
+        "notes.txt",
+        "model_a2cid2.safetensors",
+        "final_a2cid2.npz",
+    }
     assert (folder / "notes.txt").read_text() == "precious"
     with np.load(folder / "metrics.npz") as metrics:
         assert metrics["a2cid2/loss"].shape == (2, 3)
@@ -676,19 +705,43 @@ def test_bad_input_leaves_nothing_behind(tmp_path):
         ({"record": {"events": [10**9]}}, raises_invalid("record.events", got=1000000000)),
         # DADAO asks for more exchanges, so its trace is longer than that of gossip.
         (
-            {"topology": {"kind": "ring", "n": 8}, "algorithm": [{"kind": "dadao"}, GOSSIP], "record": {"events": [480]}},
+            {
+                "topology": {"kind": "ring", "n": 8},
+                "algorithm": [{"kind": "dadao"}, GOSSIP],
+                "record": {"events": [480]},
+            },
             raises_invalid("record.events", got=480),
         ),
-        ({"record": {"target_metric": "sub_optimality"}}, raises_invalid("record.target_metric", "'suboptimality'")),
-        ({"record": {"target_metric": "loss", "evaluate": False}}, raises_invalid("record.target_metric", got="loss")),
+        (
+            {"record": {"target_metric": "sub_optimality"}},
+            raises_invalid("record.target_metric", "'suboptimality'"),
+        ),
+        (
+            {"record": {"target_metric": "loss", "evaluate": False}},
+            raises_invalid("record.target_metric", got="loss"),
+        ),
         ({"algorithm": [momentum]}, raises_invalid("algorithm.gossip.optimizer.momentum", got="much")),
-        ({"algorithm": [{"kind": "dadao"}], "protocol": {"gradients_per_s": 2.0}},
-         raises_invalid("protocol.gradients_per_s", got=2.0)),
-        ({"problem": {"kind": "digits"}, "topology": {"kind": "ring", "n": 1500}}, raises_invalid("problem data", 62, 1500)),
-        ({"problem": {"kind": "quadratic", "d": 10**6, "structure": "dense"}}, raises_invalid("problem.d", got=1000000)),
-        ({"topology": {"kind": "erdos_renyi", "n": 12, "probability": 0.25}, "seed": 0, "seeds": 8}, raises_invalid("graph", 2)),
-        ({"protocol": rare, "stop": {"kind": "gradients", "gradients": 100}}, raises_invalid("stop", "9.2e+09")),
-    ):  # fmt: skip
+        (
+            {"algorithm": [{"kind": "dadao"}], "protocol": {"gradients_per_s": 2.0}},
+            raises_invalid("protocol.gradients_per_s", got=2.0),
+        ),
+        (
+            {"problem": {"kind": "digits"}, "topology": {"kind": "ring", "n": 1500}},
+            raises_invalid("problem data", 62, 1500),
+        ),
+        (
+            {"problem": {"kind": "quadratic", "d": 10**6, "structure": "dense"}},
+            raises_invalid("problem.d", got=1000000),
+        ),
+        (
+            {"topology": {"kind": "erdos_renyi", "n": 12, "probability": 0.25}, "seed": 0, "seeds": 8},
+            raises_invalid("graph", 2),
+        ),
+        (
+            {"protocol": rare, "stop": {"kind": "gradients", "gradients": 100}},
+            raises_invalid("stop", "9.2e+09"),
+        ),
+    ):
         with rejected:
             run(tables(**changes), out=tmp_path / "run")
     # Beyond 1,024 workers the graph is built with the data, once.
@@ -704,12 +757,18 @@ def test_what_does_not_fit_into_memory_is_rejected_with_numbers_before_it_is_bui
     monkeypatch.setattr("decentral.host_memory.release_unused_memory", lambda: None)
     began = time.process_time()
     for changes, words in (
-        ({"topology": {"kind": "ring", "n": 10**7}, "stop": {"kind": "time", "time_s": 10_000.0}}, "for 3e+11 events"),
+        (
+            {"topology": {"kind": "ring", "n": 10**7}, "stop": {"kind": "time", "time_s": 10_000.0}},
+            "for 3e+11 events",
+        ),
         ({"stop": {"kind": "time", "time_s": 1e9}}, "for 1.2e+10 events"),
         ({"stop": {"kind": "gradients", "gradients": 2 * 10**9}}, "6e+09"),
         ({"seeds": 10**9}, "9.6e+10"),
-        ({"topology": {"kind": "ring", "n": 2 * 10**9}, "stop": {"kind": "time", "time_s": 1e-9}}, "2,000,000,"),
-    ):  # fmt: skip
+        (
+            {"topology": {"kind": "ring", "n": 2 * 10**9}, "stop": {"kind": "time", "time_s": 1e-9}},
+            "2,000,000,",
+        ),
+    ):
         with raises_invalid("memory") as caught:
             run(tables(**changes), out=tmp_path / "run")
         assert words in str(caught.value)

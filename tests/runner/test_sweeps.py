@@ -84,8 +84,11 @@ def test_points_of_a_grid_and_of_a_list():
         ["a=1, 'x,y' ,[2,3],{b=[4,5]}", "topology.kind=ring,star", "seed=1", "times=[1,2],[3,4]"]
     )
     assert axes == {
-        "a": [1, "x,y", [2, 3], {"b": [4, 5]}], "topology.kind": ["ring", "star"], "seed": 1, "times": [[1, 2], [3, 4]],
-    }  # fmt: skip
+        "a": [1, "x,y", [2, 3], {"b": [4, 5]}],
+        "topology.kind": ["ring", "star"],
+        "seed": 1,
+        "times": [[1, 2], [3, 4]],
+    }
     Path("points.csv").write_text("topology.n, topology.kind\n16,ring\n64,\n")
     listed = read_points("points.csv")
     assert listed == [{"topology.n": 16, "topology.kind": "ring"}, {"topology.n": 64}]
@@ -181,9 +184,13 @@ def test_runs_of_one_shape_are_computed_together(monkeypatch):
     axes = {"topology.n": [4, 8], RATE: [0.1, 0.2], "topology.kind": ["ring", "star"]}
     assert [len(runs) for runs in groups_of(sweep_plan.plan_sweep(BASE, axes)).values()] == [4, 4]
     for unlike in (
-        {"stop.time_s": [16.0, 32.0]}, {"record.count": [4, 5]}, {"problem.d": [3, 4]}, {"record.events": [[1], [2]]},
-        {"algorithm.optimizer.kind": ["sgd", "adam"]}, {"protocol.kind": ["poisson", "rendezvous"]},
-    ):  # fmt: skip
+        {"stop.time_s": [16.0, 32.0]},
+        {"record.count": [4, 5]},
+        {"problem.d": [3, 4]},
+        {"record.events": [[1], [2]]},
+        {"algorithm.optimizer.kind": ["sgd", "adam"]},
+        {"protocol.kind": ["poisson", "rendezvous"]},
+    ):
         assert len(groups_of(sweep_plan.plan_sweep(BASE, unlike))) == 2, unlike
     events = 2 * 4 * 16 * 1.5  # seeds, workers, seconds, events per gradient
     for limit, value, sizes in (
@@ -219,9 +226,10 @@ def test_a_repeated_sweep_runs_what_is_missing_and_a_larger_one_adds_runs():
 
 def test_runs_of_a_file_that_has_changed_are_replaced():
     spec = BASE | {
-        "algorithm": [{"kind": "dpsgd", "optimizer": {"learning_rate": 0.1}}], "topology": {"kind": "complete", "n": 4},
+        "algorithm": [{"kind": "dpsgd", "optimizer": {"learning_rate": 0.1}}],
+        "topology": {"kind": "complete", "n": 4},
         "protocol": {"kind": "rounds", "mixing": "w.npy"},
-    }  # fmt: skip
+    }
     workers, found = Workers(), []
     for own in (0.0, 0.5):
         np.save("w.npy", own * np.eye(4) + (1 - own) / 4)

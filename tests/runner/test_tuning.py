@@ -80,23 +80,40 @@ NUMBERS = [0.001 * k for k in range(1, 40)]
 @pytest.mark.parametrize(
     ("grid", "tune", "rejected"),
     [
-        ({"gossip": rates(0.1, 0.2), "a2cid2": rates(0.1)}, {}, raises_invalid("tune.algorithm", 2, 1, "a2cid2")),
+        (
+            {"gossip": rates(0.1, 0.2), "a2cid2": rates(0.1)},
+            {},
+            raises_invalid("tune.algorithm", 2, 1, "a2cid2"),
+        ),
         (rates(), {}, raises_invalid("tune.algorithm.optimizer.learning_rate", got=[])),
-        ({"optimizer": {"learning_rate": 0.1}}, {}, raises_invalid("tune.algorithm.optimizer.learning_rate", got=0.1)),
+        (
+            {"optimizer": {"learning_rate": 0.1}},
+            {},
+            raises_invalid("tune.algorithm.optimizer.learning_rate", got=0.1),
+        ),
         (rates(0.1, 0.1), {}, raises_invalid("tune.algorithm.optimizer.learning_rate", got=[0.1, 0.1])),
         ({"gosip": rates(0.1)}, {}, raises_invalid("algorithm.gosip", "'gossip'")),
         (rates(0.1, -1.0), {}, raises_invalid("algorithm.gossip.optimizer.learning_rate", got=-1.0)),
         ({"ete": [0.1, 0.2]}, {}, raises_invalid("algorithm.gossip.ete")),
         ({"kind": ["a2cid2", "gossip"]}, {}, raises_invalid("tune.algorithm.kind")),
-        ({}, {}, raises_invalid("tune.algorithm", "e.g", "[tune]", "algorithm.optimizer.learning_rate", "0.05", got={})),
-        ({"optimizer": {"learning_rate": NUMBERS, "momentum": NUMBERS, "weight_decay": NUMBERS}}, {},
-         raises_invalid("tune.algorithm", "59,319")),
+        (
+            {},
+            {},
+            raises_invalid(
+                "tune.algorithm", "e.g", "[tune]", "algorithm.optimizer.learning_rate", "0.05", got={}
+            ),
+        ),
+        (
+            {"optimizer": {"learning_rate": NUMBERS, "momentum": NUMBERS, "weight_decay": NUMBERS}},
+            {},
+            raises_invalid("tune.algorithm", "59,319"),
+        ),
         (rates(0.1), {"seeds": 0}, raises_invalid("tune.seeds", got=0)),
         (rates(0.1), {"seed": 1}, raises_invalid("tune.seed")),
         (rates(0.1), {"metric": 3}, raises_invalid("tune.metric", got=3)),
         (rates(0.1), {"seeds": 2**31 - 4}, raises_invalid("tune.seeds", 2, 31, 1, got=2147483644)),
     ],
-)  # fmt: skip
+)
 def test_what_is_rejected(grid, tune, rejected):
     with rejected:
         load_spec(tables(grid, "gossip", "a2cid2", tune=tune))
@@ -127,8 +144,13 @@ def test_a_trial_is_the_run_of_that_seed_with_those_values(tmp_path):
         algorithm = spec.at({"gossip": trial["values"]}).algorithms()["gossip"]
         for seed, final in zip((5, 6), trial["final"], strict=True):
             alone = decentral.simulate(
-                spec.problem_of(seed), spec.topology_of(seed), algorithm, stop=16.0, seeds=[seed], record=spec.record_object()
-            )  # fmt: skip
+                spec.problem_of(seed),
+                spec.topology_of(seed),
+                algorithm,
+                stop=16.0,
+                seeds=[seed],
+                record=spec.record_object(),
+            )
             assert final == pytest.approx(alone.metrics["suboptimality"][0, -1], rel=1e-9)
     best = min(entry["trials"], key=lambda trial: trial["score"] or np.inf)
     assert entry["chosen"] == best["values"]
@@ -142,8 +164,11 @@ def test_structural_values_are_simulated_separately(tmp_path):
     with pytest.warns(GridEdgeWarning):
         entry = tuning_of(decentral.run(source, out=tmp_path / "run").folder)["algorithms"]["local_sgd"]
     assert [tuple(trial["values"].values()) for trial in entry["trials"]] == [
-        (1, 1e-4), (1, 2e-4), (4, 1e-4), (4, 2e-4),
-    ]  # fmt: skip
+        (1, 1e-4),
+        (1, 2e-4),
+        (4, 1e-4),
+        (4, 2e-4),
+    ]
     assert len({tuple(trial["final"]) for trial in entry["trials"]}) == 4
     assert entry["chosen"][RATE] == 2e-4  # Among such small step sizes, the larger one is better.
 

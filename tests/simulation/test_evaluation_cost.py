@@ -14,8 +14,13 @@ def prepared(gradients=100, record=None, **options):
     x = np.ones((2000, 1), np.float32)
     problem = decentral.Problem.from_loss(
         lambda params, state, batch, key: ((batch @ params).mean(), state),
-        np.ones(1, np.float32), x, n=2, batch_size=2, validation=x, **options,
-    )  # fmt: skip
+        np.ones(1, np.float32),
+        x,
+        n=2,
+        batch_size=2,
+        validation=x,
+        **options,
+    )
     algorithm = decentral.SGD({"kind": "sgd", "learning_rate": 0.1})
     arguments = problem, named("complete", n=2), algorithm, decentral.AllReduce()
     return prepare(*arguments, stop=StopAtGradients(gradients), record=record, executor="sequential")

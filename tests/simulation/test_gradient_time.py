@@ -33,9 +33,15 @@ def linear_model(before=lambda x: x):
 def gradient_s(problem, cluster, **options):
     """Return the duration of a gradient in the events of a short run, after checking that the result reports it."""
     result = simulate(
-        problem, decentral.topology.named("complete", n=5), Gossip(optimizer={"kind": "sgd", "learning_rate": 0.01}),
-        Rendezvous(), cluster=cluster, stop=StopAtGradients(1), record=Record(count=1, evaluate=False), **options,
-    )  # fmt: skip
+        problem,
+        decentral.topology.named("complete", n=5),
+        Gossip(optimizer={"kind": "sgd", "learning_rate": 0.01}),
+        Rendezvous(),
+        cluster=cluster,
+        stop=StopAtGradients(1),
+        record=Record(count=1, evaluate=False),
+        **options,
+    )
     seconds = result.metrics["time_s"][0, -1]
     assert result.info["gradient_s"] == pytest.approx(seconds, abs=1e-9)
     return seconds

@@ -332,8 +332,10 @@ def test_states_that_outgrow_the_memory_while_they_are_observed_are_rejected(mon
     n, copy_bytes = 40, 8 * 2**12
     problem = decentral.Problem.from_loss(
         lambda params, state, batch, key: (jnp.mean((params - batch.mean()) ** 2), state),
-        np.zeros(2**12), np.arange(2.0 * n), n=n,
-    )  # fmt: skip
+        np.zeros(2**12),
+        np.arange(2.0 * n),
+        n=n,
+    )
     gc.collect()
     used = [sum(array.nbytes for array in jax.live_arrays())]
 
@@ -365,9 +367,14 @@ def test_observed_states_leave_a_device_that_is_too_small(monkeypatch):
     n, width = 12, 4096
     limit_bytes, algorithm = 20 * 32 * width, Gossip({"kind": "adam", "learning_rate": 1e-4})
     simulate(
-        network(n, width, batch_size=2), named("ring", n=n), algorithm, SendOnDrift(1e9), stop=2.5,
-        record=Record(count=1), devices=decentral.Devices(1, memory_gib=limit_bytes / 2**30),
-    )  # fmt: skip
+        network(n, width, batch_size=2),
+        named("ring", n=n),
+        algorithm,
+        SendOnDrift(1e9),
+        stop=2.5,
+        record=Record(count=1),
+        devices=decentral.Devices(1, memory_gib=limit_bytes / 2**30),
+    )
     first_pass, second_pass = (store for store in stores if not store.is_dry)
     assert (
         max(first_pass.peak_device_bytes, second_pass.peak_device_bytes)

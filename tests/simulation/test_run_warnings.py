@@ -273,10 +273,14 @@ def test_saturation_reaches_the_result():
 
 def spec(**tables):
     return {
-        "name": "small", "seeds": 2, "topology": {"kind": "ring", "n": 8}, "problem": {"kind": "quadratic", "d": 3},
-        "stop": {"kind": "time", "time_s": 30.0}, "record": {"count": 10},
+        "name": "small",
+        "seeds": 2,
+        "topology": {"kind": "ring", "n": 8},
+        "problem": {"kind": "quadratic", "d": 3},
+        "stop": {"kind": "time", "time_s": 30.0},
+        "record": {"count": 10},
         "algorithm": [{"kind": "gossip", "optimizer": sgd(4.0)}],
-    } | tables  # fmt: skip
+    } | tables
 
 
 @pytest.mark.slow
@@ -285,8 +289,11 @@ def test_the_command_line_the_summary_and_the_report_have_each_warning_once(tmp_
         protocol={"kind": "rendezvous"},
         cluster={"faults": {"partitions": [[0.0, 1000.0, 4]]}},
         stop={"kind": "time", "time_s": 60.0},
-        algorithm=[{"kind": "gossip", "name": name, "optimizer": sgd(rate)} for name, rate in (("calm", 0.1), ("wild", 4.0))],
-    )  # fmt: skip
+        algorithm=[
+            {"kind": "gossip", "name": name, "optimizer": sgd(rate)}
+            for name, rate in (("calm", 0.1), ("wild", 4.0))
+        ],
+    )
     (tmp_path / "spec.toml").write_text(tomli_w.dumps(tables))
     folder = tmp_path / "run"
     with warnings.catch_warnings(action="always"):

@@ -60,15 +60,20 @@ CASES = {
         decentral.A2CiD2(optimizer=SGD), decentral.Rendezvous(), cluster=SLOW_LINKS, seeds=(0, 1)
     ),
     "crashes": lambda: prepared(
-        decentral.Gossip(optimizer=SGD), decentral.Rendezvous(), gradients=200,
+        decentral.Gossip(optimizer=SGD),
+        decentral.Rendezvous(),
+        gradients=200,
         cluster=Cluster(compute=LogNormal(mean_s=0.1, sigma=0.3), faults=CRASHES),
     ),
     "losses": lambda: prepared(decentral.A2CiD2(optimizer=SGD), record=Record(times_s=(2.0, 3.0, 8.0))),
     "pipeline": lambda: prepared(
-        decentral.PETRA(optimizer=SGD), decentral.Pipeline(), record=Record(count=3),
-        problem=reversible_mlp(n=3, stages=3, batch_size=4, dtype="float64"), gradients=20,
+        decentral.PETRA(optimizer=SGD),
+        decentral.Pipeline(),
+        record=Record(count=3),
+        problem=reversible_mlp(n=3, stages=3, batch_size=4, dtype="float64"),
+        gradients=20,
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.slow

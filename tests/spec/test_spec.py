@@ -89,9 +89,17 @@ def test_every_algorithm_is_reachable_with_every_number_it_takes():
 def test_every_field_of_record_is_reachable_but_states():
     """A run folder keeps no states, so a spec cannot ask for them."""
     values = {
-        "count": 3, "spacing": "log", "evaluate": False, "trace": False, "target": 0.5, "target_metric": "loss",
-        "target_direction": "below", "gradient_norm": False, "workers": 2, "final": "model",
-    }  # fmt: skip
+        "count": 3,
+        "spacing": "log",
+        "evaluate": False,
+        "trace": False,
+        "target": 0.5,
+        "target_metric": "loss",
+        "target_direction": "below",
+        "gradient_norm": False,
+        "workers": 2,
+        "final": "model",
+    }
     assert load_spec(tables(record=values)).record_object() == Record(**values)
     assert load_spec(tables(record={"times_s": [1, 2.5]})).record_object() == Record(times_s=(1.0, 2.5))
     assert load_spec(tables(record={"events": [1, 2]})).record_object() == Record(events=(1, 2))
@@ -207,11 +215,21 @@ def test_everything_that_is_wrong_at_once():
     )
     assert sorted(rejected_keys(wrong)) == sorted(
         [
-            "color", "name", "seed", "seeds", "topology.m", "topology.n", "problem.dim", "stop.time_s",
-            "protocol.gradients_per_s", "record.count", "algorithm.gossip.alhpa", "algorithm.a2cid2.order",
+            "color",
+            "name",
+            "seed",
+            "seeds",
+            "topology.m",
+            "topology.n",
+            "problem.dim",
+            "stop.time_s",
+            "protocol.gradients_per_s",
+            "record.count",
+            "algorithm.gossip.alhpa",
+            "algorithm.a2cid2.order",
             "algorithm.adao.kind",
         ]
-    )  # fmt: skip
+    )
 
 
 NAN = float("nan")
@@ -227,17 +245,26 @@ def gossip(**keys) -> dict:
         # near misses
         ({"topolgy": {"kind": "ring"}}, raises_invalid("topolgy", "'topology'")),
         ({"topology": {"kind": "rng", "n": 4}}, raises_invalid("topology.kind", "'ring'", got="rng")),
-        ({"topology": {"kind": "torus", "n": 4, "row": 2}}, raises_invalid("topology.row", "'torus'", "'rows'")),
+        (
+            {"topology": {"kind": "torus", "n": 4, "row": 2}},
+            raises_invalid("topology.row", "'torus'", "'rows'"),
+        ),
         ({"record": {"spacing": "lag"}}, raises_invalid("record.spacing", "'log'", got="lag")),
         ({"algorithm": [{"kind": "acid"}]}, raises_invalid("algorithm.acid.kind", "'a2cid2'", got="acid")),
         (gossip(alhpa=1.0), raises_invalid("algorithm.gossip.alhpa", "'gossip'", "'alpha'")),
         (gossip(optimizer={"kind": "sdg"}), raises_invalid("algorithm.gossip.optimizer.kind", got="sdg")),
-        (gossip(optimizer={"momentun": 1}), raises_invalid("algorithm.gossip.optimizer.momentun", "'momentum'")),
+        (
+            gossip(optimizer={"momentun": 1}),
+            raises_invalid("algorithm.gossip.optimizer.momentun", "'momentum'"),
+        ),
         # types are strict
         ({"topology": {"kind": "ring", "n": "16"}}, raises_invalid("topology.n", got="16")),
         ({"topology": {"kind": "ring", "n": True}}, raises_invalid("topology.n", got=True)),
         ({"topology": {"kind": "ring", "n": 4.0}}, raises_invalid("topology.n", got=4.0)),
-        ({"topology": {"kind": "exponential", "n": 4, "doubled": 1}}, raises_invalid("topology.doubled", got=1)),
+        (
+            {"topology": {"kind": "exponential", "n": 4, "doubled": 1}},
+            raises_invalid("topology.doubled", got=1),
+        ),
         ({"topology": 3}, raises_invalid("topology", got=3)),
         ({"topology": {"kind": 3, "n": 4}}, raises_invalid("topology.kind", got=3)),
         ({"stop": {"kind": "time", "time_s": "10"}}, raises_invalid("stop.time_s", got="10")),
@@ -251,7 +278,10 @@ def gossip(**keys) -> dict:
         (gossip(name=3), raises_invalid("algorithm.0.name", got=3)),
         (gossip(optimizer="adam"), raises_invalid("algorithm.gossip.optimizer", got="adam")),
         (gossip(optimizer={"kind": 3}), raises_invalid("algorithm.gossip.optimizer.kind", got=3)),
-        (gossip(optimizer={"learning_rate": True}), raises_invalid("algorithm.gossip.optimizer.learning_rate", got=True)),
+        (
+            gossip(optimizer={"learning_rate": True}),
+            raises_invalid("algorithm.gossip.optimizer.learning_rate", got=True),
+        ),
         # what is missing
         ({"name": None}, raises_invalid("name", got=None)),
         ({"topology": None}, raises_invalid("topology.kind", "barbell")),
@@ -261,12 +291,19 @@ def gossip(**keys) -> dict:
         # values
         ({"topology": {"kind": "ring", "n": -4}}, raises_invalid("topology.n", got=-4)),
         ({"topology": {"kind": "hypercube", "n": 12}}, raises_invalid("topology.n", got=12)),
-        ({"topology": {"kind": "erdos_renyi", "n": 6, "probability": 0.01}}, raises_invalid("topology", 6, 0, 1)),
-        ({"topology": {"kind": "erdos_renyi", "n": 6, "probability": NAN}},
-         raises_invalid("topology.probability", got=float("nan"))),
-        ({"protocol": {"exchanges_per_time_unit": float("inf")}},
-            raises_invalid("protocol.exchanges_per_time_unit", got=float("inf"))),
-        ({"stop": {"kind": "time", "time_s": 1e300}}, raises_invalid("stop.time_s", 0, got=1e+300)),
+        (
+            {"topology": {"kind": "erdos_renyi", "n": 6, "probability": 0.01}},
+            raises_invalid("topology", 6, 0, 1),
+        ),
+        (
+            {"topology": {"kind": "erdos_renyi", "n": 6, "probability": NAN}},
+            raises_invalid("topology.probability", got=float("nan")),
+        ),
+        (
+            {"protocol": {"exchanges_per_time_unit": float("inf")}},
+            raises_invalid("protocol.exchanges_per_time_unit", got=float("inf")),
+        ),
+        ({"stop": {"kind": "time", "time_s": 1e300}}, raises_invalid("stop.time_s", 0, got=1e300)),
         ({"stop": {"kind": "gradients", "gradients": 0}}, raises_invalid("stop.gradients", got=0)),
         ({"record": {"times_s": [1], "events": [1]}}, raises_invalid("record", "times_s")),
         ({"seed": 2**31}, raises_invalid("seed", 2147483647, got=2147483648)),
@@ -274,10 +311,16 @@ def gossip(**keys) -> dict:
         ({"name": "../up"}, raises_invalid("name", got="../up")),
         ({"name": "a" * 101}, raises_invalid("name", 100)),
         (gossip(name="a/b"), raises_invalid("algorithm.name", got="a/b")),
-        ({"algorithm": [{"kind": "gossip", "name": "A"}, {"kind": "gossip", "name": "a"}]}, raises_invalid("algorithm.a", 2)),
-        (gossip(optimizer={"learning_rate": -1}), raises_invalid("algorithm.gossip.optimizer.learning_rate", got=-1)),
+        (
+            {"algorithm": [{"kind": "gossip", "name": "A"}, {"kind": "gossip", "name": "a"}]},
+            raises_invalid("algorithm.a", 2),
+        ),
+        (
+            gossip(optimizer={"learning_rate": -1}),
+            raises_invalid("algorithm.gossip.optimizer.learning_rate", got=-1),
+        ),
     ],
-)  # fmt: skip
+)
 def test_one_problem_is_one_line_with_name_value_and_what_is_allowed(changes, rejected):
     with rejected as caught:
         load_spec(tables(**changes))
@@ -375,7 +418,7 @@ def test_overrides_of_tables_and_algorithms():
         ("algorithm.gossip=1.0", raises_invalid("--set algorithm.gossip", "algorithm.NAME.X")),
         ("algorithm.eta=0.1", raises_invalid("algorithm.gossip.eta", "'gossip'")),
     ],
-)  # fmt: skip
+)
 def test_overrides_that_lead_nowhere(override, rejected):
     with rejected:
         set_(override)
@@ -400,11 +443,13 @@ def test_smoke_applies_its_overrides_before_all_others():
 def test_what_smoke_rejects():
     assert rejected_keys(tables(smoke={"topology": {"m": 6}}), smoke=True) == ("topology.m",)
     for source, rejected in (
-        (tables(smoke={"algorithm": {"gosip": {"alpha": 1.0}}}),
-         raises_invalid("algorithm.gosip", "'gossip'", got={"alpha": 1.0})),
+        (
+            tables(smoke={"algorithm": {"gosip": {"alpha": 1.0}}}),
+            raises_invalid("algorithm.gosip", "'gossip'", got={"alpha": 1.0}),
+        ),
         (tables(smoke=3), raises_invalid("smoke", got=3)),
         (tables(), raises_invalid("--smoke", "[smoke]")),
-    ):  # fmt: skip
+    ):
         with rejected:
             load_spec(source, smoke=True)
     assert read_tables(tables(anything={"goes": [1]})) == tables(anything={"goes": [1]}), "validates nothing"

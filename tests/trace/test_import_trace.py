@@ -53,9 +53,12 @@ time_s, op, worker, peer, id
 def test_the_example(tmp_path):
     trace = read(tmp_path, JOINED)
     assert events(trace) == [
-        (0.0, "gradient_start", 0, 0), (0.2, "send", 1, 1), (0.5, "exchange", 1, 2), (0.9, "receive", 0, 1),
+        (0.0, "gradient_start", 0, 0),
+        (0.2, "send", 1, 1),
+        (0.5, "exchange", 1, 2),
+        (0.9, "receive", 0, 1),
         (1.0, "gradient_commit", 0, 0),
-    ]  # fmt: skip
+    ]
     assert trace.n_workers == 3
     np.testing.assert_allclose(trace.duration_s, [0, 0, 0, 0.7, 1.0])
     done = activity(trace)
@@ -73,7 +76,9 @@ def test_it_can_be_replayed(tmp_path):
 
 def test_first_in_first_out_and_by_id(tmp_path):
     """Sends and receives between the same two workers are matched in order without ids, and by id otherwise."""
-    trace = read(tmp_path, """
+    trace = read(
+        tmp_path,
+        """
         time, op, worker, peer
         0, send, 0, 1
         1, send, 0, 1
@@ -81,10 +86,13 @@ def test_first_in_first_out_and_by_id(tmp_path):
         2, receive, 1, 2
         3, receive, 1, 0
         4, drop, 1, 0
-    """)  # fmt: skip
+    """,
+    )
     assert [event[-1] for event in events(trace)] == [0, 1, 2, 2, 0, 1]
     assert trace.duration_s.tolist() == [0, 0, 0, 1, 3, 3]
-    trace = read(tmp_path, """
+    trace = read(
+        tmp_path,
+        """
         time, op, worker, peer, id
         0, send, 0, 1, x
         1, send, 0, , y
@@ -92,12 +100,15 @@ def test_first_in_first_out_and_by_id(tmp_path):
         2, receive, 1, , y
         3, receive, 1, 0, x
         3, send, 0, 1, y
-    """)  # fmt: skip
+    """,
+    )
     assert [event[-1] for event in events(trace)] == [0, 1, 2, 1, 0, 3]
 
 
 def test_exchanges_have_two_ends(tmp_path):
-    trace = read(tmp_path, """
+    trace = read(
+        tmp_path,
+        """
         time_s, op, worker, peer, id
         0, exchange_start, 0, 1,
         0, exchange_start, 2, 3, q
@@ -105,15 +116,21 @@ def test_exchanges_have_two_ends(tmp_path):
         1, cancel, 3, , q
         2, cancel, 2, 3, q
         2, exchange_commit, 0, 1,
-    """)  # fmt: skip
+    """,
+    )
     assert events(trace)[2:] == [
-        (1.0, "exchange_commit", 1, 1), (1.0, "cancel", 3, 3), (2.0, "cancel", 2, 2), (2.0, "exchange_commit", 0, 0),
-    ]  # fmt: skip
+        (1.0, "exchange_commit", 1, 1),
+        (1.0, "cancel", 3, 3),
+        (2.0, "cancel", 2, 2),
+        (2.0, "exchange_commit", 0, 0),
+    ]
     assert trace.duration_s.tolist() == [0, 0, 1, 0, 0, 2]
 
 
 def test_a_push_is_evaluated(tmp_path):
-    trace = read(tmp_path, """
+    trace = read(
+        tmp_path,
+        """
         time_s, op, worker, duration_s
         0, pull, 0,
         0, pull, 1,
@@ -122,7 +139,8 @@ def test_a_push_is_evaluated(tmp_path):
         3, push, 1,
         3, pull, 0,
         4, abandon, 0,
-    """)  # fmt: skip
+    """,
+    )
     assert events(trace)[2:6] == [
         (2, "evaluate", 1, 1),
         (3, "evaluate", 0, 0),
@@ -134,9 +152,13 @@ def test_a_push_is_evaluated(tmp_path):
 
 def test_npz(tmp_path):
     np.savez(
-        tmp_path / "log.npz", time=[0.5, 1.0, 1.0], op=["gradient", "send", "receive"], worker=[0, 0, 1], peer=[-1, 1, 0],
+        tmp_path / "log.npz",
+        time=[0.5, 1.0, 1.0],
+        op=["gradient", "send", "receive"],
+        worker=[0, 0, 1],
+        peer=[-1, 1, 0],
         id=[-1, 7, 7],
-    )  # fmt: skip
+    )
     assert events(import_trace(tmp_path / "log.npz")) == [  # Times are counted from the first event.
         (0.0, "gradient", 0),
         (0.5, "send", 0, 0),
@@ -253,7 +275,10 @@ HEAD = "time_s, op, worker, peer, id\n"
         (HEAD + "1,send,0,1,a\n2,receive,2,0,a", raises_invalid("op", 2, "receive", "send")),
         (HEAD + "1,send,0,1,a\n2,send,1,0,a", raises_invalid("id", 2, got="a")),
         (HEAD + "1,gradient_commit,0,,\n1,gradient,1,,", raises_invalid("op", "gradient_start", 1)),
-        (HEAD + "1,pull,0,,\n1,gradient_commit,0,,\n1,gradient,1,,", raises_invalid("op", "gradient_start", 2)),
+        (
+            HEAD + "1,pull,0,,\n1,gradient_commit,0,,\n1,gradient,1,,",
+            raises_invalid("op", "gradient_start", 2),
+        ),
         (HEAD + "1,exchange_commit,0,1,", raises_invalid("op", "exchange_start", 1)),
         (HEAD + "1,exchange,0,,\n1,gradient,1,,", raises_invalid("peer", 1, "exchange")),
         (HEAD + "1,send,0,,\n1,gradient,1,,", raises_invalid("peer", 1, "send")),
@@ -263,12 +288,15 @@ HEAD = "time_s, op, worker, peer, id\n"
         (HEAD + "1,gradient,zero,,", raises_invalid("worker", 1, got="zero")),
         (HEAD + "1,gradient,0,,\n2,gradient,3,,", raises_invalid("worker", 3, 1)),
         (HEAD + "1,gradient,0,,\n2,gradient,1", raises_invalid("trace file", 3, 5, 2)),
-        ("time_s,op,wroker\n1,gradient,0", raises_invalid("columns", "'worker'", got=["op", "time_s", "wroker"])),
+        (
+            "time_s,op,wroker\n1,gradient,0",
+            raises_invalid("columns", "'worker'", got=["op", "time_s", "wroker"]),
+        ),
         ("t,op,worker\n1,gradient,0", raises_invalid("columns", "'time_s'", got=["op", "t", "worker"])),
         ("", raises_invalid("columns", got=[])),
         (HEAD.strip() + ",duration_s\n1,gradient,0,,,-2", raises_invalid("duration_s", 1, got=-2.0)),
     ],
-)  # fmt: skip
+)
 def test_invalid_logs_are_rejected(text, rejected, tmp_path):
     with rejected:
         read(tmp_path, text)

@@ -76,9 +76,14 @@ def trace_of(*events, seed=0, groups=GROUPS):
     names = list(dict.fromkeys(name for name, *_ in events))
     operands = [list(rest) + [-1] * (4 - len(rest)) for _, *rest in events]
     return Trace.from_arrays(
-        np.arange(1.0, len(events) + 1), [names.index(name) for name, *_ in events], operands, n_workers=N, ops=names,
-        groups=groups, seed=seed,
-    )  # fmt: skip
+        np.arange(1.0, len(events) + 1),
+        [names.index(name) for name, *_ in events],
+        operands,
+        n_workers=N,
+        ops=names,
+        groups=groups,
+        seed=seed,
+    )
 
 
 GOSSIP = Gossip(optimizer={"kind": "sgd", "learning_rate": 0.5})
@@ -121,9 +126,14 @@ def test_a_message_is_applied_to_the_current_state():
 
 def test_what_is_canceled_dropped_or_abandoned_leaves_no_mark():
     events = [
-        ("exchange_start", 0, 3, 0, 1), ("cancel", 0, 0), ("cancel", 3, 1),
-        ("send", 1, 2), ("drop", 2, 2), ("gradient_start", 1, 3), ("abandon", 1, 3),
-    ]  # fmt: skip
+        ("exchange_start", 0, 3, 0, 1),
+        ("cancel", 0, 0),
+        ("cancel", 3, 1),
+        ("send", 1, 2),
+        ("drop", 2, 2),
+        ("gradient_start", 1, 3),
+        ("abandon", 1, 3),
+    ]
     x, _ = state(trace_of(*events))
     np.testing.assert_array_equal(x, START)
 

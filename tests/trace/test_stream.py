@@ -55,19 +55,32 @@ CLUSTERS = {
     "late": Cluster(LogNormal(1.0, 0.5), Links(latency_s=0.4), speeds=(1.0, 0.3)),
     "heavy": Cluster(Pareto(1.0, 1.3), Links(latency_s=0.1, bandwidth_bytes_per_s=1e3, jitter="exponential")),
     "half duplex": Cluster(Markov(0.5, 4.0, 0.1, 0.2), Links(nic_bytes_per_s=900.0, duplex="half")),
-    "shared": Cluster(RecordedTimes(values=(1.0, 0.5, 2.0)), NodeLinks(node_size=2, inter_latency_s=0.2, nic_bytes_per_s=900.0)),
+    "shared": Cluster(
+        RecordedTimes(values=(1.0, 0.5, 2.0)),
+        NodeLinks(node_size=2, inter_latency_s=0.2, nic_bytes_per_s=900.0),
+    ),
     "keep": Cluster(Exponential(1.0), Links(latency_s=0.4), DOWN),
     "reset": Cluster(Exponential(1.0), Links(latency_s=0.4), dataclasses.replace(DOWN, on_return="reset")),
     "copy": Cluster(
-        Exponential(1.0), Links(latency_s=0.4),
+        Exponential(1.0),
+        Links(latency_s=0.4),
         Faults(0.1, down=((1, 4.0, 8.0),), partitions=((5.0, 9.0, 3),), on_return="copy"),
     ),
-}  # fmt: skip
+}
 QUICK = (
-    "poisson", "poisson, changing graph", "rendezvous", "mailbox, answered", "rounds, overlap",
-    "rounds, equal times", "all-reduce, first", "overlapped, warm-up", "server", "server, batch",
-    "pipeline, petra", "recorded",
-)  # fmt: skip
+    "poisson",
+    "poisson, changing graph",
+    "rendezvous",
+    "mailbox, answered",
+    "rounds, overlap",
+    "rounds, equal times",
+    "all-reduce, first",
+    "overlapped, warm-up",
+    "server",
+    "server, batch",
+    "pipeline, petra",
+    "recorded",
+)
 COLUMNS = ("time_s", "op", "operands", "duration_s")
 
 
@@ -254,10 +267,16 @@ def test_an_unreachable_gradient_count_is_rejected(protocol, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "cluster"),
     [
-        ("rendezvous", "keep"), ("rounds, overlap", "reset"), ("rounds, equal times", "copy"), ("all-reduce, first", "late"),
-        ("overlapped", "keep"), ("server", "keep"), ("server, batch", "keep"), ("pipeline, petra", "late"),
+        ("rendezvous", "keep"),
+        ("rounds, overlap", "reset"),
+        ("rounds, equal times", "copy"),
+        ("all-reduce, first", "late"),
+        ("overlapped", "keep"),
+        ("server", "keep"),
+        ("server, batch", "keep"),
+        ("pipeline, petra", "late"),
     ],
-)  # fmt: skip
+)
 def test_windows_are_planned_as_the_whole_is(name, cluster, windows):
     protocol, environment = golden.asked(name, CLUSTERS[cluster])
     traces = [protocol.timeline(environment, StopAtTime(60.0), seed) for seed in (1, 2)]
@@ -310,14 +329,23 @@ def numbers(trace, plan):
 
 def simulated(trace: bool, **changes):
     arguments = {
-        "stop": 60.0, "seeds": 2, "algorithm": decentral.A2CiD2(), "record": {"count": 4},
-        "protocol": None, "cluster": None,
-    } | changes  # fmt: skip
+        "stop": 60.0,
+        "seeds": 2,
+        "algorithm": decentral.A2CiD2(),
+        "record": {"count": 4},
+        "protocol": None,
+        "cluster": None,
+    } | changes
     return decentral.simulate(
-        problem.quadratic(n=8, d=3, heterogeneity=1.0), RING, arguments["algorithm"], arguments["protocol"],
-        cluster=arguments["cluster"], stop=arguments["stop"], seeds=arguments["seeds"],
+        problem.quadratic(n=8, d=3, heterogeneity=1.0),
+        RING,
+        arguments["algorithm"],
+        arguments["protocol"],
+        cluster=arguments["cluster"],
+        stop=arguments["stop"],
+        seeds=arguments["seeds"],
         record=Record(trace=trace, **arguments["record"]),
-    )  # fmt: skip
+    )
 
 
 @pytest.mark.slow
@@ -359,13 +387,20 @@ def test_divergence_is_reported_as_for_a_stored_trace(windows):
 @pytest.mark.slow
 def test_an_interrupted_run_resumes_bit_for_bit(windows, tmp_path, monkeypatch):
     spec = {
-        "name": "cut", "seeds": 2, "topology": {"kind": "ring", "n": 8}, "problem": {"kind": "quadratic", "d": 3},
-        "stop": {"kind": "time", "time_s": 60.0}, "record": {"count": 4, "trace": False}, "algorithm": [{"kind": "a2cid2"}],
+        "name": "cut",
+        "seeds": 2,
+        "topology": {"kind": "ring", "n": 8},
+        "problem": {"kind": "quadratic", "d": 3},
+        "stop": {"kind": "time", "time_s": 60.0},
+        "record": {"count": 4, "trace": False},
+        "algorithm": [{"kind": "a2cid2"}],
         "protocol": {"kind": "rendezvous"},
         "cluster": {
-            "compute": {"kind": "exponential"}, "links": {"latency_s": 0.4}, "faults": {"loss": 0.1, "crash_every_s": 20.0},
+            "compute": {"kind": "exponential"},
+            "links": {"latency_s": 0.4},
+            "faults": {"loss": 0.1, "crash_every_s": 20.0},
         },
-    }  # fmt: skip
+    }
     whole = run(validate(spec, "test"), out=tmp_path / "whole")
     kept = run(validate(spec | {"record": {"count": 4}}, "test"), out=tmp_path / "kept")
     step, done = Simulation.step, []

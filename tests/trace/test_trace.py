@@ -36,8 +36,10 @@ def test_op_names_and_codes_are_equivalent(trace):
     assert named.hash == trace.hash
     assert trace.counts == {"gradient": 2, "exchange": 2}
     assert trace.realized_rates() == {
-        "gradient": pytest.approx(2 / 3), "exchange": pytest.approx(4 / 3), "message": pytest.approx(4 / 3),
-    }  # fmt: skip
+        "gradient": pytest.approx(2 / 3),
+        "exchange": pytest.approx(4 / 3),
+        "message": pytest.approx(4 / 3),
+    }
 
 
 def test_saved_and_loaded(trace, tmp_path):

@@ -77,8 +77,11 @@ def test_the_table_marks_the_best_the_edge_and_the_failed():
     }
     found = Leaderboard({name: {("wan",): one} for name, one in (scores | {"best": Score(best)}).items()})
     assert [line.split() for line in found.table().splitlines()[1:5]] == [
-        ["best", "1.0", "2.00*"], ["always", "2.0", "2.02o"], ["lucky", "3.0", "2.17*!"], ["failed", "4.0", "failed"],
-    ]  # fmt: skip
+        ["best", "1.0", "2.00*"],
+        ["always", "2.0", "2.02o"],
+        ["lucky", "3.0", "2.17*!"],
+        ["failed", "4.0", "failed"],
+    ]
     assert [label.get_text() for label in found.figure().axes[0].get_yticklabels()] == list(found.ranks)
 
 

@@ -82,9 +82,10 @@ def test_the_pes_gradient_is_the_authors():
         recorded = dict(file)
     weight = recorded["mask"] / recorded["mask"].mean(0)
     gradient, accumulated = estimate(
-        weight * recorded["loss_pos"], weight * recorded["loss_neg"],
+        weight * recorded["loss_pos"],
+        weight * recorded["loss_neg"],
         *(recorded[key] for key in ("is_done", "accumulator", "perturbation", "std")),
-    )  # fmt: skip
+    )
     np.testing.assert_allclose(gradient, recorded["grad"], rtol=0, atol=1e-6 * np.abs(recorded["grad"]).max())
     np.testing.assert_array_equal(accumulated, recorded["new_accumulator"])
 
@@ -228,15 +229,21 @@ def test_invalid_specs_are_rejected():
         (spec(task=[]), raises_invalid("task")),
         (spec(topology={"kind": "ring"}), raises_invalid("topology", "decentral run")),
         (spec(hiden=4), raises_invalid("hiden", "'hidden'")),
-        (with_task(optimizer=LEARNED | {"step_multiplier": -1}), raises_invalid("task.0.optimizer.step_multiplier", got=-1)),
-        (with_task(optimizer=LEARNED | {"meta_parameters": "x"}), raises_invalid("task.0.optimizer.meta_parameters")),
+        (
+            with_task(optimizer=LEARNED | {"step_multiplier": -1}),
+            raises_invalid("task.0.optimizer.step_multiplier", got=-1),
+        ),
+        (
+            with_task(optimizer=LEARNED | {"meta_parameters": "x"}),
+            raises_invalid("task.0.optimizer.meta_parameters"),
+        ),
         (with_task(problem={"kind": "mpl"}), raises_invalid("task.0.problem.kind", "'mlp'", got="mpl")),
         (with_task(problem=None), raises_invalid("task.0.problem")),
         (with_task(width=3), raises_invalid("task.0.width")),
         (with_task(kind="trace"), raises_invalid("task.0.steps", got=None)),
         (with_task(kind="tarce"), raises_invalid("task.0.kind", "'trace'")),
         (spec(task=[stale]), raises_invalid("task.0.algorithm", got=["sgd", "again"])),
-    ):  # fmt: skip
+    ):
         with rejected:
             load_meta_spec(tables)
     with raises_invalid("pes", "decentral meta-train", "SPEC"):

@@ -61,8 +61,14 @@ def test_a_run(tmp_path):
     assert path == run / "report.html"
     assert path.stat().st_size < 3e6
     found = Reader(path)
-    for words in ("a run finished", "digits on ring, 6 workers", "better than every other row", 'kind = "ring"',
-                  "decentral run a run", "optimizer.kind"):  # fmt: skip
+    for words in (
+        "a run finished",
+        "digits on ring, 6 workers",
+        "better than every other row",
+        'kind = "ring"',
+        "decentral run a run",
+        "optimizer.kind",
+    ):
         assert words in found.words, words
     assert found.words.index("too <few> exchanges") < found.words.index("Results")
     curves = found.data["curves"]
@@ -153,18 +159,27 @@ def make_sweep(path, *, names=("gossip", "a2cid2")):
     """Create a sweep over learning rates and graphs, in which three runs finished, one failed and two are missing."""
     rates, sizes = [0.1, 0.3, 1e20], [6, 12]
     source = {
-        "name": "a sweep", "seeds": 3, "topology": {"kind": "ring", "n": 6}, "problem": {"kind": "digits"},
-        "stop": {"kind": "time", "time_s": 20.0}, "record": {"target": 0.3},
-        "algorithm": [{"kind": "gossip", "name": name, "optimizer": {"learning_rate": 0.1}} for name in names],
-    }  # fmt: skip
+        "name": "a sweep",
+        "seeds": 3,
+        "topology": {"kind": "ring", "n": 6},
+        "problem": {"kind": "digits"},
+        "stop": {"kind": "time", "time_s": 20.0},
+        "record": {"target": 0.3},
+        "algorithm": [
+            {"kind": "gossip", "name": name, "optimizer": {"learning_rate": 0.1}} for name in names
+        ],
+    }
     key = "algorithm.optimizer.learning_rate"
     points = [{key: rate, "topology.n": n} for rate in rates for n in sizes]
     runs = [{"id": f"{place:012x}", "set": point, "group": place % 2} for place, point in enumerate(points)]
     path.mkdir()
     record = {
-        "name": "a sweep", "source": source, "search": "grid", "runs": runs,
+        "name": "a sweep",
+        "source": source,
+        "search": "grid",
+        "runs": runs,
         "provenance": {"command_line": ["decentral", "sweep"], "versions": {"jax": "0"}},
-    }  # fmt: skip
+    }
     write_json(path / "sweep.json", record)
     for run in runs[:3]:
         make_run(path / "runs" / run["id"], names)
@@ -249,7 +264,7 @@ def center(browser, selector):
     return browser.run(
         f"(() => {{ const node = document.querySelector({json.dumps(selector)}); node.scrollIntoView({{block: 'center'}});"
         " const box = node.getBoundingClientRect(); return [box.x + box.width / 2, box.y + box.height / 2]; })()"
-    )  # fmt: skip
+    )
 
 
 @pytest.mark.slow
