@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+import scipy.fft
 
 from decentral import Record, StopAtGradients, Trace, replay, simulate
 from decentral.algorithm import CHOCO, COMPRESSORS, A2CiD2, Gossip
@@ -387,3 +388,15 @@ def test_top_k_rounds_down():
         2,
         29,
     ]
+
+
+def test_block_top_k_keeps_the_largest_cosine_of_each_block_of_a_matrix():
+    matrix = np.random.default_rng(0).normal(size=(6, 8))
+    expected = np.zeros_like(matrix)
+    for row, column in itertools.product((0, 3), (0, 4)):
+        block = np.s_[row : row + 3, column : column + 4]
+        cosines = scipy.fft.dctn(matrix[block], norm="ortho")
+        cosines[np.abs(cosines) < np.abs(cosines).max()] = 0
+        expected[block] = scipy.fft.idctn(cosines, norm="ortho")
+    transmit = jax.jit(lambda x: lossy("block_top_k", x, jax.random.key(0), k=1, side=4, transform="dct"))
+    np.testing.assert_allclose(transmit(matrix), expected, atol=1e-12)

@@ -94,9 +94,9 @@ def test_the_loss_falls_as_the_table_of_models_says(model, method):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["ACCO", "PETRA", "µLO", "optical DFA"])
+@pytest.mark.parametrize("method", ["A2CiD2", "DiLoCo", "ACCO", "PETRA", "µLO", "optical DFA"])
 def test_pytorch_and_jax_train_the_same_parameters(method):
-    """These methods cover what a model provides: gradients, stages, µP roles and feedback."""
+    """These methods cover gossip, rounds and what a model provides: gradients, stages, µP roles and feedback."""
     in_pytorch = model_compatibility.train(classifier("PyTorch"), method, stop_s=12.0)
     in_jax = model_compatibility.train(classifier("`from_loss`"), method, stop_s=12.0)
     assert model_compatibility.remaining_loss(in_jax) < 1

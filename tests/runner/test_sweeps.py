@@ -498,3 +498,12 @@ def test_run_ids_depend_on_kinds_and_not_on_class_names():
         for cls, name in names.items():
             cls.__name__ = name
     assert source_hash(load_spec(tables | {"cluster": cluster | {"compute": {"kind": "constant"}}})) != before
+
+
+def test_the_best_run_has_the_lowest_error_and_reports_the_edge_of_the_grid():
+    sweep = decentral.sweep(BASE, {RATE: [1e-3, 0.1, 1e-2]}, out="sweep", launcher="inline")
+    (best,) = sweep.best()
+    assert best.run.set == {RATE: 0.1}
+    assert best.metric == "suboptimality"
+    (edge,) = best.edges
+    assert "largest" in edge

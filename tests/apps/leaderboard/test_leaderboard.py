@@ -135,7 +135,7 @@ def test_the_packaged_leaderboard_is_complete_and_is_the_one_in_the_documentatio
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["all-reduce", "ad-psgd", "diloco", "async-local-sgd"])
+@pytest.mark.parametrize("name", ["all-reduce", "ad-psgd", "choco", "diloco", "async-local-sgd"])
 def test_the_packaged_results_are_those_of_the_present_code(name, tmp_path):
     """The tolerance allows for float32 rounding, which differs between processors."""
     tables = tomllib.loads((ROOT / "experiments" / "leaderboard.toml").read_text())
