@@ -34,11 +34,14 @@ SMALL_CLUSTERS = {
 }
 
 
-def write(header, rows):
-    """Replace the table in docs/plan.md whose first two column headers match ``header``."""
-    lines = [f"| {' | '.join(row)} |\n" for row in (header, ["---"] * len(header), *rows)]
-    page, start = HERE.parent / "docs/plan.md", re.escape(f"| {header[0]} | {header[1]} |")
-    page.write_text(re.sub(start + r".*\n(\|.*\n)*", lambda _: "".join(lines), page.read_text()))
+def write_table(rows):
+    """Replace the table in docs/plan.md that has the same first two columns. Each row maps headers to cells."""
+    header = list(rows[0])
+    lines = [header, ["---"] * len(header), *(row.values() for row in rows)]
+    table = "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
+    page = HERE.parent / "docs/plan.md"
+    start = re.escape(f"| {header[0]} | {header[1]} |")
+    page.write_text(re.sub(start + r".*\n(\|.*\n)*", lambda _: table, page.read_text()))
 
 
 def network(device, devices, node, gbit_per_s, inside_bytes_per_s=235e9, latency_s=1e-5):
@@ -56,42 +59,43 @@ def network(device, devices, node, gbit_per_s, inside_bytes_per_s=235e9, latency
     }
 
 
+def predicted_order(faster, slower):
+    """Judge the planner's results for two methods in their published order. None means that one cannot run."""
+    if faster is None or slower is None:
+        return "**cannot run**"
+    if faster.beats(slower):
+        return "correct"
+    if slower.beats(faster):
+        return "**wrong**"
+    return "undecided"
+
+
 def published():
+    cases = tomllib.loads((HERE / "published_pairs.toml").read_text())["case"]
     rows = []
     with launcher_from("spawn", Path()) as (launcher, _), tempfile.TemporaryDirectory() as folder:
-        for k, case in enumerate(tomllib.loads((HERE / "published_pairs.toml").read_text())["case"]):
+        for index, case in enumerate(cases):
             names = list(dict.fromkeys(name for pair in case["pairs"] for name in pair[:2]))
-            given = {key: case[key] for key in ("model", "target", "batch")}
+            workload = {key: case[key] for key in ("model", "target", "batch")}
             cluster = overridden(network(**case["cluster"]), case["settings"])
-            found = plan(
-                {"cluster": cluster}, algorithms=names, out=f"{folder}/{k}", launcher=launcher, **given
-            )
-            best = {one.candidate.asked: one for one in reversed(found.ranking)}
+            ranking = plan(
+                {"cluster": cluster}, algorithms=names, out=f"{folder}/{index}", launcher=launcher, **workload
+            ).ranking
+            best = {result.candidate.asked: result for result in reversed(ranking)}
             for faster, slower, evidence in case["pairs"]:
-                a, b = best.get(faster), best.get(slower)
-                verdict = (
-                    "**cannot run**"
-                    if not (a and b)
-                    else "correct"
-                    if a.beats(b)
-                    else "**wrong**"
-                    if b.beats(a)
-                    else "undecided"
-                )
-                times = " / ".join(hours(one.mean_s) if one else "-" for one in (a, b))
-                rows.append([case["name"], f"`{faster}`", f"`{slower}`", evidence, times, verdict])
-                print(*rows[-1], sep="  ", flush=True)
-    write(
-        [
-            "paper and cluster",
-            "faster",
-            "slower",
-            "published result",
-            "predicted hours (faster / slower)",
-            "predicted order",
-        ],
-        rows,
-    )
+                results = [best.get(faster), best.get(slower)]
+                times = [hours(result.mean_s) if result else "-" for result in results]
+                row = {
+                    "paper and cluster": case["name"],
+                    "faster": f"`{faster}`",
+                    "slower": f"`{slower}`",
+                    "published result": evidence,
+                    "predicted hours (faster / slower)": " / ".join(times),
+                    "predicted order": predicted_order(*results),
+                }
+                print(*row.values(), sep="  ", flush=True)
+                rows.append(row)
+    write_table(rows)
 
 
 def raced(settings):
@@ -100,20 +104,23 @@ def raced(settings):
     Call it in a new process, so that the first search has to compile everything.
     """
     question = ask({"file": "a40_25gbe", "model": "300m", "devices": 16} | settings, batch=512)
-    fit = distinct(question, {one: estimate(question, one) for one in candidates(4)})
+    estimates = distinct(question, {candidate: estimate(question, candidate) for candidate in candidates(4)})
 
     def timed(halving):
         began = time.process_time()
-        with launcher_from("inline", Path()) as where:
-            race = Race(question, where, lambda line: None, progress=False)
-            return race.run(fit, named=False, halving=halving), time.process_time() - began
+        with launcher_from("inline", Path()) as launcher:
+            race = Race(question, launcher, lambda line: None, progress=False)
+            return race.run(estimates, named=False, halving=halving), time.process_time() - began
 
-    (planned, cold_s), (_, warm_s), ((best, *_), all_s) = timed(True), timed(True), timed(False)
-    places = {one.candidate: str(k) for k, one in enumerate(planned, 1)}
+    planned, cold_s = timed(halving=True)
+    _, warm_s = timed(halving=True)
+    exhaustive, all_s = timed(halving=False)
+    best = exhaustive[0]
+    ranks = {result.candidate: str(rank) for rank, result in enumerate(planned, 1)}
     return {
-        "candidates": str(len(fit)),
-        "best candidate of the exhaustive search": label(question, best.candidate, fit[best.candidate]),
-        "its rank in the plan": places.get(best.candidate, "**dropped**"),
+        "candidates": str(len(estimates)),
+        "best candidate of the exhaustive search": label(question, best.candidate, estimates[best.candidate]),
+        "its rank in the plan": ranks.get(best.candidate, "**dropped**"),
         "extra training time of the plan's winner": f"{planned[0].mean_s / best.mean_s - 1:.0%}",
         "CPU time, exhaustive": f"{all_s:.0f} s",
         "CPU time, plan": f"{warm_s:.0f} s, {warm_s / all_s:.0%}",
@@ -126,9 +133,9 @@ def halving():
     rows = []
     with ProcessPoolExecutor(1, max_tasks_per_child=1) as pool:
         for name, row in zip(SMALL_CLUSTERS, pool.map(raced, SMALL_CLUSTERS.values()), strict=True):
-            rows.append([name, *row.values()])
-            print(*rows[-1], sep="  ", flush=True)
-            write(["cluster", *row], rows)
+            print(name, *row.values(), sep="  ", flush=True)
+            rows.append({"cluster": name} | row)
+            write_table(rows)
 
 
 def proxy():

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -214,6 +214,18 @@ def _largest(values: Any, mask: Any) -> Any:
     return values.max(-1) if mask is None else values.max(-1, where=mask, initial=-np.inf)
 
 
+class ModelStatistics(Protocol):
+    """What both executors can tell about the models of one seed, whose average is ``mean``."""
+
+    mean: PyTree
+
+    def distance_to(self, center: PyTree) -> Any:
+        """Return the mean squared distance of the models from ``center``."""
+
+    def mean_distance_to(self, center: PyTree) -> Any:
+        """Return the squared distance of the average model from ``center``."""
+
+
 class _Stacked:
     """The stacked models of one seed, of which those in the mask ``members`` count."""
 
@@ -233,11 +245,12 @@ class _Stacked:
         return _spread(jax.tree.map(lambda leaf: leaf[None], self.mean), center)
 
 
-def distance_metrics(stored: Any, flowed: Any, optimum: PyTree, weighted_optimum: PyTree) -> dict[str, Any]:
+def distance_metrics(
+    stored: ModelStatistics, flowed: ModelStatistics, optimum: PyTree, weighted_optimum: PyTree
+) -> dict[str, Any]:
     """Return how far one seed's models are from each other and from the known optima.
 
-    ``stored`` has the models after their last updates, and ``flowed`` has them at the time of the evaluation. Both provide
-    ``mean``, ``distance_to`` and ``mean_distance_to``.
+    ``stored`` has the models after their last updates, and ``flowed`` has them at the time of the evaluation.
     """
     metrics = {
         "consensus_distance": flowed.distance_to(flowed.mean),
