@@ -64,11 +64,15 @@ def bulk_pieces(
     # Every piece reads every clock, so pieces must not be much smaller than the graph.
     span_ns = expected_span_ns(max(events, topology.n + len(topology.edges)), events_per_s)
     for border_ns in borders_ns(span_ns, horizon_ns):
-        commits, gradient_starts = gradients.until(border_ns)
-        ticks = sorted_by_key(*clocks.until(border_ns, span_ns / 1e9 * ticks_per_s))
-        first_arrivals, exchange_starts, last_arrivals = exchanges.until(border_ns, *ticks)
+        gradient_commits, gradient_starts = gradients.until(border_ns)
+        expected_ticks = span_ns / 1e9 * ticks_per_s
+        ticks_ns, edges = sorted_by_key(*clocks.until(border_ns, expected_ticks))
+        # Arrivals are split by whether they come first or last among the events of their instant.
+        first_arrivals, exchange_starts, last_arrivals = exchanges.until(border_ns, ticks_ns, edges)
         # This is the order in which the simulator handles simultaneous events, and the sort is stable.
-        rows = np.concatenate([first_arrivals, commits, exchange_starts, gradient_starts, last_arrivals])
+        rows = np.concatenate(
+            [first_arrivals, gradient_commits, exchange_starts, gradient_starts, last_arrivals]
+        )
         rows = rows.take(np.argsort(rows["time_ns"], kind="stable"))
         rows = exchanges.postpone_cancellations(rows)
         yield Trace(
@@ -132,46 +136,55 @@ class _Gradients:
         self._speeds = cluster.speed_of(n, seed)
         self._start_code = ops.index(GRADIENT_START)
         self._commit_code = ops.index(GRADIENT_COMMIT)
-        self._workers = np.arange(n if environment.gradients_per_s else 0)  # those that compute
+        # These are the workers that compute, so there are none in gossip without gradients.
+        self._workers = np.arange(n if environment.gradients_per_s else 0)
         # How many compute times each worker has drawn, and when the last of these gradients ends.
         self._n_drawn = np.zeros(len(self._workers), np.int64)
         self._drawn_until_ns = np.zeros(len(self._workers), np.int64)
         self._open_slot = self._workers.copy()  # the slot of each worker's gradient in progress
         self._n_started = 0  # gradients of all workers, which number the slots
-        # Drawn, but ending after the last border.
+        # These gradients have been drawn, but end after the latest border. All three fields start empty.
         self._pending = _DrawnGradients(*np.zeros((3, 0), np.int64))
 
     def _draw(self, workers: np.ndarray, border_ns: int) -> _DrawnGradients:
         """Draw the next gradients of ``workers``, very likely enough to last until ``border_ns``."""
-        left_s = (border_ns - self._drawn_until_ns[workers]) / 1e9
-        # The expected number, with a margin.
-        counts = (1.02 * left_s * self._speeds[workers] / self._compute.mean_s).astype(np.int64) + 4
-        worker = np.repeat(workers, counts)
+        uncovered_s = (border_ns - self._drawn_until_ns[workers]) / 1e9
+        # Each worker draws its expected number of gradients, plus a margin of 2% and 4 gradients.
+        counts = (1.02 * uncovered_s * self._speeds[workers] / self._compute.mean_s).astype(np.int64) + 4
+        worker_of_gradient = np.repeat(workers, counts)
         draws_s = self._compute.draw(self._seed, workers, self._n_drawn[workers], counts, self._n)
-        took_ns = duration_ns(draws_s, self._speeds[worker])
+        took_ns = duration_ns(draws_s, self._speeds[worker_of_gradient])
+        # Each worker's gradients are adjacent in these arrays, and run back to back.
         end_ns = _cumsum_by_group(took_ns, counts, self._drawn_until_ns[workers])
         is_too_late = end_ns > LONGEST_NS
-        if is_too_late.any():  # A worker's later sums may have overflowed.
-            end_ns[_cumsum_by_group(is_too_late, counts) > 0] = AFTER_ANY_RUN_NS
+        # After a worker's first end beyond the longest possible run, its sums may have overflowed.
+        if is_too_late.any():
+            is_from_first_too_late = _cumsum_by_group(is_too_late, counts) > 0
+            end_ns[is_from_first_too_late] = AFTER_ANY_RUN_NS
         self._n_drawn[workers] += counts
         last_of_worker = np.cumsum(counts) - 1
         self._drawn_until_ns[workers] = end_ns[last_of_worker]
+        # This stops a run whose heavy-tailed times give far more gradients than expected.
         check_surprise(self._compute, self._speeds, self._n_drawn.sum(), self._horizon_s)
-        return _DrawnGradients(end_ns, took_ns, worker)
+        return _DrawnGradients(end_ns, took_ns, worker_of_gradient)
 
     def until(self, border_ns: int) -> tuple[np.ndarray, np.ndarray]:
         """Return the commits and the starts since the previous call, both sorted by time."""
-        due = self._take_due(border_ns)
+        due = self._take_due(border_ns)  # sorted by worker
         by_time = np.argsort(due.end_ns, kind="stable")
-        unstarted = self._workers[self._n_started :]  # all workers in the first call, and later none
+        # The first call also starts every worker at time 0, with its rank as the slot. In later calls,
+        # _n_started is at least the number of workers, so this slice is empty.
+        unstarted = self._workers[self._n_started :]
         self._n_started += len(unstarted)
         # Each commit is followed at once by the worker's next start. These starts get their slots in order of time.
         opened_slots = np.empty(len(by_time), np.int64)
         opened_slots[by_time] = _slots(self._n_started, len(by_time))
         self._n_started += len(by_time)
+        # A commit closes the slot that its worker's previous start has opened.
         closed_slots = self._replace_slots(due.worker, opened_slots)
 
         due = due.select(by_time)
+        # The arguments are the op, the time, the duration, the worker and the slot.
         commits = _rows(self._commit_code, due.end_ns, due.took_ns, due.worker, closed_slots[by_time])
         starts = _rows(self._start_code, due.end_ns, 0, due.worker, opened_slots[by_time])
         if len(unstarted):
@@ -181,18 +194,19 @@ class _Gradients:
 
     def _take_due(self, border_ns: int) -> _DrawnGradients:
         """Return the next gradients that end by ``border_ns``, sorted by worker and then time."""
+        # Draw until every worker has a gradient that ends after the border. The surplus stays pending.
         parts = [self._pending]
         while True:
-            behind = self._workers[self._drawn_until_ns <= border_ns]
-            if len(behind) == 0:
+            workers_to_draw = self._workers[self._drawn_until_ns <= border_ns]
+            if len(workers_to_draw) == 0:
                 break
-            parts.append(self._draw(behind, border_ns))
-        drawn = _DrawnGradients(*map(np.concatenate, zip(*parts, strict=True)))
+            parts.append(self._draw(workers_to_draw, border_ns))
+        drawn = _DrawnGradients(*map(np.concatenate, zip(*parts, strict=True)))  # joined field by field
         is_due = drawn.end_ns <= border_ns
         self._pending = drawn.select(~is_due)
-        due = np.flatnonzero(is_due)
-        by_worker = np.argsort(drawn.worker[due], kind="stable")
-        return drawn.select(due[by_worker])
+        due_indices = np.flatnonzero(is_due)
+        by_worker = np.argsort(drawn.worker[due_indices], kind="stable")
+        return drawn.select(due_indices[by_worker])
 
     def _replace_slots(self, worker: np.ndarray, opened: np.ndarray) -> np.ndarray:
         """Return the slot that each commit closes, which its worker opened at its previous commit."""
@@ -229,6 +243,7 @@ class _Exchanges:
 
         cluster = environment.cluster_or_default
         topology = environment.undirected
+        # An edge (low, high) gives the link from high to low, followed by the link from low to high.
         source = topology.edges[:, ::-1].ravel()
         self._target = topology.edges.ravel()
         self._losses: IndependentLosses | None = None
@@ -244,7 +259,7 @@ class _Exchanges:
         self._index_in_table = np.empty(len(table), np.int64)
         self._index_in_table[np.lexsort((self._target, source))] = np.lexsort((table.target, table.source))
         self._latency_ns = table.latency_ns[self._index_in_table]
-        self._is_limited = table.transmission_ns[self._index_in_table] > 0
+        self._is_limited = table.transmission_ns[self._index_in_table] > 0  # finite bandwidth
         if self._is_limited.any():
             self._transfers = Transfers(table, cluster, seed, topology.n, horizon_ns)
 
@@ -256,6 +271,7 @@ class _Exchanges:
         The three arrays hold the arrivals that come first at their instant, the starts together with
         the arrivals of instant messages, and the arrivals that come last at their instant.
         """
+        # _send appends one arrival event per message to _in_flight, and _transfer corrects their times.
         first_new = len(self._in_flight)
         links = np.column_stack([2 * edge, 2 * edge + 1]).ravel()
         sent_ns = np.repeat(ticks_ns, 2)
@@ -275,9 +291,10 @@ class _Exchanges:
             is_kept = np.column_stack([np.ones(len(edge), bool), is_instant[first_new:].reshape(-1, 2)])
             starts = by_exchange.compress(is_kept.ravel())
         is_first = is_due & ~is_instant & (substep == 0)
-        last = np.flatnonzero(substep)
-        last = last[np.argsort(substep[last], kind="stable")]
-        return arrivals.compress(is_first), starts, arrivals[last]
+        # Only messages that are due can have a positive substep.
+        last_indices = np.flatnonzero(substep)
+        last_indices = last_indices[np.argsort(substep[last_indices], kind="stable")]
+        return arrivals.compress(is_first), starts, arrivals[last_indices]
 
     def _send(self, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
         """Put two messages per exchange in flight, and return the events that start the exchanges."""
@@ -286,37 +303,46 @@ class _Exchanges:
         self._n_sent += len(links)
         target = self._target[links]
         latency_ns = self._latency_ns[links]
+        # These times include only the latency. _transfer adds the transmission.
         arrivals = _rows(self._commit_code, sent_ns + latency_ns, latency_ns, target, slots)
         if self._losses is not None:
             is_lost = self._losses.draw(links)
+            # Losing either of its two adjacent messages cancels both ends of an exchange.
             exchange_fails = is_lost[::2] | is_lost[1::2]
             arrivals["op"][np.repeat(exchange_fails, 2)] = self._cancel_code
         self._in_flight = np.concatenate([self._in_flight, arrivals])
         self._in_flight_numbers = np.concatenate([self._in_flight_numbers, numbers])
         self._in_flight_latency_ns = np.concatenate([self._in_flight_latency_ns, latency_ns])
+        # A start takes no time. Its operands are the two workers, and then the slots that they receive.
         return _rows(self._start_code, sent_ns[::2], 0, target[::2], target[1::2], slots[::2], slots[1::2])
 
     def _transfer(self, border_ns: int, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
-        """Delay the messages in flight by their transmissions, given the links and times of the newest.
+        """Add the transmission times to the arrivals in flight, and return the substep of each.
 
-        The result is the substep of each message in flight.
+        ``links`` and ``sent_ns`` describe the messages just sent, which are the last ones in flight. The
+        transmissions are simulated up to ``border_ns``.
         """
         substep = np.zeros(len(self._in_flight), np.int64)
         if self._transfers is None:
             return substep
         # The new messages on links of limited bandwidth, as indices into links and into the messages in flight.
-        limited = np.flatnonzero(self._is_limited[links])
-        started = len(self._in_flight) - len(links) + limited
-        table_indices = self._index_in_table[links[limited]]
-        ends = self._transfers.until(
-            border_ns, sent_ns[limited], table_indices, self._in_flight_numbers[started]
+        limited_indices = np.flatnonzero(self._is_limited[links])
+        first_new = len(self._in_flight) - len(links)
+        started_rows = first_new + limited_indices
+        table_indices = self._index_in_table[links[limited_indices]]
+        transfer_ends = self._transfers.until(
+            border_ns, sent_ns[limited_indices], table_indices, self._in_flight_numbers[started_rows]
         )
-        # The end of a transfer can depend on later messages, so it stays in flight until its arrival is known.
-        _reschedule(self._in_flight, started, AFTER_ANY_RUN_NS)
-        ended = np.searchsorted(self._in_flight_numbers, ends.number)
-        remaining_ns = np.minimum(self._in_flight_latency_ns[ended], AFTER_ANY_RUN_NS - ends.time_ns)
-        _reschedule(self._in_flight, ended, ends.time_ns + remaining_ns)
-        substep[ended] = np.where(remaining_ns == 0, ends.substep, 0)
+        # The end of a transfer can depend on later messages, so its arrival is put off until it is known.
+        _reschedule(self._in_flight, started_rows, AFTER_ANY_RUN_NS)
+        ended_rows = np.searchsorted(self._in_flight_numbers, transfer_ends.number)
+        # A message arrives one latency after its transfer has ended. The cap prevents an overflow.
+        latency_ns = np.minimum(
+            self._in_flight_latency_ns[ended_rows], AFTER_ANY_RUN_NS - transfer_ends.time_ns
+        )
+        _reschedule(self._in_flight, ended_rows, transfer_ends.time_ns + latency_ns)
+        # With a latency, the arrival is at a later instant, where no update precedes it.
+        substep[ended_rows] = np.where(latency_ns == 0, transfer_ends.substep, 0)
         return substep
 
     def postpone_cancellations(self, rows: np.ndarray) -> np.ndarray:
@@ -327,21 +353,23 @@ class _Exchanges:
         if self._losses is None:
             return rows
         rows = np.concatenate([self._postponed, rows])
-        canceled = np.flatnonzero(rows["op"] == self._cancel_code)
-        slots = rows["operands"][canceled, 1]
-        # Sorted by exchange, two cancellations that belong together are adjacent. Those that are still alone must wait.
-        exchange, canceled = sorted_by_key(slots // 2, canceled)
-        pairs = np.flatnonzero(np.diff(exchange) == 0)
-        first = canceled[pairs]
-        second = canceled[pairs + 1]
-        self._postponed = rows[np.delete(canceled, np.append(pairs, pairs + 1))]
-        rows["took_ns"][canceled] = 0
-        rows["time_ns"][first] = rows["time_ns"][second]
-        is_in_place = rows["op"] != self._cancel_code
-        is_in_place[second] = True
-        in_place = np.flatnonzero(is_in_place)
-        behind_second = np.searchsorted(in_place, second) + 1
-        return rows.take(np.insert(in_place, behind_second, first))
+        cancel_rows = np.flatnonzero(rows["op"] == self._cancel_code)
+        slots = rows["operands"][cancel_rows, 1]  # The operands are (worker, slot).
+        # Exchange k has the slots 2k and 2k + 1, so sorting by k makes its two cancellations adjacent.
+        exchange, cancel_rows = sorted_by_key(slots // 2, cancel_rows)
+        pair_starts = np.flatnonzero(np.diff(exchange) == 0)
+        first_rows = cancel_rows[pair_starts]
+        second_rows = cancel_rows[pair_starts + 1]
+        unpaired_rows = np.delete(cancel_rows, np.append(pair_starts, pair_starts + 1))
+        self._postponed = rows[unpaired_rows]  # They wait for their partners in a later piece.
+        rows["took_ns"][cancel_rows] = 0
+        rows["time_ns"][first_rows] = rows["time_ns"][second_rows]
+        # Take out all cancellations but the second ones, and reinsert each first one behind its partner.
+        is_unmoved = rows["op"] != self._cancel_code
+        is_unmoved[second_rows] = True
+        unmoved_rows = np.flatnonzero(is_unmoved)
+        behind_second = np.searchsorted(unmoved_rows, second_rows) + 1
+        return rows.take(np.insert(unmoved_rows, behind_second, first_rows))
 
     def saturation_warning(self) -> str | None:
         """Return the text of a warning about a saturated link or NIC in the finished run, or None."""

@@ -148,13 +148,14 @@ class ClusterProtocol:
             environment = dataclasses.replace(environment, gradient_budget=stop.gradients)
         source = Pieces(partial(self.run, environment, int(seed)), int(seed), keeps, self.completes_rounds)
 
-        def up_to(horizon_s: float) -> Pieces:
-            if keeps and not self.waits:  # Reject a run that is too long to store.
+        def trace_up_to(horizon_s: float) -> Pieces:
+            if keeps and not self.waits:  # If workers wait, the trace's size cannot be estimated.
                 n = environment.topology.n
                 # The intervals (from, until) in which all workers are down.
                 all_down_s = environment.cluster_or_default.faults.all_down_s(n).clip(max=horizon_s)
                 working_s = horizon_s - np.diff(all_down_s).sum()
                 expected_gradients = working_s * environment.gradients_per_s * n
+                # This rejects a run that is too long to store.
                 check_draws(
                     "stop",
                     stop,
@@ -163,9 +164,11 @@ class ClusterProtocol:
                 )
             return dataclasses.replace(source, until_s=horizon_s, horizon_s=horizon_s)
 
-        # Waiting makes a run longer than estimated. If it ends by itself, a distant horizon is cheaper than a second attempt.
+        # If the run stops by gradients, `until` searches for a horizon, starting at headroom times its
+        # estimate. Waiting makes a run longer than estimated. A run that completes its rounds ends by itself
+        # at the gradient budget, so a distant horizon is cheaper than a second attempt.
         headroom = 4.0 if self.waits and self.completes_rounds else 1.0
-        return until(stop, environment, up_to, headroom)
+        return until(stop, environment, trace_up_to, headroom)
 
 
 @dataclass(frozen=True)
@@ -224,27 +227,27 @@ class Pieces:
         earlier_events = 0
         stored_pieces = []
         truncated = self
-        is_complete = False  # whether the position of the cut is final
+        is_cut_final = False
         for piece in self.pieces(PIECE_EVENTS):
-            if is_complete:  # Simulate to the end anyway, because the protocol reports its warnings there.
+            if is_cut_final:  # Simulate to the end anyway, because the protocol reports its warnings there.
                 continue
             if self.keeps:
                 stored_pieces.append(piece)
-            end = 0  # the number of events of this piece that precede the cut
+            n_kept = 0  # the number of events of this piece that precede the cut
             if n_gradients < gradients:
                 new_gradients, head = piece.up_to(gradients - n_gradients)
                 n_gradients += new_gradients
-                end = len(head)
+                n_kept = len(head)
             if n_gradients >= gradients:
                 if self.completes_rounds:
                     # Unless a further gradient follows, the communication may continue in the next piece.
-                    is_complete = piece.gradients_of_events[end:].any()
-                    end = piece.end_of_communication(end)
+                    is_cut_final = piece.gradients_of_events[n_kept:].any()
+                    n_kept = piece.end_of_communication(n_kept)
                 else:
-                    is_complete = True
-                if end:
-                    end_s = float(piece.time_s[end - 1])
-                    truncated = dataclasses.replace(self, horizon_s=end_s, events=earlier_events + end)
+                    is_cut_final = True
+                if n_kept:  # Otherwise the cut stays at the end of an earlier piece.
+                    end_s = float(piece.time_s[n_kept - 1])
+                    truncated = dataclasses.replace(self, horizon_s=end_s, events=earlier_events + n_kept)
             earlier_events += len(piece)
         if self.keeps and n_gradients >= gradients:
             truncated = truncated._holding(stored_pieces)
@@ -261,24 +264,28 @@ class Pieces:
         return dataclasses.replace(self, held=self._labeled(joined(kept)))
 
     def pieces(self, events: int) -> Iterator[Trace]:
-        """Yield at least one piece, and check that the events equal those of earlier readings."""
+        """Yield one or more pieces of about ``events`` events, up to the cut at ``self.events``.
+
+        Each reading must give the same digest as the first, which detects a protocol that is not
+        reproducible.
+        """
         if self.held is not None:
             yield from self.held.pieces(events)
             return
         key = (self.until_s, self.events)
-        first_pass = self.passes.get(key)
+        first_digest = self.passes.get(key)
         digest = _Digest()
         for piece in self._run(events):
             events_left = None if self.events is None else self.events - digest.events
             piece = piece.part(0, events_left)
             digest = digest.extended(piece)
             # A reader stops at the number of events that it expects, so the check cannot wait for the end of the run.
-            if first_pass is not None and digest.events >= first_pass.events:
-                _require_equal(first_pass, digest)
+            if first_digest is not None and digest.events >= first_digest.events:
+                _require_equal(first_digest, digest)
             yield self._labeled(piece)
             if digest.events == self.events:
                 break
-        _require_equal(self.passes.setdefault(key, digest), digest)
+        _require_equal(self.passes.setdefault(key, digest), digest)  # The first reading stores its digest.
 
     def _labeled(self, trace: Trace) -> Trace:
         return dataclasses.replace(trace, replicas=(Replica(self.seed, self.horizon_s),))

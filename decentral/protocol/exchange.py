@@ -55,13 +55,13 @@ class ExchangeWorker(Node):
         ctx = self.ctx
         link = ctx.link(partner)
         if self.semantics == "paired":
-            # The even slot of an exchange goes to the lower rank, and the odd one to the higher rank.
-            inbound = 2 * number + (ctx.rank > partner)
-            self._open_slots[number] = inbound
-            outbound = inbound ^ 1  # the other slot of the two
-            ctx.offer(link, outbound, inbound)
+            # Exchange k buffers its message to the lower rank in slot 2k, and the other one in slot 2k + 1.
+            inbound_slot = 2 * number + (1 if ctx.rank > partner else 0)
+            self._open_slots[number] = inbound_slot
+            outbound_slot = inbound_slot ^ 1  # the other slot of the two
+            ctx.offer(link, outbound_slot, inbound_slot)
         if self.takes_turns and ctx.rank < partner:
-            self.awaited[number] = partner, False
+            self.awaited[number] = partner, False  # Nothing is sent yet, so nothing is lost.
         else:
             self.awaited[number] = partner, self._send(link, number).lost
 
@@ -82,15 +82,16 @@ class ExchangeWorker(Node):
         awaited = self.awaited.pop(number, None)
         if awaited is None:  # The sender's process has died since.
             return
-        partner, own_lost = awaited
+        partner, is_outbound_lost = awaited
         if self.takes_turns and ctx.rank < partner:
-            own_lost = self._send(ctx.link(partner), number).lost
+            is_outbound_lost = self._send(ctx.link(partner), number).lost
         took_ns = ctx.now_ns - message.sent_ns
         if self.semantics == "stale":
             op = RECEIVE if ctx.is_up and not message.lost else DROP
             ctx.execute(op, ctx.rank, message.slot, took_ns=took_ns)
-        elif self.semantics == "paired" and not (message.lost or own_lost):
+        elif self.semantics == "paired" and not (message.lost or is_outbound_lost):
             ctx.execute(EXCHANGE_COMMIT, ctx.rank, self._open_slots.pop(number), took_ns=took_ns)
+        # The coordinator applies an atomic exchange, and cancels a paired one that has lost a message.
         ctx.notify(COORDINATOR, "report", ctx.rank, number, message.lost, took_ns)
 
     def cancel_exchange(self, number: int) -> None:
@@ -135,14 +136,14 @@ class ExchangeCoordinator(Node):
 
     def report(self, worker: int, number: int, lost: bool, took_ns: int) -> None:
         """Record that a message has arrived or was lost. The second report ends the exchange."""
-        other, other_lost = self._first_reports.setdefault(number, (worker, lost))
-        if other == worker:  # The partner has yet to report.
+        first_reporter, first_lost = self._first_reports.setdefault(number, (worker, lost))
+        if first_reporter == worker:  # The partner has yet to report.
             return
         del self._first_reports[number]
         low, high = self.in_progress.pop(number)
-        if lost or other_lost:
+        if lost or first_lost:
             self.ctx.notify(worker, "cancel_exchange", number)
-            self.ctx.notify(other, "cancel_exchange", number)
+            self.ctx.notify(first_reporter, "cancel_exchange", number)
         elif self.semantics == "atomic":
             self.ctx.execute(EXCHANGE, low, high, took_ns=took_ns)
         self.release(low)

@@ -335,7 +335,9 @@ class Federated(NodeProtocol):
         _, site, site_sizes = np.unique(sites, return_inverse=True, return_counts=True)
         if regions <= len(site_sizes):  # A region consists of whole sites.
             first_server = 1 if regions > 1 else 0
+            # The sites, numbered from 0, are split into consecutive blocks of nearly equal size.
             return first_server + site * regions // len(site_sizes)
+        # There are more regions than sites, so the workers of each site are split into such blocks.
         regions_per_site, remainder = divmod(regions, len(site_sizes))
         if remainder or regions_per_site > site_sizes.min():
             allowed = f"at most {len(site_sizes)}, or a multiple of {len(site_sizes)} up to {len(site_sizes) * site_sizes.min()}"
@@ -348,7 +350,8 @@ class Federated(NodeProtocol):
         by_site = np.argsort(site, kind="stable")
         sorted_position = np.argsort(by_site)  # the inverse permutation
         position_in_site = sorted_position - site_starts[site]
-        return 1 + site * regions_per_site + position_in_site * regions_per_site // site_sizes[site]
+        region_in_site = position_in_site * regions_per_site // site_sizes[site]
+        return 1 + site * regions_per_site + region_in_site
 
     def server_places(self, environment: Environment) -> Sequence[int]:
         """Return the location of each server, given as the rank of a worker at the same site (such as a data center).
@@ -394,6 +397,7 @@ class Federated(NodeProtocol):
         steps = self._steps_of_workers(environment, seed)
         region = self._region_of(environment)
         is_sampled = self.concurrency is not None
+        # If round trips take no time, a worker records an upload and its reply as a single event.
         instant = self.regions == 1 and not is_sampled and self._is_instant(environment, seed)
         worker_class = SampledWorker if is_sampled else FederatedWorker
         nodes: dict[int, Callable[[Context], Node]] = {
@@ -402,13 +406,16 @@ class Federated(NodeProtocol):
             )
             for worker in range(n)
         }
-        if self._holds_replies:
+        if self._holds_replies:  # The server waits for a quorum or a grace window.
+            # It predicts the next uploads from the mean duration of each worker's local steps.
             work_ns = np.round(1e9 * steps * environment.cluster_or_default.gradient_s(n, seed))
             nodes[n] = partial(QuorumServer, work_ns=work_ns)
         elif is_sampled:
             nodes[n] = SamplingServer
         else:
             nodes[n] = FederatedServer
+        # Region 0 stands for the global server. By default, a regional server uploads after as many replies
+        # as it has workers.
         region_sizes = np.bincount(region).tolist()[1:]
         for rank, size in enumerate(region_sizes, start=n + 1):
             nodes[rank] = partial(RegionalServer, server=n, steps=self.region_steps or size)

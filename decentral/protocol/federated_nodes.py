@@ -152,17 +152,18 @@ class FederatedWorker(Client):
         if self.is_budget_spent:
             return
         ctx = self.ctx
-        # A client has a slot from its upload until it accepts the reply.
+        # A client has a slot from its upload until it accepts the reply. If that reply is still to come, it
+        # takes the place of a download.
         awaits_reply = self.slot is not None and self._missed_reply is None
         if self.protocol.downloads_on_return(ctx.environment) and not ctx.is_live and not awaits_reply:
             if self._missed_reply is not None:
-                self.record(DISCARD)
-            ctx.stay_idle_after_outage()
+                self.record(DISCARD)  # The download supersedes the missed reply.
+            ctx.stay_idle_after_outage()  # Computing resumes when the model arrives.
             self.done = 0  # The local steps begin anew.
-            self.slot = ctx.new_slot("message")  # Replies are numbered like the uploads that they answer.
+            self.slot = ctx.new_slot("message")  # The model arrives like the reply to an upload.
             ctx.notify(self.server, "send_model", ctx.rank, self.slot)
         elif self._missed_reply is not None:
-            ctx.return_to_sender(self._missed_reply)
+            ctx.return_to_sender(self._missed_reply)  # The server then sends it again.
         self._missed_reply = None
 
 
@@ -214,16 +215,20 @@ class QuorumServer(FederatedServer):
     def serve(self, client: int, slot: Slot | None, took_ns: int) -> None:
         """Collect an upload, and schedule the replies once there is a quorum."""
         ctx = self.ctx
+        # Server 0, the global one, consumes the upload and holds its result under the same slot number.
         ctx.execute(COLLECT, client, 0, slot, slot, took_ns=took_ns)
         self._held.append((client, slot, ctx.now_ns))
         self._present.add(client)  # A dead process and its replacement count as one worker.
         if len(self._present) < self.protocol.quorum:
             return
         deadline_ns = self._deadline_ns
-        if deadline_ns is None:
+        if deadline_ns is None:  # This upload completes the quorum, which opens the grace window.
             deadline_ns = ctx.now_ns + round(self.protocol.grace_s * 1e9)
-        order = 4 * (ctx.n_workers + 1)  # after all messages that a partition has held back
+        # Simultaneous calls run by ascending order. This one exceeds those of send_reliably, so the replies
+        # follow all messages that a partition has held back.
+        order = 4 * (ctx.n_workers + 1)
         if not self._expects_more(deadline_ns):
+            # Close the window early. _respond ignores a later call for the same uploads.
             ctx.call_at(ctx.now_ns, self._respond, self._held, order=order)
         elif self._deadline_ns is None:
             ctx.call_at(deadline_ns, self._respond, self._held, order=order)
@@ -353,7 +358,8 @@ class SamplingServer(FederatedServer):
         idle = self._idle
         selected = []
         down = []
-        vacancies = self.protocol.concurrency - (ctx.n_workers - len(idle))
+        n_active = ctx.n_workers - len(idle)
+        vacancies = self.protocol.concurrency - n_active
         while idle and len(selected) < vacancies:
             index = int(next(self._uniforms) * len(idle))
             worker = idle[index]
@@ -363,5 +369,5 @@ class SamplingServer(FederatedServer):
                 down.append(worker)
             else:
                 selected.append(worker)
-        idle += down
+        idle += down  # They remain candidates for later samples.
         return selected

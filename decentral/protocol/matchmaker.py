@@ -41,11 +41,13 @@ class Matchmaker(ExchangeCoordinator):
         self._queued: set[int] = set()  # workers for which a call of _match is scheduled
         # The history of each worker with each neighbor.
         self._history: list[dict[int, tuple[int, ...]]] = [{} for _ in range(n)]
+        # Each worker's set of neighbors is built on first use.
         self._neighbors = cache(lambda worker: frozenset(ctx.shared.neighbors_of(worker)))
         self._partitions = ctx.shared.partitions.intervals
-        # Edges can only starve if exchanges take time.
+        # Waiting is needed only if exchanges take time, which they do not on the default Links().
         self._may_wait = protocol.pairing == "fair" and (ctx.is_live or ctx.shared.cluster.links != Links())
-        # Blocking gossip cannot hold an exchange back, because the worker would stop computing.
+        # Reserving is needed only if speeds differ. Blocking gossip (protocol.wait) cannot hold a request
+        # back, because the worker would stop computing.
         self._may_reserve = (
             protocol.pairing == "fair" and not protocol.wait and (ctx.is_live or ctx.shared.cluster.unequal)
         )
@@ -127,14 +129,15 @@ class Matchmaker(ExchangeCoordinator):
         for other in candidates:
             if other not in waiting or other not in neighbors:
                 continue
-            recent = history.get(other, _NEVER)
+            pair_history = history.get(other, _NEVER)
             # The longest wait wins, then the neighbor met least recently, then the lowest rank.
-            priority = (waiting[other], recent[0], other)
+            priority = (waiting[other], pair_history[0], other)
             if best_priority is not None and priority >= best_priority:
                 continue
             if self._partitions and self._are_separated(worker, other):
                 continue
-            since = recent[-1]
+            # Under fair pairing, either side may decline in favor of a neglected neighbor.
+            since = pair_history[-1]
             if self._may_wait and (
                 self._waits_for_neglected(worker, other, since)
                 or self._waits_for_neglected(other, worker, since)
@@ -151,8 +154,10 @@ class Matchmaker(ExchangeCoordinator):
 
     def _begin_exchange(self, worker: int, partner: int) -> None:
         """Add an exchange to the history of two workers, mark them as busy, and start it."""
-        earlier = self._history[worker].get(partner, _NEVER)
-        self._history[worker][partner] = self._history[partner][worker] = (self.exchanges, *earlier[:-1])
+        old_history = self._history[worker].get(partner, _NEVER)
+        # self.exchanges is the serial number that this exchange gets. It displaces the oldest one.
+        history = (self.exchanges, *old_history[:-1])
+        self._history[worker][partner] = self._history[partner][worker] = history
         now_ns = self.ctx.now_ns
         self._latest_exchange[worker] = (partner, now_ns)
         self._latest_exchange[partner] = (worker, now_ns)
@@ -170,19 +175,21 @@ class Matchmaker(ExchangeCoordinator):
 
         Without this rule, two neighbors might never be free at the same time.
         """
-        if since < 0:
+        if since < 0:  # The two have made fewer than _LEAD exchanges.
             return False
         for other in self._neighbors(worker):
             if not (self.is_busy[other] and self.pending[other] and self.is_up[other]):
                 continue
-            is_neglected = self._history[worker].get(other, _NEVER)[0] < since
+            last_exchange_number = self._history[worker].get(other, _NEVER)[0]
+            is_neglected = last_exchange_number < since
             if not is_neglected or (self._partitions and self._are_separated(worker, other)):
                 continue
             # Waiting cannot cause a deadlock, because it lasts only until the busy neighbor's exchange ends.
             busy_with, _ = self._latest_exchange[other]
             expected_wait_ns = self._took_ns[other].get(busy_with, 0)
+            # A wait is worth at most two exchanges with the partner, judging by the last durations.
             if expected_wait_ns <= 2 * self._took_ns[worker][partner]:
-                self._waiting_for[other][worker] = None
+                self._waiting_for[other][worker] = None  # This ordered set is retried when other is free.
                 return True
         return False
 

@@ -374,9 +374,12 @@ def _check_decorated(protocol: NodeProtocol) -> None:
 
 
 def _failed_handler(error: Exception) -> tuple[Context | None, str]:
-    """Return the outermost context in a traceback, and the innermost line of a node as text."""
+    """Return the context of the node that raised ``error``, and the failing line for a message.
+
+    They are the traceback's outermost context (or None) and innermost line in a node's method (or "").
+    """
     ctx = None
-    place = ""
+    location = ""
     for frame, line in traceback.walk_tb(error.__traceback__):
         owner = frame.f_locals.get("self")
         if isinstance(owner, Context):
@@ -384,9 +387,9 @@ def _failed_handler(error: Exception) -> tuple[Context | None, str]:
         elif isinstance(owner, Node):
             ctx = ctx or getattr(owner, "ctx", None)
             code = frame.f_code
-            if code.co_filename != __file__:
-                place = f" in {code.co_name} ({code.co_filename}, line {line})"
-    return ctx, place
+            if code.co_filename != __file__:  # The default handlers in this file are not the user's code.
+                location = f" in {code.co_name} ({code.co_filename}, line {line})"
+    return ctx, location
 
 
 def raise_in_node(error: Exception, clock: str) -> None:

@@ -58,13 +58,14 @@ def optical_balance(environment: Environment, gpu_step_s: float) -> OpticalBalan
     if service is None or service.task is None:
         return None
     cluster = environment.cluster_or_default
+    # This is the GPU's remaining work per gradient. service.share is its fraction of backpropagation.
     compute_s = service.share / cluster.gradient_rate(environment.topology.n)
     if service.stages > 1 and environment.worker_step is not None:
         compute_s = environment.worker_step.step_s
-    loads = optical_loads(service, cluster)
+    loads = optical_loads(service, cluster)  # one for each OPU in use
     busiest = max(loads, key=lambda load: len(load.clients) * load.cost.bottleneck_s)
     n_clients = len(busiest.clients)
-    cost = busiest.cost
+    cost = busiest.cost  # of one request, whose longest phase (either transfer, or serving) is bottleneck_s
     link_s = max(cost.request_s, cost.reply_s)
     # The time for which each resource is busy while every client makes one request.
     busy_s = {
@@ -73,19 +74,23 @@ def optical_balance(environment: Environment, gpu_step_s: float) -> OpticalBalan
         "OPU link": n_clients * link_s,
     }
 
-    # To break even with the GPU, a request may take allowed_s. Without a queue, it now takes alone_s.
-    # If all clients of the OPU queue, the frames of one request may take frame_budget_s.
-    if service.stages > 1:  # A pipeline works on other batches while it waits.
+    # To break even with the GPU, a request may take allowed_s. Without a queue, it now takes unqueued_s. If
+    # all clients of the OPU queue, the frames of one request may take frame_budget_s. A budget that is not
+    # positive means that breaking even is impossible.
+    if service.stages > 1:
+        # A pipeline works on other batches while it waits, so each resource only has to keep pace.
         allowed_s = gpu_step_s if compute_s <= gpu_step_s else 0.0
-        alone_s = cost.bottleneck_s
+        unqueued_s = cost.bottleneck_s
         frame_budget_s = allowed_s / n_clients if n_clients * link_s <= allowed_s else 0.0
     else:
+        # The worker waits for the reply, so the round trip must fit into the GPU time that it saves.
         allowed_s = (gpu_step_s - compute_s) * service.every - 2 * cost.latency_s
-        alone_s = cost.request_s + cost.serve_s + cost.reply_s
-        left_s = allowed_s - cost.request_s - cost.reply_s
+        unqueued_s = cost.request_s + cost.serve_s + cost.reply_s
+        after_transfers_s = allowed_s - cost.request_s - cost.reply_s
         # The last client waits for the others either at the OPU or at its link.
-        frame_budget_s = min(left_s / n_clients, left_s - (n_clients - 1) * link_s)
-    vectors_per_unit = math.floor(busiest.task.batch * allowed_s / alone_s)
+        frame_budget_s = min(after_transfers_s / n_clients, after_transfers_s - (n_clients - 1) * link_s)
+    # One OPU can project this many vectors in the allowed time, if time is proportional to their number.
+    vectors_per_unit = math.floor(busiest.task.batch * allowed_s / unqueued_s)
     return OpticalBalance(
         bottleneck=max(busy_s, key=busy_s.__getitem__),
         units=len(loads),

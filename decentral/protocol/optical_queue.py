@@ -53,12 +53,16 @@ class OpticalQueue:
 
 
 def _reserve(bounds_ns: list[int], ready_ns: int, duration_ns: int) -> int:
-    """Add the earliest possible period to the alternating starts and ends in ``bounds_ns``, and return its end."""
+    """Reserve the first idle ``duration_ns`` from ``ready_ns`` on, and return when they end.
+
+    ``bounds_ns`` holds the busy periods as a sorted list ``[start, end, start, end, ...]``, and is updated.
+    """
     if duration_ns == 0:
         return ready_ns
     position = bisect_right(bounds_ns, ready_ns)
     start_ns = ready_ns
     # An odd position lies within a busy period, and an even one in the gap before the next.
+    # Skip busy periods, and gaps that are too short.
     while position < len(bounds_ns) and (position % 2 or start_ns + duration_ns > bounds_ns[position]):
         start_ns = bounds_ns[position]
         position += 1
@@ -69,7 +73,7 @@ def _reserve(bounds_ns: list[int], ready_ns: int, duration_ns: int) -> int:
         bounds_ns[position:position] = [start_ns, end_ns]
     if len(bounds_ns) > 2 * _REMEMBERED_PERIODS:
         del bounds_ns[1:3]  # Merge the two oldest periods.
-    return min(end_ns, LONGEST_NS + 1)
+    return min(end_ns, LONGEST_NS + 1)  # Any later time is also beyond the end of every run.
 
 
 def optical_queues(environment: Environment) -> dict[int, list[OpticalQueue]]:

@@ -47,13 +47,14 @@ def check_stages(stages: Sequence[StageShape]) -> None:
             "stages",
             f"A pipeline needs at least 2 stages, but the model has {len(stages)}. Split it into more stages.",
         )
+    # `takes` and `gives` name a stage's input and output shapes. They are empty at the pipeline's ends.
     previous_outputs = ("", *(stage.gives for stage in stages))
-    for j, (stage, before) in enumerate(zip(stages, previous_outputs, strict=False)):
-        if stage.takes != before:
+    for j, (stage, previous_output) in enumerate(zip(stages, previous_outputs, strict=False)):
+        if stage.takes != previous_output:
             if j == 0:
                 allowed = "an empty name, because the first stage reads samples"
             else:
-                allowed = f"{before!r}, which is the name of the output shape of stage {j - 1}"
+                allowed = f"{previous_output!r}, which is the name of the output shape of stage {j - 1}"
             raise InvalidInput(
                 f"stages[{j}].takes",
                 stage.takes,
@@ -390,19 +391,24 @@ class Pipeline(NodeProtocol):
             advice = "Each worker holds one stage of one pipeline."
             raise InvalidInput("topology.n", n, f"a multiple of {stages}, the number of stages", advice)
         edges = set(map(tuple, topology.edges.tolist()))
-        for i in _forwarding_workers(n, stages).tolist():
-            if (i, i + 1) not in edges:
+        # Each pipeline has consecutive ranks, and all its workers but the last send activations forward.
+        for worker in _forwarding_workers(n, stages).tolist():
+            stage = worker % stages
+            if (worker, worker + 1) not in edges:
                 raise Conflict(
                     "topology",
-                    f"Workers {i} and {i + 1} hold the consecutive stages {i % stages} and {i % stages + 1}, but the graph "
-                    f"has no edge between them. Use the topology 'pipelines' with stages = {stages}.",
+                    f"Workers {worker} and {worker + 1} hold the consecutive stages {stage} and {stage + 1}, "
+                    "but the graph has no edge between them. "
+                    f"Use the topology 'pipelines' with stages = {stages}.",
                 )
-            last = i - i % stages + stages - 1
-            if self._dfa and (i, last) not in edges:
+            first_worker = worker - stage
+            last_worker = first_worker + stages - 1
+            if self._dfa and (worker, last_worker) not in edges:
                 raise Conflict(
                     "topology",
                     "In the schedule 'dfa', the last stage sends its error directly to every other stage, but the graph has "
-                    f"no edge between worker {i} (stage {i % stages}) and worker {last} (stage {stages - 1}). "
+                    f"no edge between worker {worker} (stage {stage}) "
+                    f"and worker {last_worker} (stage {stages - 1}). "
                     f"Use the topology 'pipelines' with stages = {stages} and broadcast = true, or 'complete'.",
                 )
 
@@ -481,17 +487,19 @@ class Pipeline(NodeProtocol):
         costs = environment.costs
         n = environment.topology.n
         stages = len(costs.stages)
-        workers = _forwarding_workers(n, stages)
-        stage = workers % stages
+        forward_senders = _forwarding_workers(n, stages)  # all but the last stage of each pipeline
+        stage = forward_senders % stages
+        # Each boundary between two stages has a pair (bytes forward, bytes backward).
         boundary_bytes = costs.activation_bytes or [(costs.message_bytes, costs.message_bytes)] * (stages - 1)
         forward_bytes, backward_bytes = np.array(boundary_bytes, float)[stage].T
-        if self._dfa:
-            backward_senders = workers - stage + stages - 1
+        if self._dfa:  # In direct feedback alignment, the last stage sends its error to all others.
+            first_of_pipeline = forward_senders - stage
+            backward_senders = first_of_pipeline + stages - 1
             backward_bytes[:] = costs.error_bytes or costs.message_bytes
         else:
-            backward_senders = workers + 1
-        source = np.concatenate([workers, backward_senders])
-        target = np.concatenate([workers + 1, workers])
+            backward_senders = forward_senders + 1
+        source = np.concatenate([forward_senders, backward_senders])
+        target = np.concatenate([forward_senders + 1, forward_senders])
         sizes_bytes = np.concatenate([forward_bytes, backward_bytes])
         return LinkTable.between(environment.cluster_or_default.links, source, target, sizes_bytes, seed)
 

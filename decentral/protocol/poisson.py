@@ -229,11 +229,13 @@ class Poisson(NodeProtocol):
         load_per_rate = links.busy_s / (unit_s * self.max_utilization)
         if not (load_per_rate @ requested > 1).any():
             return topology
+        # Edge rates are per time unit of unit_s seconds, whereas the links count per second.
         rates = links.capped(requested / unit_s, self.max_utilization) * unit_s
-        if topology.rates_are_optimal:
+        if topology.rates_are_optimal:  # They were optimized for fast gossip, so redo that within the limits.
             rates = optimal_rates_within(
                 topology.n, topology.edges, topology.total_rate, load_per_rate, rates
             )
+        # Warn only if the user has chosen the rate, and it drops by more than 1%.
         if self.exchanges_per_time_unit is not None and rates.sum() < 0.99 * topology.total_rate:
             warnings.warn(
                 f"protocol.exchanges_per_time_unit is {self.exchanges_per_time_unit:g}, but the links and NICs carry only "
@@ -348,28 +350,32 @@ class Poisson(NodeProtocol):
         """
         topology = environment.undirected
         schedule = self._graphs(topology)
-        rates = schedule.edge_rates(topology.rate) / environment.time_unit_s
+        # The schedule cycles through its graphs. The shape is (graphs, edges).
+        graph_rates_per_s = schedule.edge_rates(topology.rate) / environment.time_unit_s
         switch_s = self.switch_s
         if switch_s is None:
             assert environment.worst is not None
             worst_chi_1, _ = environment.worst
+            # As in DADAO's code, each graph lasts 1 / chi_1, for edge rates that are scaled to sum to 1.
             switch_s = environment.time_unit_s / (worst_chi_1 * topology.total_rate)
-        periods = np.arange(math.ceil(horizon_s / switch_s))  # Each period uses one graph.
-        starts_s = periods * switch_s
+        intervals = np.arange(math.ceil(horizon_s / switch_s))  # Each interval uses one graph.
+        starts_s = intervals * switch_s
         ends_s = np.minimum(starts_s + switch_s, horizon_s)
-        period_rates = rates[periods % schedule.period]
-        # The expected ticks up to the end of each period, shape (periods, edges).
-        expected_ticks = np.cumsum((ends_s - starts_s)[:, None] * period_rates, axis=0)
+        interval_rates = graph_rates_per_s[intervals % schedule.period]
+        # The expected ticks up to the end of each interval, shape (intervals, edges).
+        expected_ticks = np.cumsum((ends_s - starts_s)[:, None] * interval_rates, axis=0)
         mean_rates = expected_ticks[-1] / horizon_s
 
-        def rescaled_ns(edge: int, uniform_ns: np.ndarray) -> np.ndarray:
-            progress = uniform_ns / 1e9 * mean_rates[edge]  # in expected ticks
-            period = np.searchsorted(expected_ticks[:, edge], progress, side="right")
-            period = np.minimum(period, len(periods) - 1)
-            ticks_left = expected_ticks[period, edge] - progress
-            rate = period_rates[period, edge]
+        def rescaled_ns(edge: int, constant_rate_ns: np.ndarray) -> np.ndarray:
+            """Return the times at which the varying rate gives the same expected number of ticks."""
+            cumulative_ticks = constant_rate_ns / 1e9 * mean_rates[edge]
+            interval = np.searchsorted(expected_ticks[:, edge], cumulative_ticks, side="right")
+            interval = np.minimum(interval, len(intervals) - 1)
+            # The rate is constant within an interval, so interpolate backward from its end.
+            ticks_left = expected_ticks[interval, edge] - cumulative_ticks
+            rate = interval_rates[interval, edge]
             left_s = np.divide(ticks_left, rate, out=np.zeros_like(ticks_left), where=rate > 0)
-            return np.rint(np.clip(ends_s[period] - left_s, starts_s[period], ends_s[period]) * 1e9)
+            return np.rint(np.clip(ends_s[interval] - left_s, starts_s[interval], ends_s[interval]) * 1e9)
 
         low, high = topology.edges.T
         ticks_ns, edges = poisson_ticks(seed, Purpose.EXCHANGE_CLOCK, low, high, mean_rates, horizon_s)
@@ -488,7 +494,10 @@ class _TimeVaryingClocks:
         self._edge = np.zeros(0, np.int32)
 
     def until(self, border_ns: int, expected: float) -> tuple[np.ndarray, np.ndarray]:
-        """Return the times and the edges of the ticks since the previous call."""
+        """Return the times and the edges of the ticks since the previous call, up to ``border_ns``.
+
+        ``expected`` is a size hint that only other clocks use.
+        """
         # The blocks have fixed boundaries, so the ticks do not depend on how the caller reads them.
         # Ticks are known up to _drawn_s, which is negative before the first draw.
         while self._drawn_s < 0 or (self._is_endless and round(self._drawn_s * 1e9) < border_ns):
@@ -499,9 +508,9 @@ class _TimeVaryingClocks:
             self._edge = np.append(self._edge, edge[order])
             self._drawn_s = self._next_s
             self._next_s *= 2
-        count = int(np.searchsorted(self._ticks_ns, border_ns, side="right"))
-        ticks_ns, self._ticks_ns = np.split(self._ticks_ns, [count])
-        edge, self._edge = np.split(self._edge, [count])
+        n_due = int(np.searchsorted(self._ticks_ns, border_ns, side="right"))
+        ticks_ns, self._ticks_ns = np.split(self._ticks_ns, [n_due])
+        edge, self._edge = np.split(self._edge, [n_due])
         return ticks_ns, edge
 
 

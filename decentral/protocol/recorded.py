@@ -138,7 +138,8 @@ class Recorded:
         horizon_s = trace.horizon_s
         rounding_s = 2 * math.ulp(time_s)  # For a Unix time, this is a few tenths of a microsecond.
         elapsed_s = time_s
-        if time_s > horizon_s:
+        if time_s > horizon_s:  # It exceeds the file's duration, so try it as a timestamp.
+            # Rounding up keeps an event that has exactly this timestamp.
             elapsed_s += rounding_s - start_s
         if 0 < elapsed_s <= horizon_s + 2 * rounding_s:
             return min(elapsed_s, horizon_s)

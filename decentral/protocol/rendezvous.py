@@ -41,16 +41,17 @@ The wait must also exceed half of the run.
 def poisson_counts(mean: float, uniforms: Iterator[float]) -> Iterator[int]:
     """Turn uniform random numbers into Poisson counts by inverse transform sampling."""
     if mean > _POISSON_PART:  # exp(-mean) could underflow, so add up counts with smaller means.
-        parts = math.ceil(mean / _POISSON_PART)
-        terms = poisson_counts(mean / parts, uniforms)
+        n_parts = math.ceil(mean / _POISSON_PART)
+        partial_counts = poisson_counts(mean / n_parts, uniforms)
         while True:
-            yield sum(itertools.islice(terms, parts))
+            yield sum(itertools.islice(partial_counts, n_parts))
     probability_of_zero = math.exp(-mean)
-    limit = 2 * mean + 60  # Beyond the limit, only rounding errors are left.
+    max_count = 2 * mean + 60  # Beyond the limit, only rounding errors are left.
+    # Subtract P(0), P(1), ... from each uniform number until the next probability exceeds the rest.
     for mass_left in uniforms:
         probability = probability_of_zero
         count = 0
-        while mass_left >= probability and count < limit:
+        while mass_left >= probability and count < max_count:
             mass_left -= probability
             count += 1
             probability *= mean / count

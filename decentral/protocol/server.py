@@ -190,10 +190,10 @@ class ParameterServer(Node):
             return
         _, finished_ns = message.tag
         took_ns = ctx.now_ns - finished_ns
-        if not self._accepts(message):
+        if not self._accepts(message):  # The gradient is lost or too stale.
             ctx.execute(ABANDON, worker, message.slot, took_ns=took_ns)
         elif batch_size is None:
-            ctx.execute(PUSH, worker, 0, message.slot, took_ns=took_ns)
+            ctx.execute(PUSH, worker, 0, message.slot, took_ns=took_ns)  # Server 0 applies it.
             self.version += 1
         else:
             self._batch.append(message)
@@ -201,7 +201,8 @@ class ParameterServer(Node):
             if len(self._batch) == batch_size:
                 slots: list[Any] = [gradient.slot for gradient in self._batch]
                 senders = [gradient.sender for gradient in self._batch]
-                ctx.step(senders, [1 / batch_size] * batch_size, slots, took_ns)
+                weights = [1 / batch_size] * batch_size
+                ctx.step(senders, weights, slots, took_ns)
                 self._batch = []
                 self.version += 1
         self.request_parameters(worker)

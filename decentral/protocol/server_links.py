@@ -44,9 +44,10 @@ def star_links(
     target = np.concatenate([servers, clients])
     link_model = cluster.links
     host_of_node = np.concatenate([np.arange(n), host_workers])
-    sites = link_model.site_of(np.arange(n)).tolist()
+    worker_sites = link_model.site_of(np.arange(n)).tolist()
     nic_bytes_per_s = cluster.server_nic_bytes_per_s
-    if cluster.server_site not in sites:  # No worker is there, so an imaginary worker n hosts the server.
+    if cluster.server_site not in worker_sites:
+        # No worker is there, so an imaginary worker n hosts the server.
         if (
             nic_bytes_per_s is None
             and isinstance(link_model, TableLinks)
@@ -58,8 +59,9 @@ def star_links(
                 "cluster.links.nic_bytes_per_s lists only the NICs of workers. Set cluster.server_nic_bytes_per_s, or give "
                 "the capacities by site in cluster.links.site_nic_bytes_per_s.",
             )
-        link_model = link_model.placed([*sites, cluster.server_site])
+        link_model = link_model.placed([*worker_sites, cluster.server_site])
         host_of_node[n] = n
+    # With a given capacity, every server has a NIC of its own.
     server_nics = (
         None if nic_bytes_per_s is None else dict.fromkeys(range(n, len(host_of_node)), nic_bytes_per_s)
     )

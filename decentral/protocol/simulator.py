@@ -15,6 +15,9 @@ A scheduled event is a heap entry ``(time_ns, key, function, argument)``, whose 
 ``_ARRIVAL`` plus a number that breaks ties. Executed events are packed into the *log*, one *row* each, which is
 emptied into *pieces* of the trace. The *observer*, if there is one, computes these events during the simulation
 for protocols that read the workers' states.
+
+An *op* is a type of event, and its *code* is its index in the trace's ops. A *slot* numbers the buffer of a
+gradient or message, within an array called a *bank*. An *OPU* is an optical processing unit.
 """
 
 from __future__ import annotations
@@ -120,7 +123,7 @@ class Simulator(SharedContext):
         self.nodes: dict[int, Any] = {}
         self.contexts: dict[int, SimulatedContext] = {}
 
-        # The last entry is never due, so the heap is never empty.
+        # These are the four queues. The heap's initial entry is never due, so the heap is never empty.
         self.heap: list[tuple[Any, int, Any, Any]] = [(math.inf, 0, None, None)]
         self.control: deque[tuple[Callable, tuple]] = deque()
         self.deferred: deque[tuple[Callable, tuple]] = deque()
@@ -130,7 +133,7 @@ class Simulator(SharedContext):
         # New buffer slots, by bank.
         self.slots: defaultdict[str, Iterator[int]] = defaultdict(itertools.count)
 
-        self._sharing = self.transport.sharing
+        self._sharing = self.transport.sharing  # the transmissions that compete for NICs
         # Time may advance up to here without checking the transmissions.
         self._skip_sharing_until_ns: float = _RATES_OUTDATED
         # These monitors warn of overloaded links, and of workers whose messages always coincide.
@@ -158,16 +161,19 @@ class Simulator(SharedContext):
     def _choose_ops(self, protocol: ProtocolRules, environment: Environment) -> None:
         """Decide how outages are recorded, and number the protocol's ops and those that OPUs and outages add."""
         self.ops = tuple(protocol.ops(environment))
-        if environment.costs.service:
+        if environment.costs.service:  # Gradients use an OPU.
             self.ops += (REQUEST, SERVE)
+        # After an outage, the simulator can reset or copy a worker's state only if the protocol declares the
+        # ops for that. If all workers hold one common state, it is left alone.
         can_replace_state = RESET in self.ops and not environment.requirements.common_state
         self.on_return = environment.on_return if can_replace_state else "keep"
-        # Whether the trace records when workers leave and join.
+        # The trace records when workers leave and join only if some op accesses the workers' own states.
         self.marks_membership = self.cluster.faults.outage and any(op.is_of_workers for op in self.ops)
         if self.marks_membership:
             self.ops += (LEAVE, JOIN)
             if self.on_return == "copy":
-                self.ops += (FETCH,)
+                self.ops += (FETCH,)  # the arrival of the copied state
+        # Nodes may execute unrecorded ops, but their rows are dropped from the trace.
         self.codes = {op.name: _UNRECORDED for op in protocol.unrecorded_ops(environment)}
         self.codes |= {op.name: code for code, op in enumerate(self.ops)}
 
@@ -242,7 +248,7 @@ class Simulator(SharedContext):
     def _pieces(self, events: int) -> Iterator[Trace]:
         """Run the simulation in chunks of callbacks, and yield a piece whenever about ``events`` are logged."""
         self._create_nodes()
-        chunk = min(events, _CHUNK)
+        callbacks_per_chunk = min(events, _CHUNK)
         steps_at_instant = 0
         # Larger runs may do more at one instant, and have more pending messages, before they count as stuck.
         allowance = 1000 * self.n_workers * self.protocol.events_per_gradient(self.environment)
@@ -250,17 +256,20 @@ class Simulator(SharedContext):
         while True:
             before_ns = self.now_ns
             pending_before = self._pending
-            is_sample_due = self._advance(chunk, self.saturation.next_sample_ns)
-            if is_sample_due and self.saturation.sample():  # The last sample is at the horizon.
+            # The simulation pauses whenever the monitor of overloaded links is due to take a sample.
+            is_sample_due = self._advance(callbacks_per_chunk, self.saturation.next_sample_ns)
+            if is_sample_due and self.saturation.sample():  # It is True for the sample at the horizon.
                 yield self._take_piece()
                 return
             if self.now_ns == before_ns:
                 # Callbacks and new messages without any progress in time may indicate an endless loop.
-                steps_at_instant += chunk + max(self._pending - pending_before, 0)
+                steps_at_instant += callbacks_per_chunk + max(self._pending - pending_before, 0)
             else:
                 steps_at_instant = 0
             self._check_progress(steps_at_instant, allowance)
-            if len(self.log) // _ROW.size + self.table_entries >= events:
+            n_logged_rows = len(self.log) // _ROW.size
+            # Each participant of a step event also counts toward the size of a piece.
+            if n_logged_rows + self.table_entries >= events:
                 yield self._take_piece()
 
     def _check_progress(self, steps_at_instant: int, allowance: float) -> None:
@@ -302,7 +311,7 @@ class Simulator(SharedContext):
                 function(*arguments)
                 continue
             next_ns = heap[0][0]
-            if next_ns != now_ns:
+            if next_ns != now_ns:  # No scheduled event is left at this instant.
                 if deferred:
                     function, arguments = deferred.popleft()
                     function(*arguments)
@@ -310,15 +319,19 @@ class Simulator(SharedContext):
                 if starting:
                     starting.popleft().begin_gradient()
                     continue
-                if next_ns > self._skip_sharing_until_ns:  # A transmission may end first.
-                    finish_ns = sharing.next_finish_ns()
-                    if finish_ns <= next_ns and finish_ns <= until_ns:
-                        self.now_ns = now_ns = finish_ns
+                # Time is about to advance. Up to _skip_sharing_until_ns, it is known that no shared
+                # transmission ends and until_ns is not passed. _RATES_OUTDATED forces this check.
+                if next_ns > self._skip_sharing_until_ns:
+                    transmission_end_ns = sharing.next_finish_ns()
+                    if transmission_end_ns <= next_ns and transmission_end_ns <= until_ns:
+                        self.now_ns = now_ns = transmission_end_ns
                         self._finish_transmissions()
                         continue
                     if next_ns > until_ns:
                         return True
-                    self._skip_sharing_until_ns = until_ns if finish_ns > until_ns else finish_ns - 1
+                    self._skip_sharing_until_ns = (
+                        until_ns if transmission_end_ns > until_ns else transmission_end_ns - 1
+                    )
             now_ns, _, function, argument = heappop(heap)
             self.now_ns = now_ns
             function(argument)
@@ -343,12 +356,13 @@ class Simulator(SharedContext):
     def _take_piece(self) -> Trace:
         """Empty the log into the next piece of the trace, and update ``last_activity_ns``."""
         rows = self._rows_of(bytes(self.log))
+        # Outages go on even in a deadlocked run, so they do not count as activity.
         outage_codes = [
             self.codes[op.name] for op in (COPY, RESET, LEAVE, JOIN, FETCH) if op.name in self.codes
         ]
         active_ns = rows["time_ns"][~np.isin(rows["op"], outage_codes)]
         self.last_activity_ns = int(active_ns.max(initial=self.last_activity_ns))
-        groups = Groups.of(self.tables)
+        groups = Groups.of(self.tables)  # the participants and weights of the step events
         self.tables = []
         self.table_entries = 0
         if self.environment.observer is not None:  # Keep the rows that the observer has yet to execute.
@@ -377,14 +391,18 @@ class Simulator(SharedContext):
     def carry(
         self, link: Link, message: Message, number: int, transmission_ns: int, on_departure: Callable | None
     ) -> None:
-        """Queue a message on a link of limited bandwidth. ``number`` orders simultaneous arrivals."""
+        """Queue a message on a link of limited bandwidth. ``number`` orders simultaneous arrivals.
+
+        ``on_departure`` is called with the message when its transmission begins, which may be now.
+        """
         link.transmissions += 1
         now_ns = self.now_ns
         if link.can_contend:  # It shares a NIC, so the end of the transmission is not known yet.
             flight = link, message, number, on_departure  # _finish_transmissions gets this back.
-            # Jitter is modeled as a change of the size.
+            # Jitter is modeled as a change of the size. A link with a fixed draw has no jitter.
             size_bytes = link.message_bytes if link.fixed_draw else link.size_bytes(transmission_ns)
-            if not self._sharing.send(link.row, size_bytes, flight, now_ns):
+            departs_now = self._sharing.send(link.row, size_bytes, flight, now_ns)
+            if not departs_now:
                 return  # The message departs when its predecessor on the link has finished.
             self._skip_sharing_until_ns = _RATES_OUTDATED
         else:
@@ -398,19 +416,23 @@ class Simulator(SharedContext):
             on_departure(message)
 
     def send_state(self, source: int, worker: int) -> _Download | None:
-        """Start a download, which shares the network with the protocol's messages. Return None if it takes no time."""
+        """Send the state of ``source`` to a recovered ``worker``, and return the download.
+
+        It shares the network with the protocol's messages. The result is None if it takes no time.
+        """
         size_bytes = self.downloads.wire_bytes
-        table = self.downloads.links([source], [worker])
+        table = self.downloads.links([source], [worker])  # a table with just this link
         transmission_ns = round(min(table.transmission_ns[0], LONGEST_NS))
         download = _Download(worker, source, self.now_ns, int(table.latency_ns[0]))
         if not size_bytes or transmission_ns + download.latency_ns == 0:
             return None
-        number = next(self.serials)
+        number = next(self.serials)  # orders simultaneous arrivals
         link = self.transport.open(source, worker)
-        if link is None or not link.is_limited:
+        if link is None or not link.is_limited:  # There are no messages to queue behind.
             self._deliver_state(download, number, self.now_ns + transmission_ns)
-        elif link.can_contend:
-            self._sharing.send(link.row, size_bytes, (link, download, number, None), self.now_ns)
+        elif link.can_contend:  # It shares a NIC, so _finish_transmissions delivers the state.
+            flight = (link, download, number, None)  # A download has no callback on departure.
+            self._sharing.send(link.row, size_bytes, flight, self.now_ns)
             self._skip_sharing_until_ns = _RATES_OUTDATED
         else:
             begin_ns = link.enqueue(self.now_ns, transmission_ns)
@@ -426,10 +448,12 @@ class Simulator(SharedContext):
         now_ns = self.now_ns
         self._skip_sharing_until_ns = _RATES_OUTDATED
         finished = self._sharing.finish(now_ns)
+        # A transmission is (link, message, number, on_departure), and so is the next one on its link.
         for (link, message, number, _), successor in finished:
             if type(message) is _Download:
                 self._deliver_state(message, number, now_ns)
             else:
+                # This monitor warns of workers whose messages always coincide.
                 self.lockstep.record(link, now_ns - message.sent_ns, is_tied=len(finished) > 1)
                 on_arrival = self.nodes[link.target].on_arrival
                 heappush(self.heap, (now_ns + link.latency_ns, _ARRIVAL + number, on_arrival, message))
@@ -535,15 +559,16 @@ class SimulatedContext(Context):
         empty: bool = False,
         on_departure: Callable[[Message], None] | None = None,
     ) -> Message:
+        """Send a message and schedule its arrival, which takes place even if it is marked as lost."""
         simulator = self._simulator
         now_ns = simulator.now_ns
-        number = next(simulator.serials)
+        number = next(simulator.serials)  # orders simultaneous arrivals
         # A link without jitter and losses has a fixed draw.
         transmission_ns, lost = link.fixed_draw or link.draw()
         message = Message(self.rank, slot, tag, now_ns, lost)
-        if empty:
+        if empty:  # A message without a payload needs no bandwidth.
             arrival_ns = now_ns + link.empty_latency_ns
-        elif link.is_limited:
+        elif link.is_limited:  # It may have to queue, so carry handles its departure and arrival.
             simulator.carry(link, message, number, transmission_ns, on_departure)
             return message
         else:
@@ -589,7 +614,7 @@ class SimulatedContext(Context):
         if not self.is_computing or self.gradient is not None:
             return
         simulator = self._simulator
-        self.gradient = gradient = simulator.gradients_started
+        self.gradient = serial = simulator.gradients_started
         simulator.gradients_started += 1
         self.started_ns = now_ns = simulator.now_ns
         if self._on_done is None:  # The gradient is at the worker's own model.
@@ -597,16 +622,17 @@ class SimulatedContext(Context):
             self.execute(GRADIENT_START, self.rank, self._slot)
         duration_ns = next(self._durations_ns)
         if self._service is None:
-            self.finish_at(now_ns + duration_ns, gradient)
+            self.finish_at(now_ns + duration_ns, serial)
             return
         # The worker computes, waits for a projection by an OPU, and computes again.
         before_ns, after_ns = self._service.phases_ns(duration_ns)
+        # Only one in service.every of this worker's gradients needs a projection.
         skips_request = next(self._gradient_numbers) % self._service.every != 0
         if skips_request:
-            self.finish_at(now_ns + before_ns + after_ns, gradient)
+            self.finish_at(now_ns + before_ns + after_ns, serial)
         else:
-            key = _UNIT_REQUEST + self._rank_key + gradient
-            heappush(simulator.heap, (now_ns + before_ns, key, self._await_projection, (gradient, after_ns)))
+            key = _UNIT_REQUEST + self._rank_key + serial
+            heappush(simulator.heap, (now_ns + before_ns, key, self._await_projection, (serial, after_ns)))
 
     def _await_projection(self, entry: tuple[int, int]) -> None:
         gradient, after_ns = entry
@@ -628,11 +654,12 @@ class SimulatedContext(Context):
         answered_ns = self.now_ns
         for queue in self._simulator.optical_queues[self.rank]:
             times = queue.submit(self.now_ns)
-            key = (serial << _MINOR_BITS) + queue.number
-            request = (REQUEST, queue.number, times.arrived_ns - self.now_ns)
-            service = (SERVE, queue.number, queue.serve_ns)
-            heappush(heap, (times.arrived_ns, _AT_UNIT + key, self._record_at_unit, request))
-            heappush(heap, (times.served_ns, _SERVED + key, self._record_at_unit, service))
+            tie_breaker = (serial << _MINOR_BITS) + queue.number
+            # These events, given as (op, OPU, duration_ns), are only scheduled to be recorded on time.
+            arrival_event = (REQUEST, queue.number, times.arrived_ns - self.now_ns)
+            served_event = (SERVE, queue.number, queue.serve_ns)
+            heappush(heap, (times.arrived_ns, _AT_UNIT + tie_breaker, self._record_at_unit, arrival_event))
+            heappush(heap, (times.served_ns, _SERVED + tie_breaker, self._record_at_unit, served_event))
             answered_ns = max(answered_ns, times.answered_ns)
         return answered_ns
 
@@ -680,15 +707,20 @@ class SimulatedContext(Context):
 
     def _go_down(self, entry: tuple[int, Iterator[tuple[int, int]]]) -> None:
         """Crash this worker and schedule its recovery. ``entry`` holds that time and the later outages."""
-        self._up_ns, outages = entry
-        heappush(self._simulator.heap, (self._up_ns, _RECOVERY + self._rank_key, self._come_up, outages))
-        if self._download is not None:  # It has been down since its previous outage.
+        self._up_ns, later_outages = entry
+        heappush(
+            self._simulator.heap, (self._up_ns, _RECOVERY + self._rank_key, self._come_up, later_outages)
+        )
+        # A worker that is still downloading a state after its previous outage has not rejoined, so only the
+        # download is canceled.
+        if self._download is not None:
             self._download = None
             return
         if self._simulator.marks_membership:
             self.execute(LEAVE, self.rank)
         # Only a gradient at the worker's own model is abandoned here. One with a callback is left to the node.
         interrupted = self.is_computing and self._on_done is None
+        # stop_gradient returns None if the gradient was requested but has not begun.
         if interrupted and self.stop_gradient() is not None:
             self.execute(ABANDON, self.rank, self._slot)
         self._crash(interrupted)

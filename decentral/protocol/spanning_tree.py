@@ -154,14 +154,15 @@ class TreeWorker(Node):
         self._is_queued = False
         if not self.ctx.is_up:
             return
-        everyone = self.protocol.everyone
-        if everyone and self.computed and not self.is_called:
+        waits_for_everyone = self.protocol.everyone
+        if waits_for_everyone and self.computed and not self.is_called:
             self._report()
+        # _announce does nothing if the channel is busy or has sent the same message already.
         for child in self.children:
             self._announce(Kind.PARAMETERS, child)
-            if everyone and self.is_called:
+            if waits_for_everyone and self.is_called:
                 self._announce(Kind.CALL, child)
-        if everyone:
+        if waits_for_everyone:
             is_sum_ready = self.is_called and not self.missing_sums
         elif self.is_root:
             is_sum_ready = len(self.held) >= self.batch
@@ -192,7 +193,7 @@ class TreeWorker(Node):
                 self._transmit(channel)
         elif not self._is_stepping:
             self._is_stepping = True
-            self.is_called = True
+            self.is_called = True  # The root computes no gradients during the update.
             done_ns = ctx.now_ns + round(ctx.environment.costs.optimizer_s * 1e9)
             # This order puts the update after all channels that resume at the same instant.
             ctx.call_at(done_ns, self._step, self.held, order=len(Kind) * ctx.n_workers)
@@ -249,15 +250,16 @@ class TreeWorker(Node):
         if kind == Kind.PARAMETERS:
             self._restart(version)
             return
-        if version == self.version:
+        if version == self.version:  # Messages about other parameters are ignored.
             if kind == Kind.SUM:
-                self.held += value
+                self.held += value  # the rank that computed each gradient of the sum
                 self.missing_sums -= 1
             elif kind == Kind.REPORT:
                 self.reports[message.sender] = value
-            else:
+            else:  # Kind.CALL
                 self.is_called = True
-        ctx.notify(ctx.rank, "wake")  # The sender, whose channel is free again, takes its turn first.
+        # Waking through notify lets the sender, which was notified above, send its next message first.
+        ctx.notify(ctx.rank, "wake")
 
 
 @dataclass(frozen=True)

@@ -79,6 +79,7 @@ class StageNode(Node):
         self._has_forward = len(pass_costs) == 2  # A last stage may have one fused pass instead.
         # Both passes of a batch scale the same random compute time.
         draws_of_passes = itertools.tee(plan.compute_times.draws_s(ctx.rank), len(pass_costs))
+        # There is one iterator of durations per type of pass, indexed by _BACKWARD and _FORWARD.
         self._durations_ns = [
             plan.compute_times.scaled_ns(ctx.rank, draws, cost * scale)
             for cost, draws in zip(pass_costs, draws_of_passes, strict=True)
@@ -120,20 +121,29 @@ class StageNode(Node):
         plan = self.plan
         self._is_queued = False
 
-        is_free = not self._in_forward and (plan.two_streams or not self._in_backward)
-        last_flush = self.forwards // plan.batches_per_flush * plan.batches_per_flush
+        is_forward_free = not self._in_forward and (plan.two_streams or not self._in_backward)
+        batches_at_last_flush = self.forwards // plan.batches_per_flush * plan.batches_per_flush
         is_below_limit = self.forwards - self.done < plan.most_in_flight[self.index]
-        if self.forwards < self.forward_inputs and is_free and self.done >= last_flush and is_below_limit:
+        # A forward pass also waits for the backward passes of all batches before the last flush.
+        if (
+            self.forwards < self.forward_inputs
+            and is_forward_free
+            and self.done >= batches_at_last_flush
+            and is_below_limit
+        ):
             took_ns = next(self._durations_ns[_FORWARD])
+            # Passes that end at the same instant are ordered by rank, and then forward before backward.
             ctx.call_at(ctx.now_ns + took_ns, self._end_forward, order=2 * ctx.rank)
-            self.record_forward(self.forwards * ctx.n_workers + ctx.rank, took_ns)
+            slot = self.forwards * ctx.n_workers + ctx.rank
+            self.record_forward(slot, took_ns)
             self._in_forward = True
             self.forwards += 1
 
-        is_free = not self._in_backward and (plan.two_streams or not self._in_forward)
-        next_flush = (self.done // plan.batches_per_flush + 1) * plan.batches_per_flush
-        is_filling = plan.forwards_first and not self.is_last and self.forwards < next_flush
-        if self.done < self.backward_inputs and is_free and not is_filling:
+        is_backward_free = not self._in_backward and (plan.two_streams or not self._in_forward)
+        batches_at_next_flush = (self.done // plan.batches_per_flush + 1) * plan.batches_per_flush
+        # In GPipe, backward passes wait until all forward passes before the next flush have begun.
+        is_filling = plan.forwards_first and not self.is_last and self.forwards < batches_at_next_flush
+        if self.done < self.backward_inputs and is_backward_free and not is_filling:
             took_ns = next(self._durations_ns[_BACKWARD])
             ctx.call_at(ctx.now_ns + took_ns, self._end_backward, took_ns, order=2 * ctx.rank + 1)
             self._in_backward = True
@@ -215,16 +225,18 @@ class FeedbackStage(StageNode):
         if not self.is_last:
             super().send_forward()
             return
-        # Without an OPU, this stage's own update can begin at once.
+        # Without an optical processing unit, this stage's own update can begin at once.
         if ctx.environment.costs.service is None:
             self.backward_inputs += 1
             ready_ns = ctx.now_ns
         else:
             assert isinstance(ctx, SimulatedContext)
-            ready_ns = ctx.request_projection(self.forwards * ctx.n_workers + ctx.rank)
-        # Errors are projected one after the other.
+            unique_serial = self.forwards * ctx.n_workers + ctx.rank
+            ready_ns = ctx.request_projection(unique_serial)
+        # Errors are projected one after the other, and _projected_ns is when the latest one is done.
         self._projected_ns = max(ready_ns, self._projected_ns) + self.plan.feedback_ns
         if self._projected_ns > ctx.now_ns:
+            # This order is after the passes that end at the same instant, which use two orders per worker.
             ctx.call_at(self._projected_ns, self._broadcast, order=2 * ctx.n_workers + ctx.rank)
         else:
             self._broadcast(None)

@@ -308,7 +308,10 @@ class _AllReduceRun(SynchronousRun):
         )
 
     def rounds(self) -> Iterator[int]:
-        """Simulate the updates of the global model one after the other, see :meth:`SynchronousRun.rounds`."""
+        """Simulate and log the updates of the global model, yielding the time whenever it advances.
+
+        The caller applies the crashes and recoveries up to each yielded time, and stops at the horizon.
+        """
         now_ns = 0
         is_current = np.ones(self.n, bool)  # workers that received the latest all-reduce
         while True:
@@ -321,18 +324,21 @@ class _AllReduceRun(SynchronousRun):
                 workers = self._available_workers()
                 batch = self._compute(workers, now_ns)
                 collective_ns = self.collective.ns_among(batch.members)
+                # The all-reduce waits until no partition divides its members. Only its exposed part, which
+                # computation does not hide, delays the step.
                 start_ns = self.connected_ns(batch.members, batch.barrier_ns)
                 now_ns = start_ns + self._exposed_ns(collective_ns, self.overlap * batch.overlappable_ns)
                 communication_ns += collective_ns
                 if len(batch.members):
                     batches.append(batch)
                     if self.cluster.faults.outage:
+                        # Other workers also get the result if they are up to date and have not crashed.
                         is_current = ~self.outdated & (self.outages.crash_ns > batch.barrier_ns)
                         is_current[batch.members] = True
             if batches:
                 now_ns += self.optimizer_ns
                 self._log_step(batches, now_ns, communication_ns + self.optimizer_ns)
-                self.outdated = ~is_current
+                self.outdated = ~is_current  # They must download the model before they compute again.
 
     def _exposed_ns(self, collective_ns: int, window_ns: float) -> int:
         """Return the time that an all-reduce adds to a step, if it can overlap with ``window_ns`` of computation."""
@@ -382,7 +388,11 @@ class _AllReduceRun(SynchronousRun):
     def _compute_unevenly(
         self, workers: np.ndarray, start_ns: int, durations_ns: np.ndarray, ends_ns: np.ndarray
     ) -> _Batch:
-        """Handle crashes, stragglers and unequal batches, given times of shape ``(steps, workers)``."""
+        """Return the batch of an all-reduce with crashes, stragglers or unequal numbers of gradients.
+
+        ``durations_ns`` and ``ends_ns`` have the shape ``(steps, workers)`` and ignore interruptions. The
+        stragglers' wasted work is logged.
+        """
         steps = self.steps[workers]
         crash_ns = self.outages.crash_ns[workers]
         last_step = steps - 1, np.arange(len(workers))  # indexes each worker's last gradient
@@ -390,7 +400,7 @@ class _AllReduceRun(SynchronousRun):
         quorum_barrier = None
         if len(workers) > self.quorum:
             quorum_barrier = _wait_for_quorum(finish_ns, crash_ns, self.quorum)
-        if quorum_barrier is None:
+        if quorum_barrier is None:  # All workers are needed, or crashes prevent a quorum.
             barrier_ns, passed = barrier(finish_ns, crash_ns)
         else:
             barrier_ns, passed = quorum_barrier
@@ -400,17 +410,17 @@ class _AllReduceRun(SynchronousRun):
                 worked_ns = np.minimum(worked_ns, durations_ns.sum(axis=0)[is_straggler])
             self.log.add_many(WORK, barrier_ns, workers[is_straggler], duration_ns=worked_ns)
         # Every gradient that has started uses up its random compute time, even if it is interrupted.
-        started = count_started(ends_ns, np.minimum(crash_ns, barrier_ns))
-        self.compute_times.consume(workers, np.minimum(started, steps), barrier_ns)
+        n_started = count_started(ends_ns, np.minimum(crash_ns, barrier_ns))
+        self.compute_times.consume(workers, np.minimum(n_started, steps), barrier_ns)
 
         # The all-reduce can overlap with the slowest member's last gradient.
         if self.most_steps == 1 and self.costs.service is None:
-            overlappable_ns = barrier_ns - start_ns
+            overlappable_ns = barrier_ns - start_ns  # That gradient spans the whole computation.
         else:
             slowest = np.where(passed, finish_ns, -1).argmax()
             overlappable_ns = int(durations_ns[last_step][slowest])
-        n_contributed = steps * passed
-        is_contributed = np.arange(self.most_steps) < n_contributed[:, None]
+        n_contributed = np.where(passed, steps, 0)
+        is_contributed = np.arange(self.most_steps) < n_contributed[:, None]  # shape (workers, steps)
         return _Batch(
             barrier_ns,
             members=workers[passed],
@@ -452,16 +462,19 @@ def _wait_for_quorum(
 
     Lower ranks win ties. The result is None if crashes prevent a quorum.
     """
-    order = finish_ns.argsort(kind="stable")
-    order = order[(finish_ns <= crash_ns)[order]]  # only those that finish before they crash
+    finish_order = finish_ns.argsort(kind="stable")
+    finishes_before_crash = finish_ns <= crash_ns
+    finish_order = finish_order[finishes_before_crash[finish_order]]
     # When a worker finishes, the earlier ones are still waiting unless they have crashed in the meantime.
-    n_crashed = np.sort(crash_ns[order]).searchsorted(finish_ns[order])
-    n_waiting = np.arange(1, len(order) + 1) - n_crashed
-    (with_quorum,) = (n_waiting >= quorum).nonzero()
-    if len(with_quorum) == 0:
+    # Entry k of these counts refers to the time at which worker finish_order[k] finishes.
+    n_crashed = np.sort(crash_ns[finish_order]).searchsorted(finish_ns[finish_order])
+    n_finished = np.arange(1, len(finish_order) + 1)
+    n_waiting = n_finished - n_crashed
+    (positions_with_quorum,) = (n_waiting >= quorum).nonzero()
+    if len(positions_with_quorum) == 0:
         return None
-    last = with_quorum[0]
-    time_ns = int(finish_ns[order[last]])
+    last_position = positions_with_quorum[0]
+    time_ns = int(finish_ns[finish_order[last_position]])
     finished = np.zeros(len(finish_ns), bool)
-    finished[order[: last + 1]] = True
+    finished[finish_order[: last_position + 1]] = True
     return time_ns, finished & (crash_ns >= time_ns)

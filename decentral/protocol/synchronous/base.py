@@ -52,11 +52,16 @@ class OpticalComputeTimes(ComputeTimeBuffer):
     def peek(
         self, workers: np.ndarray, start_ns: int | np.ndarray, count: int, limits: np.ndarray | None = None
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Simulate the next gradients on copies of the queues, see :meth:`ComputeTimeBuffer.peek`."""
+        """Return the durations and ends, shape ``(count, workers)``, of the workers' next gradients.
+
+        ``limits`` caps each worker's number of gradients. This is a dry run on copies of the OPUs' queues.
+        Workers share these queues, so their requests are simulated in order of time.
+        """
         draws_ns, _ = super().peek(workers, start_ns, count)
         durations_ns = np.zeros_like(draws_ns)
         ends_ns = np.full_like(draws_ns, NEVER)
-        copies = {queue: queue.copy() for queue in set().union(*self._queues.values())}
+        distinct_queues = set().union(*self._queues.values())
+        queue_copies = {queue: queue.copy() for queue in distinct_queues}
         pending: list[tuple[int, int, int, int]] = []  # a heap of gradients, by the end of their first phase
         self._peeked_requests = []  # consume submits these to the real queues.
 
@@ -74,7 +79,9 @@ class OpticalComputeTimes(ComputeTimeBuffer):
             worker = workers.item(position)
             if self._sends_request(worker, step, time_ns):
                 self._peeked_requests.append((time_ns, position, step))
-                time_ns = max(copies[queue].submit(time_ns).answered_ns for queue in self._queues[worker])
+                time_ns = max(
+                    queue_copies[queue].submit(time_ns).answered_ns for queue in self._queues[worker]
+                )
             ends_ns[step, position] = min(time_ns + after_ns, NEVER)
             begin(position, step + 1, ends_ns.item(step, position))
         return durations_ns, ends_ns
@@ -91,9 +98,13 @@ class OpticalComputeTimes(ComputeTimeBuffer):
     def compute(
         self, workers: np.ndarray, clock_ns: np.ndarray, remaining: np.ndarray, until_ns: np.ndarray
     ) -> StartedGradients:
-        """Simulate gradients in the order of their requests, see :meth:`ComputeTimeBuffer.compute`."""
+        """Let each worker start at most ``remaining`` gradients before ``until_ns``, and return them.
+
+        All arguments have one entry per worker. ``clock_ns`` (when it is free) and ``remaining`` are updated
+        in place. Workers share the OPUs, so their requests are submitted in order of time.
+        """
         pending: list[tuple[int, int, int, int]] = []  # a heap of gradients, by the end of their first phase
-        rows = []
+        rows = []  # (position, duration_ns, end_ns) of each gradient
 
         def begin(position: int) -> None:
             if remaining[position] > 0 and clock_ns[position] < until_ns[position]:
@@ -106,8 +117,9 @@ class OpticalComputeTimes(ComputeTimeBuffer):
         while pending:
             time_ns, position, before_ns, after_ns = heapq.heappop(pending)
             worker = workers.item(position)
+            # The step is relative to _started, which is updated after every gradient here.
             if self._sends_request(worker, step=0, time_ns=time_ns):
-                time_ns = self._submit(worker, time_ns)
+                time_ns = self._submit(worker, time_ns)  # The second phase begins with the answer.
             self._started[worker] += 1
             clock_ns[position] = min(time_ns + after_ns, NEVER)
             rows.append((position, self._recorded_ns(before_ns, after_ns), clock_ns[position]))
@@ -179,7 +191,7 @@ class SynchronousRun:
             self.log = RoundLog(ops, self.n, events)
         else:
             self.log = ObservedLog(ops, self.n, events)
-            self.observer.begin(self.log.take_all())
+            self.observer.begin(self.log.take_all())  # The empty trace tells it the event types.
 
     def rounds(self) -> Iterator[int]:
         """Add round after round to :attr:`log`, yielding the time in nanoseconds at least once per round.
@@ -203,7 +215,8 @@ class SynchronousRun:
     def download_shared_state(self, now_ns: int, *, copies: bool = False) -> dict[int, int]:
         """Let outdated workers download the state, and return when each has it or has crashed again.
 
-        Workers that reach no source are left out. With ``copies``, each copy of the state is an event.
+        Workers that reach no source are left out. A worker is outdated if it has missed an update.
+        FETCH only marks the transfer. With ``copies``, a COPY event also overwrites the worker's own state.
         """
         sources = self._download_sources(now_ns)
         arrivals_ns = self.downloads.arrivals_ns(list(sources.values()), list(sources), now_ns)

@@ -80,18 +80,21 @@ def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None =
     latency_ns = table.latency_ns[links] if latency_ns is None else latency_ns
     if len(links) == 0 or len(table.capacity_bytes_per_s) == 0:
         return float(latency_ns.max(initial=0))
-    # A resource is a link or a NIC. For each message, these are its resources and how long each is busy in total.
+    # Each message uses three resources: its link and two NICs. busy_ns is the time that a resource needs for
+    # all its messages. Both arrays have the shape (messages, 3).
     resources = table.resources[links]
     busy_ns = _busy_ns(table, links)
     # A message gets at least an equal share of each resource, so it is sent by the time its busiest resource needs.
     bound_ns = busy_ns.max(axis=1)
     arrival_ns = bound_ns + latency_ns
-    last = arrival_ns.argmax()
-    # The bound is exact if that resource is also the busiest one of all its other messages, because none leaves it a share.
-    bottleneck = resources[last, busy_ns[last].argmax()]
+    last_message = arrival_ns.argmax()
+    # The last message meets its bound if no message at its bottleneck is slowed more by another resource.
+    # Such a message would leave part of its share to the others.
+    bottleneck = resources[last_message, busy_ns[last_message].argmax()]
     uses_bottleneck = (resources == bottleneck).any(axis=1)
-    if bound_ns[last] == 0 or bound_ns[uses_bottleneck].max() == bound_ns[last]:
-        return float(arrival_ns[last])
+    if bound_ns[last_message] == 0 or bound_ns[uses_bottleneck].max() == bound_ns[last_message]:
+        return float(arrival_ns[last_message])
+    # Otherwise, the sharing of bandwidth has to be simulated.
     return float((finish_times_ns(table, links) + latency_ns).max())
 
 

@@ -55,6 +55,8 @@ class ComputeTimeBuffer:
         self._speeds = cluster.speed_of(n, seed)
         self.gradients_per_s = float(self._speeds.sum()) / self._model.mean_s
         gradients_of_fastest = horizon_s * float(self._speeds.max()) / self._model.mean_s
+        # Buffer as many times as the run is expected to need, plus a margin, unless that exceeds a worker's
+        # share of BUFFERED_DRAWS.
         self.block = int(min(gradients_of_fastest + 4, max(BUFFERED_DRAWS // n, 16)))
         self._buffer = np.empty((n, 0), np.int64)
         self._drawn = np.zeros(n, np.int64)  # draws of each worker that have entered the buffer
@@ -101,51 +103,54 @@ class ComputeTimeBuffer:
         parts = []
         lookahead = 2
         while True:
-            (busy,) = ((remaining > 0) & (clock_ns < until_ns)).nonzero()
+            (busy,) = ((remaining > 0) & (clock_ns < until_ns)).nonzero()  # indices into workers
             if busy.size == 0:
                 break
             # It is not known how many gradients fit, so each pass looks further ahead.
             lookahead = min(4 * lookahead, self.block)
             ranks = workers[busy]
             durations_ns, ends_ns = self.peek(ranks, clock_ns[busy], lookahead)
-            counts = np.minimum(count_started(ends_ns, until_ns[busy]), remaining[busy])
-            self.consume(ranks, counts)
-            remaining[busy] -= counts
-            clock_ns[busy] = ends_ns[counts - 1, np.arange(len(busy))]  # the end of the last one started
-            started = np.arange(lookahead) < counts[:, None]
-            parts.append(StartedGradients(busy.repeat(counts), durations_ns.T[started], ends_ns.T[started]))
+            n_started = np.minimum(count_started(ends_ns, until_ns[busy]), remaining[busy])
+            self.consume(ranks, n_started)
+            remaining[busy] -= n_started
+            clock_ns[busy] = ends_ns[n_started - 1, np.arange(len(busy))]  # the end of the last one started
+            is_started = np.arange(lookahead) < n_started[:, None]  # shape (busy workers, lookahead)
+            parts.append(
+                StartedGradients(busy.repeat(n_started), durations_ns.T[is_started], ends_ns.T[is_started])
+            )
         return StartedGradients.joined(parts)
 
     def _refill(self, count: int) -> None:
         """Draw compute times so that each worker has at least ``count`` unused ones."""
         n, width = self._buffer.shape
         row_ends = (np.arange(n) + 1) * width  # in the flattened buffer, like _next
-        unused = row_ends - self._next
-        gradients_started = float((self._drawn - unused).sum())
+        n_unused = row_ends - self._next
+        gradients_started = float((self._drawn - n_unused).sum())
         # This stops a run whose heavy-tailed times give far more gradients than expected.
         check_surprise(self._model, self._speeds, gradients_started, self._horizon_s)
         self.block = max(self.block, count)
-        runs_low = unused < max(count, width // 2)
+        # Rows that are more than half used are refilled too, which makes refills rare. Widening affects all.
+        runs_low = n_unused < max(count, width // 2)
         is_widened = width < self.block
         rows = np.flatnonzero(runs_low | is_widened)
-        is_unused = np.arange(width) >= width - unused[rows, None]
+        is_unused = np.arange(width) >= width - n_unused[rows, None]
         kept_ns = self._buffer[rows][is_unused]
-        missing = self.block - unused[rows]
-        draws_s = self._model.draw(self._seed, rows, self._drawn[rows], missing, n)
+        n_missing = self.block - n_unused[rows]
+        draws_s = self._model.draw(self._seed, rows, self._drawn[rows], n_missing, n)
 
         # The unused times move to the front of their rows, and the new ones follow.
         refilled = np.empty((len(rows), self.block), np.int64)
-        is_kept = np.arange(self.block) < unused[rows, None]
+        is_kept = np.arange(self.block) < n_unused[rows, None]
         refilled[is_kept] = kept_ns
-        refilled[~is_kept] = duration_ns(draws_s, self._speeds[rows].repeat(missing))
+        refilled[~is_kept] = duration_ns(draws_s, self._speeds[rows].repeat(n_missing))
         if is_widened:
             self._buffer = refilled
         else:
             self._buffer[rows] = refilled
-        self._drawn[rows] += missing
+        self._drawn[rows] += n_missing
         self._next[rows] = rows * self.block
-        unused[rows] = self.block
-        self._available = int(unused.min())
+        n_unused[rows] = self.block
+        self._available = int(n_unused.min())
 
 
 def count_started(end_ns: np.ndarray, until_ns: np.ndarray) -> np.ndarray:

@@ -10,6 +10,8 @@ logged yet, and row 0 is the oldest. Events are *held* in their round's row unti
 is the record of all scalars. Unused message records form a linked *free list*.
 
 Kernels take the state as a plain tuple, whose type numba recognizes much faster than that of a named tuple.
+
+The *phases* ``COMPUTE``, ``CRASH``, ``RECOVERY`` and ``SYNC`` order the events of one instant.
 """
 
 # The type stubs of NumPy do not know the fields of records.
@@ -213,52 +215,60 @@ def advance(
     while True:
         owner = state.queue[1].owner
         if state.queue[1].key > status.now_ns:  # Nothing is left at this instant.
-            if status.can_log:
+            if status.can_log:  # The oldest round may have progressed.
                 status.can_log = False
                 return Request.LOG.value, status.now_ns
-            transmitted_ns = max_min.next_finish_ns(network)
-            next_ns = min(state.queue[1].key, transmitted_ns)
+            # Transmissions share bandwidth (max-min fairness), so their ends are not in the queue.
+            transmission_end_ns = max_min.next_finish_ns(network)
+            next_ns = min(state.queue[1].key, transmission_end_ns)
             if next_ns > status.horizon_ns:
                 return Request.LOG.value, next_ns
             status.now_ns = next_ns
-            if transmitted_ns == next_ns:
-                index = max_min.finish(network, next_ns)  # the head of a linked list
-                while index != NONE:
-                    _end_transmission(state, links, messages[index], index)
-                    index = network.messages[index].next_finished
-        elif owner == n:
+            if transmission_end_ns == next_ns:
+                message_index = max_min.finish(network, next_ns)  # a linked list of those that end
+                while message_index != NONE:
+                    _end_transmission(state, links, messages[message_index], message_index)
+                    message_index = network.messages[message_index].next_finished
+        elif owner == n:  # A fault is due.
             return Request.FAULT.value, status.now_ns
         elif owner > n:  # A message arrives.
             heaps.discard(state.queue, state.positions, owner)
-            _arrive(state, messages[owner - n - 1], owner - n - 1)
+            arriving_index = owner - n - 1
+            _arrive(state, messages[arriving_index], arriving_index)
         elif not state.workers[owner].is_up:
             heaps.discard(state.queue, state.positions, owner)
         else:
             worker = state.workers[owner]
             # next_duration indexes the flattened compute times, whose shape is (n, buffered times).
             column = next_duration[owner] - owner * durations_ns.shape[1]
-            request = _request(state, links, worker, durations_ns.shape[1] - column)
+            durations_left = durations_ns.shape[1] - column
+            request = _request(state, links, worker, durations_left)
             if request != Request.NOTHING:
                 return request.value, owner
+            # Unless an action removes or reschedules the worker's entry, its next action follows at once.
             if worker.action == _BEGIN_ROUND:
                 _begin_round(worker, status.now_ns)
             elif worker.action == _SEND:
                 heaps.discard(state.queue, state.positions, owner)
                 _send(state, network, links, messages, worker)
-            elif worker.action == _END_ROUND:
+            elif worker.action == _END_ROUND:  # The gradient that overlapped with the mixing is applied.
                 _hold(state, worker, _GRADIENT_COMMIT, status.now_ns, worker.gradient_ns)
                 _end_round(state, worker)
             elif _compute_gradient(state, worker, durations_ns[owner, column], crash_ns[owner]):
-                next_duration[owner] += 1
+                next_duration[owner] += 1  # The gradient has started, which uses up its compute time.
 
 
 @subroutine
 def _request(state, links, worker, durations_left):
-    """Return what is missing for a worker's next action."""
+    """Return what the caller must supply before a worker's next action, or ``Request.NOTHING``.
+
+    ``durations_left`` is the number of the worker's buffered compute times that are unused.
+    """
     if worker.round_index == NONE:
         return Request.COHORT
     row = worker.round_index - state.status[0].first_round
-    if state.rounds[row].n_held == state.held.shape[1]:
+    event_capacity = state.held.shape[1]
+    if state.rounds[row].n_held == event_capacity:
         return Request.ROOM_FOR_EVENTS
     if worker.action == _COMPUTE_GRADIENT and durations_left == 0:
         return Request.COMPUTE_TIMES
@@ -268,6 +278,7 @@ def _request(state, links, worker, durations_left):
             return Request.ROOM_FOR_MESSAGES
         for port_index in range(worker.first_port, worker.first_port + n_ports):
             port = state.ports[row, worker.steps_done, port_index]
+            # Each message needs a random size and loss, which the caller draws in advance.
             if port.is_outgoing and links[port.link].n_sent == links[port.link].n_drawn:
                 return Request.LINK_DRAWS
     return Request.NOTHING
@@ -306,7 +317,10 @@ def _begin_round(worker, now_ns):
 
 @subroutine
 def _compute_gradient(state, worker, duration_ns, crash_ns):
-    """Plan the next gradient of a round that begins now, and return whether the worker has time to start it."""
+    """Plan the next gradient of a round that begins now, and return whether the worker has time to start it.
+
+    The event loop repeats this call, without advancing the time, until the worker's action is ``_SEND``.
+    """
     status = state.status[0]
     if status.overlap:  # The round's only gradient runs during the mixing step, so the worker sends at once.
         worker.gradient = status.gradients_started
@@ -321,11 +335,12 @@ def _compute_gradient(state, worker, duration_ns, crash_ns):
     stop_ns = min(crash_ns, deadline_ns, status.horizon_ns)
     if worker.computed_ns >= stop_ns:
         worker.action = _SEND
+        # If a crash or the horizon comes before the deadline, this send never takes place.
         _schedule(state, worker.rank, deadline_ns, COMPUTE)
         return False
     worker.computed_ns += duration_ns
     worker.gradients_done += 1
-    if worker.computed_ns <= stop_ns:
+    if worker.computed_ns <= stop_ns:  # Otherwise the gradient is interrupted.
         _hold(state, worker, _GRADIENT, worker.computed_ns, duration_ns)
     if worker.gradients_done == status.local_steps:
         worker.action = _SEND
@@ -345,26 +360,30 @@ def _send(state, network, links, messages, worker):
         port = state.ports[row, step, port_index]
         peer_port = state.ports[row, step, port.peer_port]
         peer_seat = state.seats[row, step, port.peer]
-        is_closed = peer_seat.has_sent and not peer_port.is_open
-        if is_closed or not _are_connected(worker, seat, state.workers[port.peer], peer_seat):
+        is_closed_by_peer = peer_seat.has_sent and not peer_port.is_open
+        if is_closed_by_peer or not _are_connected(worker, seat, state.workers[port.peer], peer_seat):
             continue
         port.is_open = True
         if port.is_outgoing:
             link = links[port.link]
-            draw = link.n_sent % DRAWS_PER_LINK  # Sizes and losses are drawn ahead into ring buffers.
+            # Sizes and losses are drawn ahead into ring buffers.
+            ring_position = link.n_sent % DRAWS_PER_LINK
             link.n_sent += 1
-            port.is_lost = link.losses[draw]
-            index = _new_message(status, messages, worker, port_index, port.link)
+            port.is_lost = link.losses[ring_position]
+            message_index = _new_message(status, messages, worker, port_index, port.link)
             # The sender waits only for a payload on a link of limited bandwidth. A silent seat sends no payload.
             if link.is_limited and not seat.is_silent:
-                port.is_awaited = messages[index].is_transmitting = True
-                max_min.send(network, link.flow, link.sizes_bytes[draw], index, status.now_ns)
+                port.is_awaited = messages[message_index].is_transmitting = True
+                max_min.send(
+                    network, link.flow, link.sizes_bytes[ring_position], message_index, status.now_ns
+                )
             else:
                 latency_ns = link.empty_latency_ns if seat.is_silent else link.latency_ns
-                _travel(state, messages[index], index, latency_ns)
+                _travel(state, messages[message_index], message_index, latency_ns)
         else:
-            port.is_awaited = not peer_port.has_arrived
-        seat.n_awaited += port.is_awaited
+            port.is_awaited = not peer_port.has_arrived  # A faster peer's message may be here already.
+        if port.is_awaited:
+            seat.n_awaited += 1
     if seat.n_awaited == 0:
         _end_step(state, row, step, worker)
 
@@ -397,14 +416,16 @@ def _end_step(state, row, step, worker):
     seat = state.seats[row, step, worker.rank]
     seat.ended_ns = status.now_ns
     state.steps[row, step].unfinished -= 1
+    # The caller can log a step of the oldest round once all workers have ended it.
     status.can_log |= row == 0 and state.steps[row, step].unfinished == 0
     if not seat.is_member:  # It has crashed since it sent.
         return
     worker.steps_done += 1
-    if worker.steps_done < state.steps.shape[1]:
+    mixings_per_round = state.steps.shape[1]
+    if worker.steps_done < mixings_per_round:
         worker.action = _SEND
         _schedule(state, worker.rank, status.now_ns, COMPUTE)
-    elif status.overlap:
+    elif status.overlap:  # The round also waits for the gradient that overlaps with the mixing.
         worker.action = _END_ROUND
         _schedule(state, worker.rank, max(status.now_ns, worker.computed_ns), COMPUTE)
     else:
@@ -417,16 +438,18 @@ def _end_round(state, worker):
     status = state.status[0]
     row = worker.round_index - status.first_round
     state.rounds[row].busy -= 1
+    # The caller can finish logging the oldest round once no worker is busy with it.
     status.can_log |= row == 0 and state.rounds[row].busy == 0
     worker.has_begun = False
     worker.round_index = NONE
     # Look for a later round in which it has a seat already. Without one, it will request a cohort.
-    for later in range(row + 1, worker.free_from - status.first_round):
-        if state.seats[later, 0, worker.rank].is_member:
-            worker.round_index = status.first_round + later
+    first_unassigned_row = worker.free_from - status.first_round
+    for later_row in range(row + 1, first_unassigned_row):
+        if state.seats[later_row, 0, worker.rank].is_member:
+            worker.round_index = status.first_round + later_row
             break
     worker.action = _BEGIN_ROUND
-    _schedule(state, worker.rank, status.now_ns, SYNC)
+    _schedule(state, worker.rank, status.now_ns, SYNC)  # This phase follows the faults of this instant.
 
 
 # -- messages: one whose port was closed can outlast its round, whose row is then negative --------------------------------
@@ -488,18 +511,19 @@ def _arrive(state, message, index):
 @kernel
 def move_transmissions(old_arrays, new_arrays, links, messages, now_ns):
     """Send what remains of the messages of one network in another one."""
-    old = Network(*old_arrays)
-    new = Network(*new_arrays)
-    max_min.next_finish_ns(old)  # This brings the rates up to date.
+    old_network = Network(*old_arrays)
+    new_network = Network(*new_arrays)
+    max_min.next_finish_ns(old_network)  # This brings the rates up to date.
     # A flow is a linked list of the messages from one worker to another. Only its first is partly transmitted.
-    for flow in old.flows:
+    for flow in old_network.flows:
         index = flow.message
         while index != NONE:
-            size_bytes = old.messages[index].size_bytes
+            size_bytes = old_network.messages[index].size_bytes
             if index == flow.message:
-                size_bytes = max_min.remaining_bytes(old.nics, flow, now_ns)
-            max_min.send(new, links[messages[index].link].flow, size_bytes, index, now_ns)
-            index = old.messages[index].successor
+                size_bytes = max_min.remaining_bytes(old_network.nics, flow, now_ns)
+            new_flow = links[messages[index].link].flow
+            max_min.send(new_network, new_flow, size_bytes, index, now_ns)
+            index = old_network.messages[index].successor
 
 
 # -- membership -----------------------------------------------------------------------------------------------------------
@@ -523,12 +547,12 @@ def enroll(arrays, ranks, row, step, cohort, ports, port_counts, first_link):
     state = State(*arrays)
     round_index = state.status[0].first_round + row
     state.steps[row, step].unfinished += len(ranks)
-    if step == 0:
+    if step == 0:  # Count each worker once per round.
         state.rounds[row].busy += len(ranks)
     for rank in ranks:
         worker = state.workers[rank]
         worker.free_from = round_index + 1  # the first round in which it can join another cohort
-        if worker.round_index == NONE:
+        if worker.round_index == NONE:  # Otherwise it has an earlier round to end first.
             worker.round_index = round_index
         seat = state.seats[row, step, rank]
         seat.is_member = True

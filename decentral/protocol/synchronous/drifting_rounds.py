@@ -74,6 +74,7 @@ class DriftingRoundsRun(RoundsRun):
         self._status = self._state.status[0]  # a view of the scalars that the compiled loop uses
         self._status.horizon_ns = self.horizon_ns
         self._status.overlap = self.overlap
+        # A round is limited either by its steps or by its duration. NEVER disables the other limit.
         self._status.local_steps = self.local_steps if self.round_ns is None else NEVER
         self._status.round_ns = min(self.round_ns or NEVER, NEVER)
         # The buffered compute times, and each worker's next index.
@@ -90,8 +91,8 @@ class DriftingRoundsRun(RoundsRun):
         self._logged_ns = 0  # No further event is logged before this time.
         self._last_round = NEVER  # the round in which the observer has ended the run
 
-        # The observer computes the events to learn who skips messages. It needs each round before its times are known,
-        # so it gets a log of its own.
+        # If the algorithm may skip messages, an observer executes the events to learn who sends. It needs
+        # each round before its times are known, so two separate logs replace the base class's shared one.
         self.log = RoundLog(self.log.ops, self.n, self.log.piece_size)
         self._observer_log = RoundLog(self.log.ops, self.n, self.log.piece_size)
         if self._steps.queries_senders and (self.overlap or self.round_ns is not None):
@@ -147,7 +148,7 @@ class DriftingRoundsRun(RoundsRun):
         traffic = self._traffic
         while True:
             fault_ns, fault_phase, _, _ = self._faults[0]  # The next change of membership is always queued.
-            request, value = events.advance(
+            request, time_or_rank = events.advance(
                 tuple(self._state),
                 tuple(traffic.network),
                 traffic.links,
@@ -159,9 +160,9 @@ class DriftingRoundsRun(RoundsRun):
             )
             match request:
                 case Request.LOG:
-                    return int(value)
+                    return int(time_or_rank)
                 case Request.COHORT:
-                    self._form_cohort(value)
+                    self._form_cohort(time_or_rank)
                 case Request.FAULT:
                     _, _, _, action = heapq.heappop(self._faults)
                     action()
@@ -185,12 +186,13 @@ class DriftingRoundsRun(RoundsRun):
         if self._components is None:
             self._components = self._find_components()
         members = np.flatnonzero(self._components == self._components[rank])
-        number = int(self._next_cohort_number[members].max())
-        steps = [
-            self._traffic.wiring(number * self._mixings_per_round + k) for k in range(self._mixings_per_round)
-        ]
-        row = self._row_for_cohort(int(self._first_free_round[members].max()) - self.round_index)
-        self._open_rounds[row].append(_Cohort(number, steps))
+        # Members that were cut off from each other continue from the one that is furthest ahead.
+        cohort_number = int(self._next_cohort_number[members].max())
+        first_step = cohort_number * self._mixings_per_round
+        steps = [self._traffic.wiring(first_step + k) for k in range(self._mixings_per_round)]
+        first_free_row = int(self._first_free_round[members].max()) - self.round_index
+        row = self._row_for_cohort(first_free_row)
+        self._open_rounds[row].append(_Cohort(cohort_number, steps))
         if steps[0].plan.links not in self._traffic.first_link:  # The network does not have these links yet.
             cohorts = itertools.chain.from_iterable(self._open_rounds)
             self._traffic.use_links(
@@ -235,18 +237,22 @@ class DriftingRoundsRun(RoundsRun):
     def _query_senders(self, members: np.ndarray, row: int, steps: list[Wiring]) -> None:
         """Execute a round in advance to learn who skips its messages. Such runs have no faults, so its events are certain."""
         assert self.observer is not None
+        # The observer executes the events of its log on the workers' states. The true times are not known
+        # yet, so all events get the present time.
         times_ns = np.full((self.local_steps, self.n), self._now_ns)
         self._observer_log.add_many(GRADIENT, times_ns, self.outages.up_workers)
         for step_index, step in enumerate(steps):
             try:
                 senders = self.observer.will_send(self._observer_log.take_all(), self._now_ns / 1e9)
-            except EndOfEvents:
+            except EndOfEvents:  # The observer has ended the run.
                 self._last_round = self.round_index + row
                 return
             self._state.seats["is_silent"][row, step_index, members] = ~senders[members]
+            # Who sends next depends on the result of this step, so the observer must execute it too.
             all_arrive = np.ones(len(step.plan.rows), bool)
             weights = step.plan.matrix.table(all_arrive, self.outages.up)
-            self._observer_log.add(MIX, self._now_ns, 0, self._observer_log.add_table(*weights))
+            table_index = self._observer_log.add_table(*weights)
+            self._observer_log.add(MIX, self._now_ns, 0, table_index)
 
     # -- faults -----------------------------------------------------------------------------------------------------------
 
@@ -271,17 +277,19 @@ class DriftingRoundsRun(RoundsRun):
     def on_crash(self, worker: int, time_ns: int) -> None:
         """Remove a worker from its cohorts, so that its neighbors stop waiting for it."""
         super().on_crash(worker, time_ns)
-        self._components = None
+        self._components = None  # The connected components must be recomputed.
         crashed = self._workers[worker]
         crashed.is_up = False
-        if crashed.round_index == NONE:
+        if crashed.round_index == NONE:  # It is in no cohort.
             return
         row = crashed.round_index - self.round_index
-        cohort = self._open_rounds[row][self._state.seats["cohort"][row, 0, worker]]
+        cohort_position = self._state.seats["cohort"][row, 0, worker]
+        cohort = self._open_rounds[row][cohort_position]
         # After its recovery, it can still do this round, unless it had begun it.
-        self._first_free_round[worker] = crashed.round_index + crashed.has_begun
-        self._next_cohort_number[worker] = cohort.number + crashed.has_begun
-        if self.overlap and crashed.has_begun:
+        rounds_forfeited = 1 if crashed.has_begun else 0
+        self._first_free_round[worker] = crashed.round_index + rounds_forfeited
+        self._next_cohort_number[worker] = cohort.number + rounds_forfeited
+        if self.overlap and crashed.has_begun:  # Its gradient in progress is lost.
             self._hold(row, ABANDON, time_ns, (worker, crashed.gradient))
         crashed.round_index = NONE
         crashed.has_begun = False
@@ -296,19 +304,19 @@ class DriftingRoundsRun(RoundsRun):
     def _join(self, rank: int) -> None:
         """Add a worker to the rounds that its slowest neighbor has not begun."""
         events.start_worker(tuple(self._state), rank)
-        self._components = None
+        self._components = None  # The connected components must be recomputed.
         if not self._open_rounds:
             return
         slowest_rank = min(self._neighbors(rank), key=self._current_round, default=rank)
         slowest = self._workers[slowest_rank]
-        if slowest.round_index == NONE:
+        if slowest.round_index == NONE:  # There is no cohort to join, so the event loop will request one.
             return
-        first_row = (
-            max(slowest.round_index + slowest.has_begun, self._first_free_round[rank]) - self.round_index
-        )
-        seats = self._state.seats[first_row:, 0, slowest.rank]
-        for offset in np.flatnonzero(seats["is_member"]):
-            self._enroll(np.array([rank]), first_row + offset, int(seats["cohort"][offset]))
+        first_unbegun_round = slowest.round_index + (1 if slowest.has_begun else 0)
+        first_row = max(first_unbegun_round, self._first_free_round[rank]) - self.round_index
+        # The neighbor's seat in step 0 of each round tells whether it takes part, and in which cohort.
+        neighbor_seats = self._state.seats[first_row:, 0, slowest.rank]
+        for offset in np.flatnonzero(neighbor_seats["is_member"]):
+            self._enroll(np.array([rank]), first_row + offset, int(neighbor_seats["cohort"][offset]))
 
     def _neighbors(self, rank: int) -> list[int]:
         """Return the workers that one worker can reach and mixes with in some step."""
@@ -348,17 +356,22 @@ class DriftingRoundsRun(RoundsRun):
         counts[row] += 1
 
     def _log_oldest_round(self) -> bool:
-        """Log what has happened so far in the oldest round, and return whether that round has ended."""
+        """Log what has happened so far in the oldest round, and return whether that round has ended.
+
+        ``_logged_ns`` is the earliest time at which further events may be logged, which keeps rounds in
+        order.
+        """
         state = self._state
         oldest = state.rounds[0]
         commits = self._log_events_before_mixing()  # Overlapped gradients are applied after the mixing.
         if not self._open_rounds:
             return False
         for step_index in range(oldest["logged_steps"], self._mixings_per_round):
-            if state.steps["unfinished"][0, step_index]:
+            if state.steps["unfinished"][0, step_index]:  # Some workers have yet to end this step.
                 return False
             if step_index == 0 and not self.overlap:
-                self._logged_ns += 1  # The local steps are logged up to one nanosecond later.
+                # Local steps are logged from _logged_ns + 1 on, and the mixing must not precede them.
+                self._logged_ns += 1
             self._logged_ns = max(self._now_ns, self._logged_ns)
             self._log_mixing(step_index)
             oldest["logged_steps"] += 1
@@ -381,10 +394,10 @@ class DriftingRoundsRun(RoundsRun):
             is_commit = held["op"] == events.OPS.index(GRADIENT_COMMIT)
             self._log_events(held[~is_commit])
             commits = held[is_commit]
-            held[: len(commits)] = commits
+            held[: len(commits)] = commits  # This view writes them to the front of the round's buffer.
         else:
             self._log_events(held)
-            commits = held[:0]
+            commits = held[:0]  # empty
         oldest["n_held"] = len(commits)
         return commits
 
@@ -419,11 +432,12 @@ class DriftingRoundsRun(RoundsRun):
         step_of_cohort = [cohort.steps[step_index] for cohort in self._open_rounds[0]]
         # The cohorts in which some worker has sent. Those that use the same mixing matrix are handled together.
         active_cohorts = np.flatnonzero(np.bincount(seats["cohort"][seats["has_sent"]]))
-        outcomes = []
+        outcomes = []  # (plan, mask of the arrived messages, mask of the workers) of each distinct step
         distinct_steps = dict.fromkeys(step_of_cohort[position] for position in active_cohorts)
         for step in distinct_steps:
             cohort_uses_step = np.array([other is step for other in step_of_cohort])
             members = seats["has_sent"] & cohort_uses_step[seats["cohort"]]
+            # This mask has one entry per message of the step, and excludes those of other cohorts' workers.
             arrived = is_delivered[step.sending_ports] & members[step.plan.matrix.source]
             if self._steps.paired:  # Each pair is an event of its own.
                 step.plan.log_exchanges(self.log, arrived, seats["ended_ns"], duration_ns, self._logged_ns)
@@ -434,8 +448,9 @@ class DriftingRoundsRun(RoundsRun):
         # One MIX event refers to a table with the weights of all cohorts.
         if len(outcomes) == 1:
             plan, arrived, members = outcomes[0]
-            table = plan.add_table(self.log, arrived, members)
+            table_index = plan.add_table(self.log, arrived, members)
         else:
             tables = [plan.matrix.table(arrived, members) for plan, arrived, members in outcomes]
-            table = self.log.add_table(*map(np.concatenate, zip(*tables, strict=True)))
-        self.log.add(MIX, self._logged_ns, 0, table, duration_ns=duration_ns)
+            joined_columns = map(np.concatenate, zip(*tables, strict=True))
+            table_index = self.log.add_table(*joined_columns)
+        self.log.add(MIX, self._logged_ns, 0, table_index, duration_ns=duration_ns)  # Worker 0 is nominal.

@@ -86,21 +86,22 @@ class Traffic:
     def _wire(self, plan: MixingStep) -> Wiring:
         """Create the two ports of each message of a step, and connect them to each other."""
         owners = _port_owners(plan)  # Entries 2k and 2k + 1 are the sender and the receiver of message k.
-        counts = np.bincount(owners, minlength=self._n)
-        # The ports are sorted by worker, with a gap for those that a worker does not use in this step.
-        unused = self.port_counts - counts
-        gaps_before_worker = np.cumsum(unused) - unused
+        n_used = np.bincount(owners, minlength=self._n)
+        # Each worker has a block of port_counts[worker] ports, and this step may use only the first ones. A
+        # port's index is thus its position when sorted by worker, plus the unused ports of all lower ranks.
+        n_unused = self.port_counts - n_used
+        gaps_before_worker = np.cumsum(n_unused) - n_unused
         sorted_position = np.empty(len(owners), np.int64)
         sorted_position[np.argsort(owners, kind="stable")] = np.arange(len(owners))
-        indices = sorted_position + gaps_before_worker[owners]
-        sending_ports = indices[::2]
+        port_indices = sorted_position + gaps_before_worker[owners]
+        sending_ports = port_indices[::2]
         opposite = np.arange(len(owners)) ^ 1  # the other end of the same message
         ports = np.zeros(self.port_counts.sum(), events.PORT)
-        ports["peer"][indices] = owners[opposite]
-        ports["peer_port"][indices] = indices[opposite]
-        ports["link"][indices] = plan.rows.repeat(2)  # the index of the message's link in its link set
+        ports["peer"][port_indices] = owners[opposite]
+        ports["peer_port"][port_indices] = port_indices[opposite]
+        ports["link"][port_indices] = plan.rows.repeat(2)  # the index of the message's link in its link set
         ports["is_outgoing"][sending_ports] = True
-        return Wiring(plan, ports, counts, sending_ports)
+        return Wiring(plan, ports, n_used, sending_ports)
 
     def draw(self) -> None:
         """Replace the sizes and losses that the links have used up."""
@@ -113,9 +114,11 @@ class Traffic:
             links["sizes_bytes"] = link_set.table.message_bytes[:, None]
             links["n_drawn"] = np.iinfo(np.int64).max  # Constant values never run out.
             return
-        ahead = events.DRAWS_PER_LINK if self._cycle_wirings else 1  # The link of a random pair is used once.
+        # The link of a random pair is used once.
+        draws_ahead = events.DRAWS_PER_LINK if self._cycle_wirings else 1
+        # Each pass draws one more message for every link whose buffer is not full.
         while True:
-            unfilled = np.flatnonzero(links["n_drawn"] < links["n_sent"] + ahead)
+            unfilled = np.flatnonzero(links["n_drawn"] < links["n_sent"] + draws_ahead)
             if len(unfilled) == 0:
                 return
             ring_positions = links["n_drawn"][unfilled] % events.DRAWS_PER_LINK
@@ -154,7 +157,7 @@ class Traffic:
                 records[link_set] = self._new_records(link_set)
             first_link[link_set] = n_links
             n_links += length
-        if len(new_indices):
+        if len(new_indices):  # On the first call, there are no old indices to translate.
             state.ports["link"] = new_indices[state.ports["link"]]
             self.messages["link"] = new_indices[self.messages["link"]]
         self.first_link = first_link

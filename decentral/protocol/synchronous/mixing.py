@@ -144,17 +144,18 @@ class MixingLinks:
         """
         source = self.table.source[links]
         target = self.table.target[links]
+        # The mask first marks the messages that are sent. Random losses are removed from it at the end.
         arrived = members[source] & members[target]
         for cut in cuts:
             arrived &= (source < cut) == (target < cut)
-        used = links[arrived]
+        used_links = links[arrived]
         if senders is None:
-            duration_ns = self._duration_ns(used)
+            duration_ns = self._duration_ns(used_links)
         else:
-            has_payload = senders[self.table.source[used]]
-            silence_ns = int(self.table.empty_latency_ns[used[~has_payload]].max(initial=0))
-            duration_ns = max(self._duration_ns(used[has_payload]), silence_ns)
-        arrived[np.flatnonzero(arrived)] = self.draw_deliveries(used)
+            has_payload = senders[self.table.source[used_links]]
+            empty_messages_ns = int(self.table.empty_latency_ns[used_links[~has_payload]].max(initial=0))
+            duration_ns = max(self._duration_ns(used_links[has_payload]), empty_messages_ns)
+        arrived[np.flatnonzero(arrived)] = self.draw_deliveries(used_links)
         return duration_ns, arrived
 
     def draw_deliveries(self, links: np.ndarray) -> np.ndarray:
@@ -295,8 +296,10 @@ class MixingSteps:
         table = LinkTable.between(cluster.links, link_keys // n, link_keys % n, self.message_bytes, seed)
         self.links = MixingLinks(table, cluster, seed)
         for matrix, matrix_keys in zip(matrices, keys, strict=True):
-            self.cycle.append(MixingStep(matrix, self.links, np.searchsorted(link_keys, matrix_keys)))
+            link_indices = np.searchsorted(link_keys, matrix_keys)
+            self.cycle.append(MixingStep(matrix, self.links, link_indices))
         self.queries_senders = environment.requirements.may_stay_silent and self.links.size_matters
+        # Who skips a message depends on the workers' states, which only an observer can read.
         if self.queries_senders and environment.observer is None:
             raise ObserverRequired("Rounds")  # The caller starts again, with access to the states.
 

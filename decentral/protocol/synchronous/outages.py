@@ -43,13 +43,15 @@ class Outages:
             return
         # The heap holds each worker's next crash or recovery, and its entries begin with the time.
         while self._changes and self._changes[0][0] <= time_ns:
-            change_ns, phase, worker, outage = heapq.heappop(self._changes)
+            change_ns, phase, worker, outage_index = heapq.heappop(self._changes)
             self.up[worker] = phase == RECOVERY
             if phase == CRASH:
-                heapq.heappush(self._changes, (int(self._until_ns[outage]), RECOVERY, worker, outage))
+                heapq.heappush(
+                    self._changes, (int(self._until_ns[outage_index]), RECOVERY, worker, outage_index)
+                )
                 on_crash(worker, change_ns)
             else:
-                self._schedule_crash(worker, outage + 1)
+                self._schedule_crash(worker, outage_index + 1)
                 on_recovery(worker, change_ns)
         self.up_workers = np.flatnonzero(self.up)
         self.next_change_ns = self._changes[0][0] if self._changes else NEVER

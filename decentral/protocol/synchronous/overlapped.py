@@ -177,46 +177,54 @@ class _OverlappedRun(SynchronousRun):
         )
 
     def rounds(self) -> Iterator[int]:
-        """Simulate the overlapped all-reduces one after the other, see :meth:`SynchronousRun.rounds`."""
-        number = 0  # collectives that have started
+        """Simulate and log the overlapped all-reduces, yielding the time before each attempt.
+
+        The caller applies the crashes and recoveries up to each yielded time. A *load* event copies the
+        parameters at which the gradients of a given collective are computed.
+        """
+        n_collectives = 0  # collectives that have started
         now_ns = 0
-        reduced_ns = 0  # the end of the latest collective
-        posted_ns = np.full(self.n, NEVER)  # the last post of each worker that has kept computing since
-        self._log_load(now_ns, number)
+        collective_end_ns = 0  # the end of the latest collective
+        # A worker that has kept computing since its last post has that time here, and all others NEVER.
+        previous_post_ns = np.full(self.n, NEVER)
+        self._log_load(now_ns, n_collectives)
         while True:
             yield now_ns
-            workers, clock_ns = self._ready_workers(now_ns, posted_ns)
+            workers, clock_ns = self._ready_workers(now_ns, previous_post_ns)
             if len(workers) == 0:
                 now_ns = self.next_change_ns(now_ns)
                 continue
             crash_ns = self.outages.crash_ns[workers]
-            posted_ns.fill(NEVER)
-            group = 1 if number == 0 and self.warm_up == 0 else self.group
-            gradients, post_ns = self._accumulate(workers, clock_ns, crash_ns, group, reduced_ns)
-            now_ns, passed = barrier(post_ns, crash_ns)
+            previous_post_ns.fill(NEVER)
+            # Without a warm-up, the first collective starts after a single gradient per worker.
+            group_size = 1 if n_collectives == 0 and self.warm_up == 0 else self.group
+            gradients, post_ns = self._accumulate(workers, clock_ns, crash_ns, group_size, collective_end_ns)
+            # The members of the collective are the workers that have posted and are up when it starts.
+            now_ns, is_member = barrier(post_ns, crash_ns)
             if now_ns > self.horizon_ns:  # The caller ends the run at the next yield.
                 continue
-            members = workers[passed]
-            is_warm_up = number < self.warm_up
+            members = workers[is_member]
+            is_warm_up = n_collectives < self.warm_up
             if len(members) < len(workers) and not is_warm_up:
-                # Workers that posted and then crashed had kept computing until the crash, which consumed draws.
-                remaining = np.where(passed, 0, NEVER)  # no limit for the crashed workers
-                self.compute_times.compute(workers, clock_ns, remaining, until_ns=crash_ns)
+                # Workers that posted and then crashed had kept computing until the crash, so the
+                # random compute times of those gradients must be used up.
+                gradient_limits = np.where(is_member, 0, NEVER)  # no limit for the crashed workers
+                self.compute_times.compute(workers, clock_ns, gradient_limits, until_ns=crash_ns)
             if len(members) == 0:
-                now_ns = max(now_ns, reduced_ns)
+                now_ns = max(now_ns, collective_end_ns)
                 continue
 
             self.outdated.fill(True)  # All but the members miss this update.
             self.outdated[members] = False
-            if not is_warm_up:
-                self._log_load(now_ns, number + 1)
-                posted_ns[members] = post_ns[passed]
-            table = self._add_table(gradients, workers, passed)
-            reduced_ns = self._all_reduce(number, members, table, now_ns)
-            if is_warm_up:
-                now_ns = reduced_ns
-                self._log_load(now_ns, number + 1)
-            number += 1
+            if not is_warm_up:  # The members compute on, at the parameters from before this update.
+                self._log_load(now_ns, n_collectives + 1)
+                previous_post_ns[members] = post_ns[is_member]
+            gradient_table = self._add_table(gradients, workers, is_member)
+            collective_end_ns = self._all_reduce(n_collectives, members, gradient_table, now_ns)
+            if is_warm_up:  # The members wait for the updated parameters.
+                now_ns = collective_end_ns
+                self._log_load(now_ns, n_collectives + 1)
+            n_collectives += 1
 
     def _log_load(self, time_ns: int, number: int) -> None:
         """Log the copying of the parameters at which the gradients of collective ``number`` are computed."""

@@ -91,18 +91,20 @@ class RoundLog:
     ) -> None:
         """Add an event for each worker, with an optional ``second`` operand, as in :meth:`add`.
 
-        Times of shape ``(steps, workers)`` add several events per worker.
+        Times of shape ``(steps, workers)`` add several events per worker. An event before ``earliest_ns``
+        is recorded at that time, with a lag.
         """
         shape = time_ns.shape if isinstance(time_ns, np.ndarray) else workers.shape
         rows = np.empty((*shape, _OPERANDS + len(self._operand_padding)), np.int64)
         recorded_ns = np.maximum(time_ns, earliest_ns)
         rows[..., _TIME] = recorded_ns
         rows[..., _LAG] = recorded_ns - time_ns
+        # One integer orders simultaneous events by phase, and then by worker.
         rows[..., _PRIORITY] = phase * self._n + (0 if phase == SYNC else workers)
         rows[..., _DURATION] = duration_ns
         rows[..., _OP] = self._codes[op.name]
         rows[..., _OPERANDS] = workers
-        rows[..., _OPERANDS + 1 :] = -1 if second is None else second[:, None]
+        rows[..., _OPERANDS + 1 :] = -1 if second is None else second[:, None]  # -1 marks unused operands.
         rows = rows.reshape(-1, rows.shape[-1])
         self._chunks.append(rows)
         self._size += len(rows)
@@ -126,19 +128,21 @@ class RoundLog:
         The caller must not add earlier events afterward.
         """
         rows = self._sorted_rows()
-        complete = rows[: np.searchsorted(rows[:, _TIME], before_ns)]
-        # sizes[k] is the size of the first k events, including their tables.
-        sizes = np.concatenate([[0], np.cumsum(self._sizes(complete))])
+        due_rows = rows[: np.searchsorted(rows[:, _TIME], before_ns)]
+        # cumulative_sizes[k] is the size of the first k events, including their tables.
+        cumulative_sizes = np.concatenate([[0], np.cumsum(self._sizes(due_rows))])
         start = 0
-        while sizes[-1] - sizes[start] >= self.piece_size:
-            fitting = int(np.searchsorted(sizes, sizes[start] + self.piece_size, side="right")) - 1
-            stop = max(fitting, start + 1)
-            yield self._trace(complete[start:stop])
+        while cumulative_sizes[-1] - cumulative_sizes[start] >= self.piece_size:
+            size_limit = cumulative_sizes[start] + self.piece_size
+            largest_stop = int(np.searchsorted(cumulative_sizes, size_limit, side="right")) - 1
+            stop = max(largest_stop, start + 1)  # An oversized event forms a piece of its own.
+            yield self._trace(due_rows[start:stop])
             start = stop
-        if last and (start < len(complete) or start == 0):
-            yield self._trace(complete[start:])
+        # The last call yields at least one piece, even if it is empty.
+        if last and (start < len(due_rows) or start == 0):
+            yield self._trace(due_rows[start:])
         self._chunks = [rows[start:].copy()]
-        self._size -= int(sizes[start])
+        self._size -= int(cumulative_sizes[start])
 
     def take_all(self) -> Trace:
         """Remove all events from the log and return them."""

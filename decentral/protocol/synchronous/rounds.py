@@ -308,11 +308,13 @@ class Rounds(ClusterProtocol):
 
     def _pattern(self, requirements: Requirements, schedule: Schedule | None) -> str:
         """Choose the communication pattern, and check that the settings suit it."""
+        # All-reduces and random pairs need no mixing matrix, so they are always available.
         offered = ["average", "pairs"]
         if schedule is not None:
             can_mix = "mix" in requirements.patterns and schedule.row_stochastic
             needs_push_sum = "push_sum" in requirements.patterns and not can_mix
             offered.append("push_sum" if needs_push_sum else "mix")
+        # Pairwise exchanges need at most one partner per step. No schedule means random pairs.
         if schedule is None or schedule.matchings_only:
             offered.append("exchange")
         pattern = requirements.choose("rounds", tuple(offered))
@@ -447,6 +449,7 @@ class Rounds(ClusterProtocol):
         """Set the edge rates to those of the rounds, unless the communication is directed."""
         graph = environment.topology
         if pattern in ("average", "pairs") or schedule is None:
+            # Random pairs match all workers, and an all-reduce is counted like such a matching.
             pairs_per_step = graph.n // 2
         elif schedule.symmetric:
             pairs_per_cycle = sum(len(schedule.pairs(step)) for step in range(schedule.period))
@@ -459,7 +462,7 @@ class Rounds(ClusterProtocol):
         if isinstance(graph, DirectedTopology):
             return environment
         pairs_per_round = pairs_per_step * environment.requirements.mixings
-        # _gradients_per_round has a lower bound, so that this rate stays finite for very short rounds.
+        # Rates are per time unit, in which a worker computes one gradient.
         total_rate = pairs_per_round / self._gradients_per_round(environment)
         return dataclasses.replace(environment, topology=graph.with_total_rate(total_rate))
 
@@ -475,13 +478,17 @@ class Rounds(ClusterProtocol):
         if requirements.delay_steps:
             kind = "gather" if requirements.gathered else self.collective
             collective = Collective(environment, kind, size_bytes, environment.seed)
+            # A round has one all-reduce, and workers compute during at most delay_steps gradients of it.
             window_s = requirements.delay_steps / environment.gradients_per_s
-            return min(collective.ns_among(np.arange(n)) / 1e9, window_s) / requirements.local_steps
+            collective_s = collective.ns_among(np.arange(n)) / 1e9
+            return min(collective_s, window_s) / requirements.local_steps
         if not self.overlap:
             return 0.0
         links = environment.cluster_or_default.links
         table = LinkTable.of_graph(links, environment.topology, size_bytes, environment.seed)
-        return message_s(table, n) * max(environment.exchanges_per_s / environment.gradients_per_s, 1.0)
+        # A worker sends one message per exchange. Directed graphs have no exchanges, and count as one.
+        messages_per_gradient = max(environment.exchanges_per_s / environment.gradients_per_s, 1.0)
+        return message_s(table, n) * messages_per_gradient
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per gradient, which is used to estimate memory.
@@ -577,17 +584,19 @@ def _check_weights(schedule: Schedule, requirements: Requirements, is_from_user:
     """Reject mixing matrices with which the algorithm would converge to a wrong point."""
     uses_push_sum = "push_sum" in requirements.patterns
     algorithm = requirements.algorithm_name
-    transpose = "Pass the transpose of the matrix."
+    transpose_advice = "Pass the transpose of the matrix."
 
     def conflict(needed: str, advice: str) -> Conflict:
         actual = f"only the {'rows' if schedule.row_stochastic else 'columns'} of {schedule.name!r} do"
         return Conflict("protocol.mixing", f"{algorithm} {needed}, but {actual}. {advice}", got=schedule.name)
 
     if uses_push_sum and not schedule.column_stochastic:
-        raise conflict("uses push-sum and needs a mixing matrix whose columns sum to one", transpose)
+        raise conflict("uses push-sum and needs a mixing matrix whose columns sum to one", transpose_advice)
     if not uses_push_sum and not schedule.row_stochastic:
         advice = (
-            transpose if is_from_user else "On this graph, only push-sum converges to the mean. Use SGP()."
+            transpose_advice
+            if is_from_user
+            else "On this graph, only push-sum converges to the mean. Use SGP()."
         )
         raise conflict(
             "needs a mixing matrix whose rows sum to one",

@@ -73,6 +73,9 @@ class RoundsRun(SynchronousRun):
     or with delayed averages, workers *run ahead*: each has its own, earlier ``began_ns``.
 
     Mixing without a barrier is valid here only if there are no crashes or partitions and messages cannot compete.
+
+    The trace is yielded in *pieces* of about ``events`` events. Generators yield the current time, up to
+    which their caller applies crashes and recoveries. ``NEVER`` stands for an unlimited time or count.
     """
 
     def __init__(
@@ -102,7 +105,8 @@ class RoundsRun(SynchronousRun):
         self.round_ns = None if options.round_s is None else max(round(options.round_s * 1e9), 1)
         self.participants = options.participants or n
         if environment.costs.service is not None:
-            # The slices order the requests to OPUs, so they must not vary between runs.
+            # The slices below affect the order of requests to optical processing units, so their length must
+            # not depend on the caller's piece size.
             events = PIECE_EVENTS
         # Long rounds are simulated in slices of time that are expected to fill one piece each.
         piece_ns = 1e9 * max(events, n) / self.compute_times.gradients_per_s
@@ -123,6 +127,7 @@ class RoundsRun(SynchronousRun):
             self.optimizer_ns = round(environment.costs.optimizer_s * 1e9)
             everyone = np.arange(n)
             # The weights of an average of all workers are stored once for all rounds.
+            # The columns are (receiver, sender, weight).
             self.mean_of_all = self.log.add_table(everyone, everyone, np.full(n, 1 / n), reusable=True)
 
     def rounds(self) -> Iterator[int]:
@@ -143,6 +148,7 @@ class RoundsRun(SynchronousRun):
             if self.overlap:
                 now_ns = self._compute_while_mixing(workers, now_ns, began_ns)
             else:
+                # A delayed average may be sent in the middle of the round. Otherwise this time is NEVER.
                 sent_ns = self._early_sending_ns(workers, began_ns)
                 barrier_ns, members, finish_ns = yield from self._take_local_steps(workers, now_ns, began_ns)
                 if len(members) == 0:
@@ -152,10 +158,13 @@ class RoundsRun(SynchronousRun):
                     if self.requirements.delay_steps:
                         self._let_run_ahead(members, finish_ns, now_ns)
                 else:
-                    now_ns = self._end_mixing_round(self._mix(members, barrier_ns, finish_ns))
+                    mixing_ends_ns = self._mix(members, barrier_ns, finish_ns)
+                    now_ns = self._end_mixing_round(mixing_ends_ns)
             self.round_index += 1
+            # A run that stops after a number of gradients includes the communication after the last one. If
+            # the round has exceeded that budget, the trace is cut before its communication anyway.
             if self.gradients_left == 0 and self.horizon_ns < now_ns < LONGEST_NS:
-                raise RoundIncomplete  # The last communication ends beyond the horizon.
+                raise RoundIncomplete  # The caller tries again with a later horizon.
             if self.gradients_left <= 0:
                 yield now_ns
                 return
@@ -209,11 +218,15 @@ class RoundsRun(SynchronousRun):
     def _take_steps_in_slices(
         self, workers: np.ndarray, start_ns: int, began_ns: int | np.ndarray, earliest_ns: int
     ) -> Generator[int, None, tuple[int, np.ndarray, np.ndarray]]:
-        """Simulate a round that is long, timed or interrupted, see :meth:`_take_local_steps`."""
+        """Simulate and log the local steps of a long, timed or interrupted round in slices of time.
+
+        Yielding after each slice lets the caller empty the log. No step is logged before ``earliest_ns``. The
+        result is the time of the barrier, the members, and when each of them finished.
+        """
         crash_ns = self.outages.crash_ns[workers]
         deadline_ns = NEVER if self.round_ns is None else began_ns + self.round_ns
         stop_ns = np.minimum(crash_ns, deadline_ns)
-        clock_ns = np.full(len(workers), began_ns)
+        clock_ns = np.full(len(workers), began_ns)  # when each worker can start its next gradient
         steps_left = np.full(len(workers), self.local_steps if self.round_ns is None else NEVER)
         now_ns = start_ns
         while True:
@@ -238,44 +251,46 @@ class RoundsRun(SynchronousRun):
                 break
             now_ns = max(int(clock_ns[busy].min()), start_ns)
             yield now_ns
+        # A worker with steps left is in a timed round, or it has crashed and will not pass the barrier.
         finish_ns = np.where(steps_left == 0, clock_ns, deadline_ns)
         barrier_ns, passed = barrier(np.maximum(finish_ns, earliest_ns), crash_ns)
         return barrier_ns, workers[passed], finish_ns[passed]
 
     def _compute_while_mixing(self, workers: np.ndarray, start_ns: int, began_ns: int | np.ndarray) -> int:
         """Simulate and log a round whose one gradient overlaps with the mixing, and return its end."""
+        # Each gradient has a numbered buffer slot, which links its start event to its commit.
         slots = np.arange(self.gradients_started, self.gradients_started + len(workers))
         self.gradients_started += len(workers)
         self.log.add_many(GRADIENT_START, began_ns, workers, slots, earliest_ns=start_ns)
         (durations_ns,), (ends_ns,) = self.compute_times.peek(workers, began_ns, 1)
         self.compute_times.consume(workers, 1)
         received_ns = self._mix(workers, start_ns, np.full(len(workers), began_ns))
-        mixed_ns = int(received_ns.max())
+        mixed_ns = int(received_ns.max())  # The mix is logged when the last worker has received its messages.
 
         # A gradient is applied after the mix or when it ends, whichever is later. A crash before that loses it.
         crash_ns = self.outages.crash_ns[workers]
-        early = (ends_ns <= mixed_ns) & (mixed_ns < crash_ns)
-        late = (ends_ns > mixed_ns) & (ends_ns <= crash_ns)
+        commits_after_mix = (ends_ns <= mixed_ns) & (mixed_ns < crash_ns)
+        commits_at_own_end = (ends_ns > mixed_ns) & (ends_ns <= crash_ns)
         applied_ns = np.maximum(received_ns, np.minimum(ends_ns, crash_ns))
         self.log.add_many(
             GRADIENT_COMMIT,
-            applied_ns[early],
-            workers[early],
-            slots[early],
-            duration_ns=durations_ns[early],
+            applied_ns[commits_after_mix],
+            workers[commits_after_mix],
+            slots[commits_after_mix],
+            duration_ns=durations_ns[commits_after_mix],
             earliest_ns=mixed_ns,
         )
         self.log.add_many(
             GRADIENT_COMMIT,
-            ends_ns[late],
-            workers[late],
-            slots[late],
-            duration_ns=durations_ns[late],
+            ends_ns[commits_at_own_end],
+            workers[commits_at_own_end],
+            slots[commits_at_own_end],
+            duration_ns=durations_ns[commits_at_own_end],
             phase=COMPUTE,
         )
         if self.cluster.faults.outage:
-            lost = ~(early | late)
-            self.log.add_many(ABANDON, crash_ns[lost], workers[lost], slots[lost], phase=CRASH)
+            is_lost = ~(commits_after_mix | commits_at_own_end)
+            self.log.add_many(ABANDON, crash_ns[is_lost], workers[is_lost], slots[is_lost], phase=CRASH)
         return self._end_mixing_round(applied_ns)
 
     # -- synchronization --------------------------------------------------------------------------------------------------
@@ -306,21 +321,25 @@ class RoundsRun(SynchronousRun):
         # If only a sample of the workers computes, all workers still receive its average.
         receivers = members if self.participants == self.n else self.outages.up_workers
         if len(members) == self.n:
-            table = self.mean_of_all
+            weight_table = self.mean_of_all
         else:
+            # Members have equal weights, and the other receivers have the weight 0.
             weights = mask_of(members, self.n)[receivers] / len(members)
-            table = self.log.add_table(receivers, receivers, weights)
+            weight_table = self.log.add_table(receivers, receivers, weights)
             if self.shares_state:
-                self.outdated = ~mask_of(receivers, self.n)
+                self.outdated = ~mask_of(receivers, self.n)  # They must download the result later.
         collective_ns = 0
         start_ns = self.queue.push_and_pop_due(sent_ns)
         if start_ns is not None:  # With a long delay, no all-reduce is due in the first rounds.
             collective_ns = self.collective.ns_among(members)
+            # The all-reduce waits until no partition divides the receivers.
             start_ns = self.connected_ns(receivers, start_ns, waiting_from_ns=barrier_ns)
             self.queue.idle_from_ns = start_ns + collective_ns
-        end_ns = min(max(barrier_ns, self.queue.idle_from_ns) + self.optimizer_ns, NEVER)
+        # The optimizer step needs both the local steps and the all-reduce to have ended.
+        ready_ns = max(barrier_ns, self.queue.idle_from_ns)
+        end_ns = min(ready_ns + self.optimizer_ns, NEVER)
         self.log.add(
-            self.sync_op, end_ns, 0, table, duration_ns=min(collective_ns + self.optimizer_ns, NEVER)
+            self.sync_op, end_ns, 0, weight_table, duration_ns=min(collective_ns + self.optimizer_ns, NEVER)
         )
         return end_ns
 
@@ -367,22 +386,27 @@ class RoundsRun(SynchronousRun):
         return arrival_ns
 
     def _admit_workers(self, now_ns: int) -> Generator[int, None, int]:
-        """Let returning workers download the shared state and join, and return when the next round can begin."""
+        """Let returning workers download the shared state and join, and return when the next round can begin.
+
+        A worker is *outdated* if it has missed an average, and *current* otherwise.
+        """
         while len(self.outages.up_workers):
             up_workers = self.outages.up_workers
             if self.outdated[up_workers].all():
                 # Every worker that has the state is down, so the state of the first worker that is up replaces it.
                 self.outdated.fill(True)
                 self.outdated[up_workers[0]] = False
-            ends_ns = self.download_shared_state(now_ns, copies=True)
-            self._join_current_workers(now_ns, ends_ns)
-            if not ends_ns:
+            download_ends_ns = self.download_shared_state(now_ns, copies=True)
+            self._join_current_workers(now_ns, download_ends_ns)
+            if not download_ends_ns:
                 break
-            now_ns = max(ends_ns.values())
+            now_ns = max(download_ends_ns.values())
             yield now_ns
-            self._join_current_workers(now_ns, {})
+            # Current workers that have recovered during the downloads join without one.
+            self._join_current_workers(now_ns, arrivals_ns={})
             # Outdated workers that returned meanwhile wait for a round, so that downloads cannot starve training.
-            if self.joined_ns.min() < NEVER:
+            has_joined_worker = self.joined_ns.min() < NEVER
+            if has_joined_worker:
                 break
         return now_ns
 
