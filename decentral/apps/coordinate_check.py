@@ -92,30 +92,34 @@ def _changes(
 ) -> tuple[tuple[str, ...], np.ndarray]:
     """Train from each seed, and measure how far each layer's outputs have moved after each of ``steps``.
 
-    Return the layers' names and the spreads of these changes, shape ``(steps, seeds, layers)``.
+    Return the layers' names and the standard deviations of the changes, shape ``(steps, seeds, layers)``.
     """
     optimizer = optimizer.bound_to(problem)
     descend = jax.jit(optimizer.descend)
     gradient = _gradient_of(problem)
     changes = []
-    before = {}
+    initial_outputs = {}
     for seed in range(seeds):
         init_key, batch_key = jax.random.split(jax.random.key(seed))
         params = problem.initial(init_key)
-        state = optimizer.transformation().init(params)
-        before = problem.layer_outputs(params)
-        if not before:
+        optimizer_state = optimizer.transformation().init(params)
+        initial_outputs = problem.layer_outputs(params)
+        if not initial_outputs:
             raise Conflict(
                 "build",
                 f"The problem {problem.name} does not provide the outputs of its layers. Use a neural network, or pass "
                 "activations to Problem.from_sample_loss.",
             )
         for step in range(steps[-1]):
-            params, state = descend(params, gradient(params, batch_key, np.uint32(step)), state)
+            params, optimizer_state = descend(
+                params, gradient(params, batch_key, np.uint32(step)), optimizer_state
+            )
             if step + 1 in steps:
-                after = problem.layer_outputs(params)
-                changes.append([_spread(before[layer], after.get(layer)) for layer in before])
-    return tuple(before), np.array(changes).reshape(seeds, len(steps), -1).swapaxes(0, 1)
+                outputs = problem.layer_outputs(params)
+                changes.append(
+                    [_spread(initial_outputs[layer], outputs.get(layer)) for layer in initial_outputs]
+                )
+    return tuple(initial_outputs), np.array(changes).reshape(seeds, len(steps), -1).swapaxes(0, 1)
 
 
 def _gradient_of(problem: Any) -> Callable:

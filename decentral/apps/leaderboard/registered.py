@@ -38,22 +38,26 @@ FREQUENCY_KEYS = {
 
 
 def with_registered(tables: dict[str, Any], where: str) -> dict[str, Any]:
-    """Add the registered algorithms that a spec does not list, each with a grid to tune."""
+    """Add the registered algorithms that a spec does not list, each with a grid to tune.
+
+    ``tables`` is the unvalidated spec, of which a changed copy is returned. ``where`` names it in errors.
+    """
     spec = validate(tables, where)
-    listed = algorithm_tables(tables)
+    entries = algorithm_tables(tables)
     grids = spec.grids()
     environment = Environment(spec.topology_of(spec.seed))
     for kind in registered("algorithm"):
-        if any(table["kind"] == kind for table in listed):
+        if any(table["kind"] == kind for table in entries):
             continue
+        # Build the algorithm with its defaults, to learn its protocol and its hyperparameters.
         table: dict[str, Any] = {"kind": kind}
         algorithm = validate(with_only(tables, table), where).algorithms()[kind]
         requirements = algorithm.requirements(environment)
         table["protocol"] = _protocol_table(
             algorithm.default_protocol(spec.topology.n, spec.cluster_object())
         )
-        if hasattr(algorithm, "optimizer") and "optimizer" in listed[0]:
-            table["optimizer"] = listed[0]["optimizer"]
+        if hasattr(algorithm, "optimizer") and "optimizer" in entries[0]:
+            table["optimizer"] = entries[0]["optimizer"]
         grid = _grid_of(spec, table, algorithm, requirements)
         if grid:
             grids[kind] = grid
@@ -61,8 +65,8 @@ def with_registered(tables: dict[str, Any], where: str) -> dict[str, Any]:
             warnings.warn(
                 f"{kind} is not tuned, because it has no optimizer and no learning_rate.", stacklevel=3
             )
-        listed.append(table)
-    changes: dict[str, Any] = {"algorithm": listed}
+        entries.append(table)
+    changes: dict[str, Any] = {"algorithm": entries}
     if spec.tune:
         changes["tune.algorithm"] = grids
     return changed(tables, changes)
@@ -93,13 +97,15 @@ def _grid_of(spec: Spec, table: dict[str, Any], algorithm: Any, requirements: Re
 
     # Tune how often workers communicate, with the values that the spec tries for its own algorithms.
     spec_values = _longest_lists(spec)
-    fields = {field.name for field in dataclasses.fields(algorithm)}
+    algorithm_fields = {field.name for field in dataclasses.fields(algorithm)}
     frequency_key = FREQUENCY_KEYS.get(table["protocol"]["kind"])
     protocol_key = f"protocol.{frequency_key}"
-    if frequency_key == "local_steps" and frequency_key in fields:
+    if frequency_key == "local_steps" and frequency_key in algorithm_fields:
         # The algorithm may compute with this number, as SCAFFOLD does, so the protocol must not override it.
+        # The loop below tunes it as a field of the algorithm instead.
         spec_values[frequency_key] = spec_values.get(protocol_key, spec_values.get(frequency_key, []))
     elif protocol_key in spec_values and not requirements.exact_rounds:
+        # The algorithm does not fix the length of a round, so the protocol's setting can be tuned.
         grid[protocol_key] = spec_values[protocol_key]
         if frequency_key == "local_steps":
             table["protocol"][frequency_key] = requirements.local_steps
@@ -111,7 +117,7 @@ def _grid_of(spec: Spec, table: dict[str, Any], algorithm: Any, requirements: Re
         default: Any = getattr(defaults, key, None)
         is_local_steps = key == frequency_key == "local_steps" and type(default) is int
         is_tunable = type(default) is float or is_local_steps
-        if is_tunable and key in fields and key not in grid:
+        if is_tunable and key in algorithm_fields and key not in grid:
             accepted = [value for value in values if _accepts(algorithm, key, value)]
             table[key] = default
             grid[key] = sorted({*accepted, default})

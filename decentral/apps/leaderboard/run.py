@@ -108,25 +108,29 @@ def leaderboard(
     all_names = algorithm_names(tables)
     if set(default_only) & set(listed_names):
         # A spec cannot name the user's own algorithms, so they are always included.
-        default_only += all_names[len(listed_names) :]
+        registered_names = all_names[len(listed_names) :]
+        default_only += registered_names
     for label in (*default_only, *only):
         check_choice("--only", label, [*all_names, *itertools.chain(*axes)])
     names = _selected(all_names, only, default_only)
     settings = list(itertools.product(*(_selected(list(axis), only, default_only) for axis in axes)))
-    runs = []
+    run_specs = []
     for setting in settings:
-        runs += _one_by_one(_in_setting(tables, axes, setting), names, setting)
+        run_specs += _one_by_one(_in_setting(tables, axes, setting), names, setting)
 
     sweep_name = f"{tables['name']}-smoke" if smoke else tables["name"]
     folder = Path(out or Path("runs") / sweep_name)
-    hashes = {run["name"]: _hash_of(run) for run in runs}
-    stored = {} if recompute or isinstance(source, Mapping) else _stored_scores(find_spec(source))
-    scores: dict[str, Score | None] = {name: stored[key] for name, key in hashes.items() if key in stored}
+    hashes = {run["name"]: _hash_of(run) for run in run_specs}
+    stored_by_hash = {} if recompute or isinstance(source, Mapping) else _stored_scores(find_spec(source))
+    scores: dict[str, Score | None] = {
+        name: stored_by_hash[run_hash] for name, run_hash in hashes.items() if run_hash in stored_by_hash
+    }
     if progress and scores:
         write_line(
-            f"{len(scores)} of {len(runs)} results are stored with the spec. To compute them again, pass --recompute."
+            f"{len(scores)} of {len(run_specs)} results are stored with the spec. "
+            "To compute them again, pass --recompute."
         )
-    missing = [run for run in runs if run["name"] not in scores]
+    missing = [run for run in run_specs if run["name"] not in scores]
     if missing:
         plan = plan_sweep({"name": sweep_name}, points=missing, out=folder, retry=retry)
         with warnings.catch_warnings():

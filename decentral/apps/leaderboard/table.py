@@ -152,19 +152,20 @@ class Leaderboard:
         from matplotlib.figure import Figure
 
         settings = self.settings
-        width = max(6.0, 1.5 + 1.7 * len(settings))
+        width_inches = max(6.0, 1.5 + 1.7 * len(settings))
         with matplotlib.rc_context(STYLE):
-            figure = Figure(figsize=(width, 2 + 0.2 * len(self.ranks)), layout="constrained")
+            figure = Figure(figsize=(width_inches, 2 + 0.2 * len(self.ranks)), layout="constrained")
             panels = figure.subplots(1, len(settings), sharey=True, squeeze=False)[0]
             first_of_task = {}
             for axes, setting in zip(panels, settings, strict=True):
                 self._draw_setting(axes, setting)
-                # Settings of the same task have comparable losses.
-                first = first_of_task.setdefault(setting[:1], axes)
-                if first is not axes:
-                    axes.sharex(first)
+                # Settings of the same task (their first label) have comparable losses.
+                first_panel = first_of_task.setdefault(setting[:1], axes)
+                if first_panel is not axes:
+                    axes.sharex(first_panel)
                     axes.autoscale(axis="x")
             panels[0].set_yticks(range(len(self.ranks)), [proper_name(name) for name in self.ranks])
+            # The y axis is inverted, so that the best algorithm is at the top.
             panels[0].set_ylim(len(self.ranks) - 0.4, -0.6)
             figure.suptitle(
                 "Leaderboard (lower is better)", x=0.01, ha="left", fontsize=11, fontweight="bold"
@@ -173,8 +174,9 @@ class Leaderboard:
                 "Methods are sorted by mean rank. Dots are means and lines are ranges over the seeds. Red: not significantly "
                 "different from the best. Hollow: a wider search range might help. Cross: the run failed."
             )
+            characters_per_line = int(17 * width_inches)
             figure.supxlabel(
-                textwrap.fill(note, int(17 * width)), x=0.01, ha="left", fontsize=7.5, color="#6b6b6b"
+                textwrap.fill(note, characters_per_line), x=0.01, ha="left", fontsize=7.5, color="#6b6b6b"
             )
         return figure
 

@@ -1,4 +1,8 @@
-"""Live runs, which execute a simulation's algorithm on real processes, record their trace and return its replay."""
+"""Live runs, which execute a simulation's algorithm on real processes, record their trace and return its replay.
+
+A *trace* is the list of events of a run. ``Kept`` holds the checksums and final states that the processes
+logged for one seed. The algorithm's *unit of time* is the mean time per gradient.
+"""
 
 from __future__ import annotations
 
@@ -129,7 +133,7 @@ def live(
     """
     ranks.require_one_process("A live run")
     processes = processes or Processes()
-    kept = {}
+    logged_states = {}
     if protocol is None and cluster is None and as_algorithm(algorithm).default_protocol(2) == Poisson():
         # Poisson clocks need the time of a gradient in advance, which only a cluster states.
         protocol = Rendezvous()
@@ -147,10 +151,13 @@ def live(
     )
     processes.check_protocols(setup.protocol)
     processes.check([setup])
-    (setup,) = processes.run([setup], lambda name, trace, states: kept.update(states), progress=progress)
+    (setup,) = processes.run(
+        [setup], lambda name, trace, states: logged_states.update(states), progress=progress
+    )
+    # The setup now has the measured events, and their replay gives the metrics.
     (result,) = with_target([run_to_end(Simulation(setup), progress=progress)], setup.record)
     assert result.session is not None
-    return dataclasses.replace(result, session=dataclasses.replace(result.session, kept=kept))
+    return dataclasses.replace(result, session=dataclasses.replace(result.session, kept=logged_states))
 
 
 @dataclass(frozen=True)
@@ -274,17 +281,20 @@ class Processes:
         Returns:
             A copy of each setup that includes the measured events, so that the simulator can replay them.
         """
-        measured = []
+        measured_setups = []
         with _logs(self.folder) as folder, launcher_from(self.launcher, folder) as (launcher, _):
             for setup in setups:
                 began_s = time.perf_counter()
                 run_seed = partial(self._run_seed, launcher, folder)
-                traces, kept, environments = _run_seeds(run_seed, setup, setup.name if progress else "")
+                traces, logged_states, environments = _run_seeds(
+                    run_seed, setup, setup.name if progress else ""
+                )
                 trace = merge(traces)
                 wall_s = time.perf_counter() - began_s
-                keep(setup.name, trace, dict(zip(setup.seeds, kept, strict=True)))
+                keep(setup.name, trace, dict(zip(setup.seeds, logged_states, strict=True)))
+                # Without environments, a seed that has no gradients causes only a warning.
                 require_gradients(trace, environments=[None] * len(traces))
-                measured.append(
+                measured_setups.append(
                     dataclasses.replace(
                         setup,
                         events=trace,
@@ -293,7 +303,7 @@ class Processes:
                         is_live=True,
                     )
                 )
-        return measured
+        return measured_setups
 
     def _run_seed(
         self,
@@ -334,8 +344,11 @@ class Processes:
             )
 
             def launch(node: int, attempt: int) -> Future:
-                state = initial_states[place_of(node, initial_states)]
-                return submit(launcher, "decentral.apps.live.roles:take_part", job, node, attempt, state)
+                """Start the process of a worker, or of the server if ``node`` is n."""
+                initial_state = initial_states[place_of(node, initial_states)]
+                return submit(
+                    launcher, "decentral.apps.live.roles:take_part", job, node, attempt, initial_state
+                )
 
             # These are the settings and callbacks of the coordinator, which runs in this process.
             caller = Caller(
@@ -346,6 +359,7 @@ class Processes:
                 progress=lambda fraction: progress_bar.update(fraction - progress_bar.n),
             )
             final_states = roles.coordinator(job, wire, caller).run()
+        # The processes have written their logs to job.folder.
         return merged(job, roles.ops, final_states)
 
 
@@ -364,7 +378,11 @@ def _logs(parent: str | Path | None) -> Iterator[Path]:
 def _run_seeds(
     run_seed: Callable[..., tuple[Trace, Kept]], run: Setup, title: str
 ) -> tuple[list[Trace], list[Kept], list[Environment]]:
-    """Run every seed, and return the traces, the logged states and the environments with their unit of time."""
+    """Run every seed, and return the traces, the logged states and the environments with their unit of time.
+
+    ``run_seed(run, title, seed, problem, algorithm, environment)`` runs one seed on real processes. ``title``
+    labels its progress bar, which is hidden if it is empty.
+    """
     environments = list(run.environments)
     # An emulated cluster specifies the mean time per gradient. Without one, this time is measured on the real processes.
     knows_time_unit = run.cluster is not None

@@ -1,4 +1,8 @@
-"""The list of states that the processes of a live run must have logged, according to the run's trace."""
+"""The list of states that the processes of a live run must have logged, according to the run's trace.
+
+An *op* is an event type, and a *group op* is a collective. Each operand of an op is an index into a *bank*:
+the states of the workers, the state of the server, or a kind of buffer.
+"""
 
 from __future__ import annotations
 
@@ -41,19 +45,22 @@ def required_states(trace: Trace, replicated: bool) -> dict[State, bool]:
 def _accesses(trace: Trace, replicated: bool) -> Iterator[_Access]:
     """Yield every use of a state. With ``replicated``, each worker holds a copy of one global model."""
     server = trace.n_workers
-    for event, (code, operands) in enumerate(zip(trace.op.tolist(), trace.operands.tolist(), strict=True)):
-        op = trace.ops[code]
+    for event, (op_index, operands) in enumerate(
+        zip(trace.op.tolist(), trace.operands.tolist(), strict=True)
+    ):
+        op = trace.ops[op_index]
         # A reduction of gradients updates only the server, unless the workers hold copies of its model.
         updates_all_senders = op.is_group and (replicated or not op.is_reduction)
         if updates_all_senders:
-            # With a replicated model, the trace lists only the workers that contributed a gradient to the step. It does not
-            # show when a worker replaces its copy with that of another worker.
+            # With a replicated model, the trace lists only the workers that contributed a gradient. A step
+            # does not count as reading a worker's last state, because the worker may have replaced it by
+            # another worker's copy, which the trace does not show.
             group = operands[len(op.operands) - 1]  # the last operand selects the participants
             senders = trace.groups.sender[trace.groups.start[group] : trace.groups.start[group + 1]]
             for worker in set(senders.tolist()):
                 yield _Access(event, worker, reads=not replicated, writes=True, is_collective=True)
             continue
-        for operand, number in zip(op.operands, operands, strict=False):
+        for operand, index in zip(op.operands, operands, strict=False):
             if operand.bank in ("worker", "server"):
-                node = number if operand.bank == "worker" else server
+                node = index if operand.bank == "worker" else server
                 yield _Access(event, node, operand.reads, operand.writes, is_collective=False)

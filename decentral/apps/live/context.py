@@ -1,4 +1,8 @@
-"""The context that turns a protocol's actions into kernel calls, log entries and real messages."""
+"""The context that turns a protocol's actions into kernel calls, log entries and real messages.
+
+An *op* is an event type, and a *kernel* is the compiled function that computes it. A *slot* names the buffer
+of a gradient or message. Events of *unrecorded* ops are executed, but left out of the trace.
+"""
 
 from __future__ import annotations
 
@@ -108,9 +112,9 @@ class LiveContext(Context):
             logged_operands.append(str(value))
             if operand.closes:
                 # An exchange reads the partner's message, followed by this worker's own.
-                content = self.slots.pop(value, []) + self._offered.pop(value, [])
+                tensors = self.slots.pop(value, []) + self._offered.pop(value, [])
                 if operand.reads:
-                    inputs.append(content)
+                    inputs.append(tensors)
             elif operand.opens:
                 output_slots.append(value)
 
@@ -119,9 +123,12 @@ class LiveContext(Context):
         # The gradient of an evaluate event has been computed by compute_at, in the worker's other thread.
         needs_kernel = op.name != EVALUATE.name and bool(parts_of(op))
         if needs_kernel:
+            # This also logs and counts the event.
             outputs = process.do(op, logged_operands, *inputs, recorded=is_recorded, **fields)
             self.slots.update(zip(output_slots, outputs, strict=True))
             if op.name == PULL.name:
+                # A pull copies the global model, whose BatchNorm statistics and other model state lack the
+                # worker's gradients of the current step.
                 self._continue_model_state(int(operands[0]), output_slots[0])
         elif is_recorded:
             process.log(process.stamp(), op.name, *logged_operands, **fields)
@@ -222,19 +229,23 @@ class LiveContext(Context):
         empty: bool = False,
         on_departure: Callable[[Message], None] | None = None,
     ) -> Message:
-        """Send a slot's tensors over an emulated link. An ``empty`` message takes no transmission time."""
+        """Send a slot's tensors over an emulated link. An ``empty`` message takes no transmission time.
+
+        ``on_departure(message)`` is called when the transmission begins, before the slot is read.
+        """
         process = self._process
-        transmission_ns, lost = link.draw()
-        receiver = process.peers.get(link.target)
-        message = Message(self.rank, slot, tag, self._origin_ns, lost)
+        transmission_ns, is_lost = link.draw()
+        original_receiver = process.peers.get(link.target)
+        message = Message(self.rank, slot, tag, self._origin_ns, is_lost)
 
         def post(route: dict) -> None:
+            """Really send the message. ``route`` has the timing with which the receiver delays it."""
             if on_departure is not None:
                 on_departure(message)
             # Even a lost message carries its tensors, because the receiver may hand it back.
             tensors = self.slots.pop(message.slot, [])
             # The receiver's process may have died or been replaced while the message was queued.
-            if process.peers.get(link.target) == receiver:
+            if process.peers.get(link.target) == original_receiver:
                 process.send_to(
                     link.target, "link", tensors, what="arrival", route=route, fields=_fields_of(message)
                 )

@@ -90,6 +90,7 @@ class Coordinator(Process):
         try:
             self._launch_all()
             self._start_all()
+            # The event loop raises Over when the stop condition is met.
             with contextlib.suppress(Over):
                 self.lead()
             self._finish()
@@ -147,6 +148,7 @@ class Coordinator(Process):
         deadline_s = time.monotonic() + SILENT_S
         loss_reasons: dict[int, str] = {}
         while self._futures and time.monotonic() < deadline_s:
+            # This removes the tasks that have ended from _futures, and stores their final states.
             loss_reasons |= self._ended()
             message = self.wire.receive(BEAT_S / 10)
             if message is None:
@@ -159,6 +161,7 @@ class Coordinator(Process):
         loss_reasons |= dict.fromkeys(
             self._futures, f"did not respond to the stop signal within {SILENT_S:g} s"
         )
+        # A node that is not among the peers has no process in the run that could be lost.
         for node in sorted(loss_reasons.keys() & self.peers.keys()):
             self._handle_loss(node, loss_reasons[node])
 
@@ -182,24 +185,25 @@ class Coordinator(Process):
             self.send_to(node, what, **fields)
 
     def _ended(self) -> dict[int, str]:
-        """Store the final states of the tasks that ended normally, and return what happened to the others."""
-        lost = {}
+        """Remove the tasks that have ended, store their final states, and return why any were lost."""
+        loss_reasons = {}
         for node in [node for node, future in self._futures.items() if future.done()]:
             try:
                 outcome = self._futures.pop(node).result()
             except Exception:  # Each launcher raises its own type of exception for a dead process.
-                lost[node] = "died"
+                loss_reasons[node] = "died"
                 continue
             if outcome.error is not None:
                 raise RunFailed(f"live: {self._name(node)} failed: {outcome.error}")
             if isinstance(outcome.value, Disconnected):
-                lost[node] = str(outcome.value)
+                loss_reasons[node] = str(outcome.value)
                 continue
+            # The process ended normally, so its silence is no longer suspicious.
             self._last_message_s.pop(node, None)
             self._watchdog.ended(node)
             if outcome.value is not None:
                 self._final_states[node] = outcome.value
-        return lost
+        return loss_reasons
 
     def _unresponsive(self, now_s: float) -> dict[int, str]:
         """Return what happened to the processes that are lost although their launcher has not reported it."""
@@ -218,8 +222,9 @@ class Coordinator(Process):
         now_s = time.monotonic()
         if self._running:
             self._watchdog.tick(now_s)
-        ended = self._ended()
-        for node, reason in (self._unresponsive(now_s) | ended).items():
+        reported_losses = self._ended()
+        loss_reasons = self._unresponsive(now_s) | reported_losses
+        for node, reason in loss_reasons.items():
             self._abandon_launch(node)
             self._handle_loss(node, reason)
             if self._is_replaceable(node):
@@ -288,12 +293,14 @@ class Coordinator(Process):
         self._watchdog.died(node)
         # If the process wakes up again, it must not add to its log.
         seal(path_of(self.job.folder, node, peer.life))
-        lines = read_lines(self.job.folder, node)
-        if lines:
-            self.clock.advance_to(lines[-1]["time_ns"])
+        log_entries = read_lines(self.job.folder, node)
+        if log_entries:
+            self.clock.advance_to(log_entries[-1]["time_ns"])
+        # The time of death must not be after the end of the run.
         self.cause_ns = min(self.clock.now_ns(), self.job.horizon_ns)
         self.log(self.cause_ns, GONE, node)
         if self._stopping:
+            # The others are stopping too, so only the log needs to know that the worker has left.
             self._log_departure(node, self.cause_ns)
         else:
             self._broadcast("gone", worker=node)
@@ -314,11 +321,13 @@ class Coordinator(Process):
 
     def on_hello(self, node: int, address: str, life: str, attempt: int) -> None:
         """Register a launched process. During the run, also announce it and start it."""
-        # Dask restarts the task of a lost process by itself, before or after the coordinator notices the loss.
-        if node not in self._futures or attempt != self._attempts[node]:
+        is_abandoned_launch = node not in self._futures or attempt != self._attempts[node]
+        if is_abandoned_launch:
             self.post(address, "stop")
             return
         if self._running and node in self.peers:
+            # Dask restarts the task of a lost process by itself, so a second hello can be the first sign that
+            # the node's previous process has died.
             self._handle_loss(node, "died")
         if not self._is_replaceable(node):
             self.post(address, "stop")

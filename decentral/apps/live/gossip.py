@@ -38,33 +38,35 @@ class GossipWorker(Host, RoundsWorker):
         self._messages = defaultdict[int, dict[int, Tensors]](dict)
 
     def do_gossip(self, step: int, count: int, targets: list[int]) -> None:
-        """Send the message of a mixing step, and report the targets that lose it once it is transmitted.
+        """Send the message of a mixing step, and then report to the coordinator where it was lost.
 
         ``count`` is the number of earlier ``mix`` events, which selects the random draws of the message.
         """
         message = self._message(count)
-        transmitting = set(targets)
-        lost = []
+        pending_targets = set(targets)
+        lost_targets = []
 
         def post(target: int, route: dict) -> None:
-            tensors = None if target in lost else message
+            """Really send the message. ``route`` has the timing with which the target delays it."""
+            # A lost message is sent without tensors, so that its target stops waiting for it.
+            tensors = None if target in lost_targets else message
             self.send_to(target, "link", tensors, what="gossip", route=route, fields={"step": step})
 
-        def transmitted(target: int) -> None:
-            transmitting.remove(target)
-            if not transmitting:
-                self.report(lost)
+        def on_transmitted(target: int) -> None:
+            pending_targets.remove(target)
+            if not pending_targets:
+                self.report(lost_targets)
 
         for target in targets:
             link = self.ctx.link(target)
             transmission_ns, is_lost = link.draw()
             if is_lost:
-                lost.append(target)
+                lost_targets.append(target)
             self.links.send(
-                link, transmission_ns, partial(post, target), on_transmitted=partial(transmitted, target)
+                link, transmission_ns, partial(post, target), on_transmitted=partial(on_transmitted, target)
             )
         if not targets:
-            self.report(lost)
+            self.report(lost_targets)
 
     def on_gossip(self, sender: int, tensors: Tensors | None, step: int) -> None:
         """Store a neighbor's message, which is None if it was lost, and tell the coordinator."""
@@ -249,7 +251,10 @@ class GossipLeader(Host, Coordinator):
                 return
 
     def _advance(self, worker: int) -> bool:
-        """Move a worker to its next phase if it need not wait, and return whether it moved."""
+        """Move a worker to its next phase if it need not wait, and return whether it moved.
+
+        The phases are IDLE, COMPUTING, READY, SENDING and RECEIVING. Only the first step of a round computes.
+        """
         position = self._positions[worker]
         went_down = worker in self._recovery
         if went_down and position.phase < _Phase.SENDING:
@@ -259,11 +264,13 @@ class GossipLeader(Host, Coordinator):
             return self._finish_step(worker, position.step)
         if position.phase in (_Phase.COMPUTING, _Phase.SENDING):
             return False  # The worker's report ends these phases.
+        # With a barrier, the worker waits until no other is at an earlier step or phase.
         if self.protocol.barrier and min(self._positions.values()) < position:
             return False
         is_first_of_round = position.step % self.requirements.mixings == 0
         if position.phase == _Phase.IDLE and is_first_of_round:
             if position.step == self._next_round_step:
+                # This worker is the first to reach the round.
                 self._open_round()
             position.phase = _Phase.COMPUTING
             self._order(worker, "compute", steps=self._local_steps)
@@ -299,11 +306,13 @@ class GossipLeader(Host, Coordinator):
         if self._is_pairwise:
             position.phase = _Phase.RECEIVING
             for partner in step.reached.intersection(targets):
+                # From now on, the two wait for the end of their exchange instead of for each other.
                 step.awaited -= {(worker, partner), (partner, worker)}
                 self._exchanges.pair(*sorted((worker, partner)))
         else:
             position.phase = _Phase.SENDING
-            self._order(worker, "gossip", step=number, count=number - self._skipped_steps, targets=targets)
+            earlier_mix_events = number - self._skipped_steps  # selects the random draws of the message
+            self._order(worker, "gossip", step=number, count=earlier_mix_events, targets=targets)
 
     def _choose_links(self, worker: int, number: int) -> None:
         """Decide which links a step uses, among those of which ``worker`` is the first end to reach it.
@@ -329,16 +338,18 @@ class GossipLeader(Host, Coordinator):
             return False
         if any(worker in pair for pair in self._exchanges.in_progress.values()):
             return False
-        if step.mixing is not None:
+        if step.mixing is not None:  # Otherwise the step is pairwise, and there is nothing left to apply.
             # Under push-sum, the sender keeps the share of a target that goes down before it reaches the step.
+            # Its own weight is therefore unknown until all its targets have reached the step.
             may_keep_shares = step.mixing.push_sum and self._has_outages
             if may_keep_shares and not step.reached.issuperset(step.targets_of(worker)):
                 return False
             arrived = np.array([link in step.usable for link in step.links], bool)
             all_workers = np.ones(self.job.n, bool)
-            receiver, sender, weight = step.mixing.table(arrived, all_workers)
+            receivers, senders, weights = step.mixing.table(arrived, all_workers)
             # The worker's row of the mixing matrix lists its senders and their weights.
-            step.rows[worker] = (sender[receiver == worker].tolist(), weight[receiver == worker].tolist())
+            in_row = receivers == worker
+            step.rows[worker] = (senders[in_row].tolist(), weights[in_row].tolist())
             self.send_to(worker, "mix", step=number, row=step.rows[worker])
         self._positions[worker] = _Position(number + 1)
         return True

@@ -76,20 +76,21 @@ def export(program: Program, context: ExecutionContext, elements: Mapping[str, P
     # Without its gradient function, the context holds only data, random keys and hyperparameters.
     arrays = unwrap_keys(context._replace(gradient=None))
     constants = [np.asarray(leaf) for leaf in jax.tree.leaves(arrays)]
+    # Every run evaluates gradients. A collective is split into the ops that each process computes.
     ops = {EVALUATE, *itertools.chain(*map(parts_of, program.ops))}
     if DECODE in ops:
         # Live collectives store decoded messages, so they need the shapes of one more bank.
         decode = program.algorithm_of(context._replace(gradient=None), 0).decode
         dtype = program.problem.dtype
-        decoded = jax.eval_shape(
+        decoded_shapes = jax.eval_shape(
             lambda message: as_inexact(as_summand(decode(message), dtype), dtype), elements["message"]
         )
-        elements = {**elements, "decoded": decoded}
+        elements = {**elements, "decoded": decoded_shapes}
 
     kernels = {op.name: _traced(op, program, context, constants, elements) for op in ops}
     try:
         # A kernel is cut at each call that JAX cannot trace. The called functions are pickled.
-        calls = pack({name: [cut.callee for cut in kernel.cuts] for name, kernel in kernels.items()})
+        pickled_calls = pack({name: [cut.callee for cut in kernel.cuts] for name, kernel in kernels.items()})
     except Conflict as error:
         raise Conflict(
             "problem",
@@ -98,7 +99,7 @@ def export(program: Program, context: ExecutionContext, elements: Mapping[str, P
         ) from error
     return Code(
         functions={name: _serialized(kernel) for name, kernel in kernels.items()},
-        calls=calls,
+        calls=pickled_calls,
         constants=constants,
         model_state=state_leaves(elements["gradient"]),
         dtype=np.dtype(program.problem.dtype),
@@ -110,22 +111,25 @@ def _traced(
     op: Op, program: Program, context: ExecutionContext, constants: Tensors, elements: Mapping[str, PyTree]
 ) -> Kernel:
     """Trace an op as a function of flat lists of arrays. ``constants`` are the arrays of ``context``."""
-    template = context._replace(gradient=None)
+    # The gradient function is not an array, so the kernel closes over it instead of taking it as an input.
+    context_arrays = context._replace(gradient=None)
 
     def unflattened(leaves: Sequence, like: PyTree) -> PyTree:
+        """Rebuild a pytree, and turn the raw data of its random keys back into keys."""
         return wrap_keys(jax.tree.structure(like).unflatten(leaves), like)
 
     def kernel(constants, worker, elapsed, count, values):
         """Map the leaves of each operand that the op reads to the leaves of each that it writes."""
-        traced_context = unflattened(constants, template)._replace(gradient=context.gradient)
-        unread = iter(values)
+        traced_context = unflattened(constants, context_arrays)._replace(gradient=context.gradient)
+        remaining_inputs = iter(values)
         arguments = []
         for operand in op.operands:
-            argument = unflattened(next(unread), elements[operand.bank]) if operand.reads else None
+            argument = unflattened(next(remaining_inputs), elements[operand.bank]) if operand.reads else None
             if operand.bank in program.persistent:
-                # Instructions take workers and servers as actors, which bundle state and algorithm.
+                # A worker or server is passed as an actor, which bundles its state and the algorithm.
                 argument = program.actor(traced_context, argument, worker, elapsed, count)
             arguments.append(argument)
+        # An instruction is the function that implements an op. It returns one result per operand.
         instruction = (INSTRUCTIONS | _LIVE_INSTRUCTIONS)[op.name]
         written = []
         for operand, result in zip(op.operands, instruction(*arguments), strict=True):
@@ -141,6 +145,7 @@ def _traced(
     ]
     # These stand for the worker, the time since its last write, and its earlier events of this op.
     scalars = np.int32(0), np.zeros((), program.problem.dtype), np.uint32(0)
+    # With cut, the kernel is split at each call that JAX cannot trace.
     return Kernel(kernel, constants, *scalars, read_shapes, cut=True)
 
 

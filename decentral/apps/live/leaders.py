@@ -85,8 +85,8 @@ class Leader(Coordinator):
                 "live: every process that held the parameters has died, so the model is lost and the run cannot continue."
             )
         order = {"how": "copy", "sources": sorted(self.current)}
-        copied = self.ask("restore", dict.fromkeys(self.members - self.current, order))
-        self.current |= {worker for worker in copied if copied[worker]}
+        has_copied = self.ask("restore", dict.fromkeys(self.members - self.current, order))
+        self.current |= {worker for worker in has_copied if has_copied[worker]}
         self.members &= self.current
 
     def on_up(self, worker: int) -> None:
@@ -270,44 +270,51 @@ class AllReduceLeader(Leader):
         )
 
     def round(self, number: int) -> None:
-        """Compute, average and apply gradients. With ``protocol.first``, late ones are discarded."""
+        """Compute, average and apply gradients.
+
+        If ``protocol.first`` is set, the round waits for only that many workers, and discards the gradients
+        of the others.
+        """
         round_began_ns = self.cause_ns
         quorum = self.protocol.first or self.job.n
         # A worker's number of used gradients selects its next mini-batches.
         orders = {worker: {"steps": self.steps[worker], "used": self.used[worker]} for worker in self.members}
         # Each worker that finishes in time reports a list with the duration of each of its gradients.
-        took_ns = self.ask("compute", orders, enough=lambda: len(self.reports) >= quorum)
-        computed_ns = self.cause_ns
-        for worker in self.members - took_ns.keys():
-            self.log(self.stamp(), WORK.name, worker, took_ns=computed_ns - round_began_ns)
+        durations_ns = self.ask("compute", orders, enough=lambda: len(self.reports) >= quorum)
+        compute_end_ns = self.cause_ns
+        # A WORK event records the time that a late worker spent on discarded gradients.
+        for worker in self.members - durations_ns.keys():
+            self.log(self.stamp(), WORK.name, worker, took_ns=compute_end_ns - round_began_ns)
 
         def gradient_senders(members: list[int]) -> list[int]:
             """List each member once for each gradient that it contributes."""
-            return [worker for worker in members for _ in took_ns.get(worker, ())]
+            return [worker for worker in members for _ in durations_ns.get(worker, ())]
 
-        def order(worker: int, members: list[int]) -> dict:
+        def reduce_order(worker: int, members: list[int]) -> dict:
             senders = gradient_senders(members)
             return {"senders": sorted(set(senders)), "members": members, "weight": 1 / max(len(senders), 1)}
 
-        members = self.prepare("reduce", order)
+        members = self.prepare("reduce", reduce_order)
         senders = gradient_senders(members)
         if not senders:
             return
         # A process that is replaced during the wait below must not receive the commit.
         peers = dict(self.peers)
         # The all-reduce overlaps with a part of the last gradient of the slowest worker.
-        slowest_worker_ns = max(took_ns.values(), key=sum)
-        overlapped_ns = self.protocol.overlap_in(self.job.environment) * slowest_worker_ns[-1]
+        slowest_durations_ns = max(durations_ns.values(), key=sum)
+        overlapped_ns = self.protocol.overlap_in(self.job.environment) * slowest_durations_ns[-1]
         self.wait_for_collective(
-            self.collective, senders, computed_ns, overlapped_ns, self.protocol.optimizer_s
+            self.collective, senders, compute_end_ns, overlapped_ns, self.protocol.optimizer_s
         )
 
         n_gradients = len(senders)
-        durations_s = [duration_ns / 1e9 for worker in members for duration_ns in took_ns.get(worker, ())]
+        durations_s = [
+            duration_ns / 1e9 for worker in members for duration_ns in durations_ns.get(worker, ())
+        ]
         receivers = [-1] * n_gradients  # The gradients go to the global model, and not to a worker.
         weights = [1 / n_gradients] * n_gradients
         table = receivers, senders, weights, durations_s
-        fields = {worker: {"count": self.collectives} for worker in members}
-        self.commit(STEP, table, computed_ns, fields, peers)
+        commit_fields = {worker: {"count": self.collectives} for worker in members}
+        self.commit(STEP, table, compute_end_ns, commit_fields, peers)
         self.used.update(senders)
         self.gradients += n_gradients

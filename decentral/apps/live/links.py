@@ -61,14 +61,15 @@ class EmulatedLinks:
         if transmission_ns is None:
             post({"arrival_ns": now_ns + link.empty_latency_ns})
         elif not link.can_contend:
-            begin_ns = link.enqueue(now_ns, transmission_ns)
-            route = {"arrival_ns": begin_ns + transmission_ns + link.latency_ns}
-            if at_departure and begin_ns > now_ns:
-                process.at(begin_ns, post, route)
+            # The link shares no bandwidth with others, so the arrival time is known in advance.
+            departure_ns = link.enqueue(now_ns, transmission_ns)
+            route = {"arrival_ns": departure_ns + transmission_ns + link.latency_ns}
+            if at_departure and departure_ns > now_ns:
+                process.at(departure_ns, post, route)
             else:
                 post(route)
             if on_transmitted is not None:
-                process.at(begin_ns + transmission_ns, on_transmitted)
+                process.at(departure_ns + transmission_ns, on_transmitted)
         else:
             self._send_contended(link, transmission_ns, post, at_departure, on_transmitted)
 
@@ -82,24 +83,26 @@ class EmulatedLinks:
     ) -> None:
         """Send a message that shares bandwidth, and tell the receiver when its transmission ends.
 
-        The callbacks are those of :meth:`send`. ``link.row`` is the link's index in the table of all links.
+        ``post`` really sends the message: at once, or with ``at_departure`` when it leaves the link's queue.
+        ``link.row`` is the link's index in the table of all links.
         """
         process = self._process
         now_ns = process.cause_ns
-        name = process.new_slot()
+        message_name = process.new_slot()
         size_bytes = link.size_bytes(transmission_ns)
 
-        def begin(time_ns: int) -> None:
-            post({"name": name, "row": link.row, "size_bytes": size_bytes, "start_ns": time_ns})
+        def post_message(time_ns: int) -> None:
+            post({"name": message_name, "row": link.row, "size_bytes": size_bytes, "start_ns": time_ns})
 
-        def finish(time_ns: int) -> None:
-            process.send_to(link.target, "transmitted", name=name, time_ns=time_ns)
+        def on_finish(time_ns: int) -> None:
+            process.send_to(link.target, "transmitted", name=message_name, time_ns=time_ns)
             if on_transmitted is not None:
                 process.at(time_ns, on_transmitted)
 
         if not at_departure:
-            begin(now_ns)
-        self._start(link.row, size_bytes, now_ns, begin if at_departure else None, finish)
+            post_message(now_ns)
+        on_departure = post_message if at_departure else None
+        self._start(link.row, size_bytes, now_ns, on_departure, on_finish)
 
     def receive(self, sender: int, route: dict, deliver: Callable[[], None]) -> None:
         """Call ``deliver()`` at the emulated arrival time of a message."""

@@ -31,14 +31,14 @@ def describe_state(trace: Trace, event: int, node: int) -> str:
 def first_malformed(kept: Kept, trace: Trace) -> str | None:
     """Describe the first fault in the shapes, types, ranges or order of the logged arrays."""
     rows = kept.event.size
-    shapes = {
+    expected_shapes = {
         "event": (rows,),
         "node": (rows,),
         "checksums": (rows, *kept.checksums.shape[-1:]),
-        "unapplied": (kept.unapplied.size // 2, 2),
+        "unapplied": (kept.unapplied.size // 2, 2),  # pairs of (event, worker)
         "unfinished": (kept.unfinished.size,),
     }
-    for name, shape in shapes.items():
+    for name, shape in expected_shapes.items():
         array = getattr(kept, name)
         if array.shape != shape or array.dtype.kind not in "iu":
             return f"in its array {name!r}, which has shape {array.shape} and type {array.dtype} for {rows} states"
@@ -46,7 +46,7 @@ def first_malformed(kept: Kept, trace: Trace) -> str | None:
     for row, (event, node) in enumerate(states):
         if not (0 <= event < len(trace) and 0 <= node <= trace.n_workers):
             return f"in row {row} of its states: the trace has no event {event} or no node {node}"
-        if row and states[row - 1] >= (event, node):
+        if row > 0 and states[row - 1] >= (event, node):
             return f"in row {row} of its states, which is repeated or out of order"
     return None
 
@@ -57,8 +57,10 @@ def first_missing(kept: Kept, trace: Trace, replicated: bool) -> LogFault | None
     A state may be missing only if its worker died or stopped before it applied a collective. The final states
     are checked last.
     """
-    is_optional = required_states(trace, replicated)  # has a key for every state that the trace writes
+    # This has a key for every state that the trace writes. Only the result of a collective can be optional.
+    is_optional = required_states(trace, replicated)
     logged = set(zip(kept.event.tolist(), kept.node.tolist(), strict=True))
+    # The run declares these states as never applied.
     unapplied = set(map(tuple, kept.unapplied.tolist()))
     writing_events = {event for event, _ in is_optional}
     logged_events = {event for event, _ in logged}
@@ -73,9 +75,10 @@ def first_missing(kept: Kept, trace: Trace, replicated: bool) -> LogFault | None
             return LogFault(
                 event, f"{describe_state(trace, *state)} has a state, but this event does not write it"
             )
-        # Each process of a worker can be interrupted once. Some copy of an all-reduce's model survives until the last step.
+        # A worker has at most LIVES successive processes, each of which can be interrupted once.
         interruptions[node] += 1
         was_interrupted = is_optional[state] and state in unapplied and interruptions[node] <= LIVES
+        # Some worker must have applied each all-reduce but the last, or the run could not have continued.
         lacks_all_copies = replicated and event not in logged_events and event != max(writing_events)
         if not was_interrupted or lacks_all_copies:
             counts = f"{len(is_optional.keys() - logged):,} of {len(is_optional):,} states are missing"

@@ -57,10 +57,13 @@ def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[T
 
     ``final`` has the final state of each surviving node. An incomplete log or a stall causes a warning.
     """
+    # Add the events that no process can log: the match of two offers to exchange, and the discarding of the
+    # slots of dead processes.
     lines = list(_matched(read_lines(job.folder)))
     lines = in_order([*lines, *_discards_after_deaths(lines, ops)])
-    if MIX in ops:
+    if MIX in ops:  # The run is synchronous gossip.
         lines, ahead_of_trace = _ordered_by_step(lines, job.n)
+        # The final state of a worker that went beyond the last complete step cannot be replayed.
         final = {node: state for node, state in final.items() if node not in ahead_of_trace}
     log = _numbered(lines)
     horizon_s = job.stop.time_s if isinstance(job.stop, StopAtTime) else None
@@ -74,6 +77,7 @@ def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[T
         horizon_s = None
     trace = _trace_of(log, job, ops, horizon_s)
     if not isinstance(job.stop, StopAtTime):
+        # The processes continue until the stop signal reaches them, so the surplus events are cut off.
         _, trace = trace.up_to(job.stop.gradients, completes_round=job.completes_rounds)
     _warn_if_stalled(trace)
     replicated = isinstance(job.protocol, AllReduce)
@@ -93,19 +97,22 @@ def _numbered(lines: list[Line]) -> _NumberedLog:
     """Split lines into events, tables and logged states, and replace slot names by numbers."""
     log = _NumberedLog()
     slot_numbers: dict[str, int] = {}
-    collective_by_time: dict[int, int] = {}
+    collective_event_by_time: dict[int, int] = {}
 
     def number_of(operand: int | str) -> int:
         return slot_numbers.setdefault(operand, len(slot_numbers)) if isinstance(operand, str) else operand
 
     for line in lines:
-        if line["op"] in OPS:
+        is_event = line["op"] in OPS
+        if is_event:
             if _uses_unknown_slot(line, slot_numbers):
+                # The line that opened the slot was lost, so the replay cannot go beyond this point.
                 log.cut_at_ns = line["time_ns"]
                 break
             operands = [number_of(operand) for operand in line["operands"]]
             if "table" in line:
-                collective_by_time[line["time_ns"]] = len(log.events)
+                collective_event_by_time[line["time_ns"]] = len(log.events)
+                # A collective's last operand is the index of its table.
                 operands.append(len(log.tables))
                 log.tables.append(line["table"])
             # Every event gets four operands, of which the unused ones are -1.
@@ -113,7 +120,9 @@ def _numbered(lines: list[Line]) -> _NumberedLog:
             log.events.append(line | {"operands": padded})
         if "checksums" in line:
             # An APPLIED line is not an event. It has the time stamp of its collective.
-            event = collective_by_time[line["time_ns"]] if line["op"] == APPLIED else len(log.events) - 1
+            event = (
+                collective_event_by_time[line["time_ns"]] if line["op"] == APPLIED else len(log.events) - 1
+            )
             log.states.append(_LoggedState(event, line["node"], line["checksums"]))
     return log
 
@@ -165,7 +174,7 @@ def _ordered_by_step(lines: list[Line], n: int) -> tuple[list[Line], set[int]]:
     step_end_ns = _step_ends_ns(lines)
     # The earliest time of each worker's next event. It is infinite after a step that was never completed.
     earliest_ns: list[float] = [0] * n
-    lost_workers: set[int] = set()
+    dead_workers: set[int] = set()
     ordered = []
     for line in lines:
         if "step" in line:
@@ -174,9 +183,10 @@ def _ordered_by_step(lines: list[Line], n: int) -> tuple[list[Line], set[int]]:
             if line["op"] == APPLIED:
                 appliers = {line["node"]}
             else:
-                # A lost worker counts as having applied a step in which the others used its message.
+                # This is the step's own line. A dead worker logs no APPLIED line, but counts as having
+                # applied a step in which the others used its message.
                 receivers, *_ = line["table"]
-                appliers = lost_workers & set(receivers)
+                appliers = dead_workers & set(receivers)
             for worker in appliers:
                 earliest_ns[worker] = max(earliest_ns[worker], time_ns + 1)
             lag_ns = 0
@@ -184,9 +194,10 @@ def _ordered_by_step(lines: list[Line], n: int) -> tuple[list[Line], set[int]]:
             # Any other line is delayed until after the last step that its worker has applied.
             worker = line["operands"][0]
             if line["op"] == GONE:
-                lost_workers.add(worker)
+                dead_workers.add(worker)
             elif "checksums" in line:
-                lost_workers.discard(worker)
+                # The state has changed, so a new process has replaced the dead one.
+                dead_workers.discard(worker)
             if line["op"] == COPY.name:
                 # A copy must follow the last steps of both workers.
                 source = line["operands"][1]
@@ -200,7 +211,10 @@ def _ordered_by_step(lines: list[Line], n: int) -> tuple[list[Line], set[int]]:
 
 
 def _kept(states: list[_LoggedState], final: Mapping[int, Tensors], trace: Trace, replicated: bool) -> Kept:
-    """Collect the logged states, without those that were written after the end of the trace."""
+    """Collect the logged states, without those that were written after the end of the trace.
+
+    ``states`` is sorted by event. With ``replicated``, each worker holds a copy of one global model.
+    """
     n_events = len(trace)
     last_event = {state.node: state.event for state in states}
     # A final state counts only if the node's last write is within the trace.
@@ -221,7 +235,7 @@ def _kept(states: list[_LoggedState], final: Mapping[int, Tensors], trace: Trace
         checksums=checksums,
         final=final,
         unapplied=np.array(unapplied, np.int64).reshape(-1, 2),
-        unfinished=np.setdiff1d(nodes, np.array(list(final), np.int64)),
+        unfinished=np.setdiff1d(nodes, np.array(list(final), np.int64)),  # nodes without a final state
     )
 
 
@@ -258,6 +272,7 @@ def _discards_after_deaths(lines: list[Line], ops: Sequence[Op]) -> Iterator[Lin
                 open_slots[slot] = discard_op_of[operand.bank], owner, line["time_ns"]
             elif operand.closes:
                 open_slots.pop(slot, None)
+    # A slot that was never closed is discarded at its owner's next death, but not before its last use.
     for slot, (discard_op, owner, opened_ns) in open_slots.items():
         later_deaths_ns = [died_ns for worker, died_ns in deaths if worker == owner and died_ns >= opened_ns]
         if later_deaths_ns:

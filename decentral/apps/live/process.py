@@ -178,9 +178,10 @@ class Process:
                 self._next_beat_s = time.monotonic() + BEAT_S
                 self.beat()
             # The timers form a heap of tuples that start with the time.
-            due_ns = self._timers[0][0] if self._timers else self.job.horizon_ns
+            next_timer_ns = self._timers[0][0] if self._timers else self.job.horizon_ns
             # Read the inbox first. Otherwise a process that keeps computing would never handle its messages.
-            wait_s = min((due_ns - self.stamp()) / 1e9, BEAT_S) if self.finished.empty() else 0.0
+            # stamp() returns the current time, and raises Over at the end of the run (horizon_ns).
+            wait_s = min((next_timer_ns - self.stamp()) / 1e9, BEAT_S) if self.finished.empty() else 0.0
             message = self.wire.receive(wait_s)
             if message:
                 self.handle(*message)

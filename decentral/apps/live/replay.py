@@ -107,33 +107,36 @@ class _Replay:
         if not parts_of(op):  # There is nothing to compute.
             return
         worker = indices[0]
-        count = count_by_operand[0]
+        earlier_events = count_by_operand[0]
         read_positions = [position for position, operand in enumerate(op.operands) if operand.reads]
         inputs = [self.elements[places[position]] for position in read_positions]
         if op == GRADIENT_COMMIT:
             # The buffer holds the query point, but a live commit takes the gradient at that point.
             state, point = inputs
-            (gradient,) = self.kernels(EVALUATE, worker, count, point)
+            (gradient,) = self.kernels(EVALUATE, worker, earlier_events, point)
             inputs = [state, gradient]
-        written = [place for place, operand in zip(places, op.operands, strict=True) if operand.writes]
-        results = self.kernels(op, worker, count, *inputs, elapsed=elapsed_by_operand[read_positions[0]])
-        self.elements.update(zip(written, results, strict=True))
+        written_places = [place for place, operand in zip(places, op.operands, strict=True) if operand.writes]
+        # The first operand that is read is the state, whose time since its last write the kernel needs.
+        elapsed = elapsed_by_operand[read_positions[0]]
+        results = self.kernels(op, worker, earlier_events, *inputs, elapsed=elapsed)
+        self.elements.update(zip(written_places, results, strict=True))
 
     def _reduce(self, event: int) -> None:
         """Apply the mean of the senders' gradients to the global model."""
         group = self.clock.tick_group(event)
-        state = self.elements["server", 0]
-        (point,) = self.kernels(PULL, 0, 0, state)
+        server_state = self.elements["server", 0]
+        # PULL reads the model from the server's state. The worker and the count are given as 0.
+        (model,) = self.kernels(PULL, 0, 0, server_state)
         gradients = []
         last_gradient: dict[int, Tensors] = {}
-        for sender, step in zip(group.sender, group.steps, strict=True):
+        for sender, batch_index in zip(group.sender, group.steps, strict=True):
             # Model state, such as BatchNorm statistics, carries over from the sender's previous gradient.
-            start = self.kernels.with_model_state(point, last_gradient.get(sender, point))
-            (gradient,) = self.kernels(EVALUATE, sender, step, start)
+            query_point = self.kernels.with_model_state(model, last_gradient.get(sender, model))
+            (gradient,) = self.kernels(EVALUATE, sender, batch_index, query_point)
             last_gradient[sender] = gradient
             gradients.append(gradient)
         mean = self.kernels.mean_gradient(group.sender, group.weight, gradients)
-        (self.elements["server", 0],) = self.kernels(APPLY_MEAN, 0, group.count, state, mean)
+        (self.elements["server", 0],) = self.kernels(APPLY_MEAN, 0, group.count, server_state, mean)
 
     def _mix(self, event: int, op: Op) -> None:
         """Let each member of a mixing step or an average combine the members' messages."""

@@ -53,16 +53,17 @@ def check_protocol(protocol: Protocol) -> None:
         allowed = "poisson, rendezvous, mailbox, server, federated, rounds, all_reduce or your own NodeProtocol in a live run"
         advice = "This protocol cannot run on real processes. Choose another one, or use simulate."
         raise InvalidInput("protocol", kind_of(type(protocol).__name__), allowed, advice)
-    for kind, names in SIMULATED_ONLY.items():
-        if not isinstance(protocol, kind):
+    for protocol_class, names in SIMULATED_ONLY.items():
+        if not isinstance(protocol, protocol_class):
             continue
         for name in names:
             value = getattr(protocol, name)
-            default = getattr(kind, name)
+            default = getattr(protocol_class, name)
             if value != default:
                 raise Conflict(
                     f"protocol.{name}",
-                    f"{kind.__name__} supports {name} = {value!r} only in the simulator. Remove this setting for a live run.",
+                    f"{protocol_class.__name__} supports {name} = {value!r} only in the simulator. "
+                    "Remove this setting for a live run.",
                     value,
                 )
     if isinstance(protocol, Rendezvous) and protocol.messages == "atomic":

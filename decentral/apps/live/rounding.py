@@ -26,7 +26,8 @@ def summary_differences(
     """Describe the entries below ``path`` that differ by more than the relative ``tolerance``."""
     if isinstance(stored, dict) and isinstance(replayed, dict):
         for key in replayed | stored:
-            is_algorithm_summary = len(path) == 2
+            is_algorithm_summary = len(path) == 2  # The path is ("algorithms", NAME).
+            # These entries depend on the machine that ran the replay.
             if is_algorithm_summary and key in MACHINE_ENTRIES:
                 continue
             if key in stored and key in replayed:
@@ -51,7 +52,10 @@ def _agree(stored: object, replayed: object, tolerance: float) -> bool:
 def metric_difference(
     stored: Mapping[str, np.ndarray], replayed: Mapping[str, np.ndarray], replica: int, dtype: np.dtype
 ) -> str | None:
-    """Describe the first metric of a replica that differs by more than rounding, if any."""
+    """Describe the first metric of a replica that differs by more than rounding, if any.
+
+    Each metric has shape ``(replicas, evaluation points)``.
+    """
     eps = float(np.finfo(dtype).eps)
     for name in {**replayed, **stored}:
         if name not in stored:
@@ -63,8 +67,10 @@ def metric_difference(
         claimed = stored[name][replica]
         expected = replayed[name][replica]
         # The number of threads changes the order of sums. A metric that decays to zero keeps the rounding error of its start.
-        start = np.abs(np.nan_to_num(expected[:1], posinf=0.0, neginf=0.0)).sum()
-        rtol, atol = (0.0, 0.0) if name in COUNTS else (math.sqrt(eps), 4 * eps * start)
+        initial_magnitude = np.abs(np.nan_to_num(expected[:1], posinf=0.0, neginf=0.0)).sum()
+        is_exact = name in COUNTS
+        rtol = 0.0 if is_exact else math.sqrt(eps)
+        atol = 0.0 if is_exact else 4 * eps * initial_magnitude
         agrees = np.isclose(claimed, expected, rtol, atol, equal_nan=True)
         if not agrees.all():
             record = np.flatnonzero(~agrees)[0]
@@ -75,7 +81,8 @@ def metric_difference(
 
 def relative_error(fast: Elements, exact: Elements, replica: int, n_workers: int) -> float:
     """Return ``max|fast - exact| / max|exact|`` for one replica. ``fast`` holds all replicas."""
-    # States are keyed by (bank, index). In the fast replay, the indices run on across the replicas.
+    # Keys are (bank, index), such as ("worker", 3). Other banks hold buffers, which are not compared.
+    # In the fast replay, the indices run on across the replicas.
     offsets = {"worker": replica * n_workers, "server": replica}
     fast_parts = []
     exact_parts = []

@@ -124,17 +124,18 @@ class Member(Worker):
         This is a reduce-scatter and an all-gather. A worker that is not a sender contributes None. ``like`` has the shapes.
         """
 
-        def reduced(parts: list[Tensors]) -> None:
+        def sum_own_slice(parts: list[Tensors]) -> None:
             """Add up this member's slice of all contributions, and send the sum to every member."""
             partial_sum = total(parts)
             for member in members:
                 self.share(member, "sum", partial_sum)
-            self.expect("sum", members, gathered)
+            self.expect("sum", members, join_slices)
 
-        def gathered(parts: list[Tensors]) -> None:
+        def join_slices(parts: list[Tensors]) -> None:
             """Join the members' summed slices into whole tensors."""
             self.sum = [
-                np.concatenate(pieces).reshape(x.shape) for x, *pieces in zip(like, *parts, strict=True)
+                np.concatenate(pieces).reshape(template.shape)
+                for template, *pieces in zip(like, *parts, strict=True)
             ]
             self.report()
 
@@ -143,7 +144,8 @@ class Member(Worker):
             slices = [np.array_split(tensor.ravel(), len(members)) for tensor in contribution]
             for member, *pieces in zip(members, *slices, strict=True):
                 self.share(member, "term", pieces)
-        self.expect("term", senders, reduced)
+        # expect() does not block. It calls its callback once the tensors of all these senders have arrived.
+        self.expect("term", senders, sum_own_slice)
 
 
 class RoundsWorker(Member):
@@ -239,20 +241,21 @@ class AllReduceWorker(Member):
         self.step_gradients = []
         durations_ns = []
 
-        def proceed() -> None:
+        def start_next_or_report() -> None:
             if len(durations_ns) == steps:
                 self.report(durations_ns)
             elif self.up:
-                self.compute(self.new_slot(), self.point, used + len(durations_ns), computed)
+                batch_index = used + len(durations_ns)
+                self.compute(self.new_slot(), self.point, batch_index, on_gradient)
 
-        def computed(gradient: Tensors, took_ns: int) -> None:
+        def on_gradient(gradient: Tensors, took_ns: int) -> None:
             self.step_gradients.append(gradient)
             # Model state, such as BatchNorm statistics, carries over to the next gradient.
             self.point = self.kernels.with_model_state(self.point, gradient)
             durations_ns.append(took_ns)
-            proceed()
+            start_next_or_report()
 
-        proceed()
+        start_next_or_report()
 
     def do_reduce(self, senders: list[int], members: list[int], weight: float) -> None:
         """Average the senders' gradients, each with the coefficient ``weight``, on all members."""

@@ -22,6 +22,7 @@ def saved_difference(loaded: Result, replayed: Result) -> str | None:
     assert loaded.place is not None
     eps = float(np.finfo(replayed.problems[0].dtype).eps)
     model_file = loaded.place.run.path / f"model_{loaded.name}.safetensors"
+    # These are generators, so they read their files only inside the try block below.
     comparisons = {
         model_file.name: _model_differences(loaded, replayed, model_file, eps),
         f"final_{loaded.name}.npz": _checkpoint_differences(loaded, replayed, eps),

@@ -218,16 +218,17 @@ def _verify_folder(folder: RunFolder, launcher: str | Launcher) -> Verification:
     if not (folder.finished or folder.diverged):
         reason = "was interrupted. Only a live run that reached its end can be verified."
         raise Conflict("DIR", f"The run in {folder.path} {reason}", str(folder.path))
-    runs: list[Checked] = []
+    # This list is filled in place, so that a mismatch does not lose the verdicts before it.
+    verdicts: list[Checked] = []
     with (
         jax.enable_x64(folder.manifest.get("flags", {}).get("x64") is True),
         _replay_launcher(launcher, folder.path) as opened_launcher,
     ):
         try:
-            _check_folder(opened_launcher, folder, runs)
+            _check_folder(opened_launcher, folder, verdicts)
         except _Mismatch as mismatch:
-            return Verification(tuple(runs), str(mismatch))
-    return Verification(tuple(runs), scope=SCOPE_OF_FOLDER if folder.finished else SCOPE_OF_STATES)
+            return Verification(tuple(verdicts), str(mismatch))
+    return Verification(tuple(verdicts), scope=SCOPE_OF_FOLDER if folder.finished else SCOPE_OF_STATES)
 
 
 @contextlib.contextmanager
@@ -248,35 +249,38 @@ def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) ->
     """Append each seed's verdict to ``runs``. Raise ``_Mismatch`` for a fault of the whole folder."""
     spec = _checked_spec(folder)
     setups = build_setups(spec, check_unused=False)
-    hashes = _trace_hashes(folder, spec.algorithm_names())
+    trace_hashes = _trace_hashes(folder, spec.algorithm_names())
     metrics = {}
     if folder.finished or (folder.path / "metrics.npz").exists():
         with _reading(folder.path / "metrics.npz"):
             metrics = folder.metrics
     claims = [_read_claim(folder, setup, metrics.get(setup.name, {})) for setup in setups]
-    results = {}
+    replay_results = {}
     replay_diverged = False
     for claim in claims:
-        verdicts, result = _check(launcher, claim, hashes[claim.setup.name])
+        verdicts, result = _check(launcher, claim, trace_hashes[claim.setup.name])
         runs += verdicts
-        results[claim.setup.name] = result
+        replay_results[claim.setup.name] = result
         replay_diverged = folder.diverged and result is None
         if replay_diverged:
             break  # The algorithms after the one that diverged have no metrics.
     if any(run.difference is not None for run in runs):
         return
     # All states and metrics agree, so the rest of the folder is checked next.
-    extra = [name for name in metrics if name not in results]
-    if extra:
-        raise _Mismatch(f"metrics.npz has metrics of {extra[0]}, which this run did not record.")
+    extra_algorithms = [name for name in metrics if name not in replay_results]
+    if extra_algorithms:
+        raise _Mismatch(f"metrics.npz has metrics of {extra_algorithms[0]}, which this run did not record.")
     if folder.diverged:
         if not replay_diverged or (folder.path / "summary.json").exists():
             raise _Mismatch(
                 "manifest.json reports a divergence, but the replay or summary.json contradicts it."
             )
         return
-    _check_summary(folder, spec, [claim.setup for claim in claims], list(results.values()))
-    differences = {name: saved_difference(folder.results[name], result) for name, result in results.items()}
+    _check_summary(folder, spec, [claim.setup for claim in claims], list(replay_results.values()))
+    # A difference in the saved models, checkpoint or link loads fails all seeds of its algorithm.
+    differences = {
+        name: saved_difference(folder.results[name], result) for name, result in replay_results.items()
+    }
     runs[:] = [run._replace(difference=differences[run.name]) for run in runs]
 
 
@@ -303,16 +307,18 @@ def _trace_hashes(folder: RunFolder, names: Sequence[str]) -> dict[str, list[str
 def _check_summary(folder: RunFolder, spec: Spec, setups: list[Setup], results: list[Result]) -> None:
     """Compare ``manifest.json`` and ``summary.json`` with the results of the replay."""
     with _reading(folder.path / "summary.json"):
-        stored = folder.summary
-    manifest = {"name": spec.name, **manifest_events(setups)}
-    for key, value in manifest.items():
+        stored_summary = folder.summary
+    expected_manifest = {"name": spec.name, **manifest_events(setups)}
+    for key, value in expected_manifest.items():
         if folder.manifest.get(key) != value:
             raise _Mismatch(
                 f"manifest.json has {key} = {folder.manifest.get(key)!r}, but the replay gives {value!r}."
             )
-    summary = folders.in_json(summary_of(manifest, with_target(results, spec.record_object())))
+    replayed_summary = folders.in_json(
+        summary_of(expected_manifest, with_target(results, spec.record_object()))
+    )
     tolerance = math.sqrt(np.finfo(setups[0].problems[0].dtype).eps)
-    difference = next(summary_differences(stored, summary, tolerance, path=()), None)
+    difference = next(summary_differences(stored_summary, replayed_summary, tolerance, path=()), None)
     if difference:
         raise _Mismatch(difference)
 
@@ -401,14 +407,17 @@ def _check_metrics(
     """Add the fast replay's findings to each seed's verdict. Also return its result, unless it diverged."""
     verdicts = list(state_verdicts)
     # A run that diverged stored only its first n_points evaluations. Otherwise n_points is None.
-    fast, n_points = _fast_replay(claim)
-    metrics = {
-        key: values[:, :n_points] for key, values in RunOutcome(fast).metrics().items() if n_points != 0
+    fast_replay, n_points = _fast_replay(claim)
+    # A run that diverged before its first evaluation stored no metrics at all.
+    replayed_metrics = {
+        key: values[:, :n_points]
+        for key, values in RunOutcome(fast_replay).metrics().items()
+        if n_points != 0
     }
-    fast_states = states_of(fast)
+    fast_states = states_of(fast_replay)
     for replica, verdict in enumerate(verdicts):
         rounding = relative_error(fast_states, exact_states[replica], replica, claim.setup.trace.n_workers)
-        difference = metric_difference(claim.metrics, metrics, replica, fast.dtype)
+        difference = metric_difference(claim.metrics, replayed_metrics, replica, fast_replay.dtype)
         verdicts[replica] = verdict._replace(difference=difference, rounding=rounding)
         # The negation also catches NaN.
         if not rounding < FAR:
@@ -420,7 +429,7 @@ def _check_metrics(
     if n_points is not None:
         return verdicts, None
     # The summary is derived from the stored metrics, since a time to target can jump with the last bit of a loss.
-    return verdicts, dataclasses.replace(RunOutcome(fast).result(), metrics=dict(claim.metrics))
+    return verdicts, dataclasses.replace(RunOutcome(fast_replay).result(), metrics=dict(claim.metrics))
 
 
 def _fast_replay(claim: _Claim) -> tuple[Simulation, int | None]:
@@ -451,38 +460,46 @@ def _exact_replay(
 def _compare_states(
     launcher: Launcher, claim: _Claim, trace: Trace, replica: int
 ) -> tuple[str | None, Elements]:
-    """Replay one seed exactly. Return its first difference, if any, and the states there."""
+    """Replay one seed exactly, and describe its first difference from the log, if any.
+
+    Also return the states at which the replay stopped, or none if the log is too damaged to replay.
+    """
     seed = trace.replicas[0].seed or 0
     kept = claim.kept[replica]
     problem = claim.setup.problems[replica]
     malformed = first_malformed(kept, trace)
     if malformed:
         return malformed, {}
-    missing = first_missing(kept, trace, isinstance(claim.setup.protocol, AllReduce))
+    is_replicated = isinstance(claim.setup.protocol, AllReduce)
+    log_fault = first_missing(kept, trace, is_replicated)
     if not len(kept.event):
-        if missing is not None:
-            return missing.description, {}
+        if log_fault is not None:
+            return log_fault.description, {}
         raise Conflict(
             "run",
             f"No state changed in the run of {claim.setup.name}, seed {seed}, so there is nothing to verify. Use a longer run.",
         )
-    code, initial, shapes = at_start(
+    kernel_code, initial_states, shapes = at_start(
         trace.ops, problem, claim.setup.algorithms[replica], claim.setup.environments[replica], seed
     )
-    if missing is not None:
+    if log_fault is not None:
         # Replay anyway to look for an earlier difference, unless the log names a node without a state.
         logged_nodes = np.unique(kept.node).tolist()
-        if any(place_of(node, initial) not in initial for node in logged_nodes):
-            return missing.description, {}
+        if any(place_of(node, initial_states) not in initial_states for node in logged_nodes):
+            return log_fault.description, {}
         kept = kept._replace(final={})  # A final state would be compared at the wrong event.
+    # The trace has uniform averages, but the processes weighted each worker as the objective does.
     weighted_trace = with_objective_weights(trace, worker_weights([problem], trace.n_workers))
-    difference, states = _exact_replay(launcher, claim.setup.name, seed, code, initial, weighted_trace, kept)
+    difference, states = _exact_replay(
+        launcher, claim.setup.name, seed, kernel_code, initial_states, weighted_trace, kept
+    )
     # Of a missing state and an unequal one, the earlier is reported.
-    if missing is not None and (difference is None or missing.event < difference.event):
-        return missing.description, states
+    if log_fault is not None and (difference is None or log_fault.event < difference.event):
+        return log_fault.description, states
     if difference is None:
         return None, states
-    event, node, tensor = difference
-    bank, _ = place_of(node, initial)
-    path, _ = jax.tree.leaves_with_path(shapes[bank])[tensor]
-    return f"{describe_state(trace, event, node)}, tensor state{jax.tree_util.keystr(path)}", states
+    # Name the unequal tensor by its path in the pytree of a worker's or the server's state.
+    event, node, tensor_index = difference
+    bank, _ = place_of(node, initial_states)
+    tensor_path, _ = jax.tree.leaves_with_path(shapes[bank])[tensor_index]
+    return f"{describe_state(trace, event, node)}, tensor state{jax.tree_util.keystr(tensor_path)}", states

@@ -139,16 +139,17 @@ class Wire:
             # ZeroMQ's own poll counts in whole milliseconds.
             readable, _, _ = select.select([self._inbox, self._wake_receiver], [], [], max(timeout_s, 0))
             if self._wake_receiver in readable:
-                self._wake_receiver.recv(4096)
+                self._wake_receiver.recv(4096)  # Discard the bytes that wake() has sent.
             if not self._inbox.get(zmq.EVENTS):
                 return None
+        # A message is a line of JSON, followed by the raw bytes of its arrays.
         data = b"".join(self._inbox.recv_multipart())
-        start = data.index(b"\n") + 1  # JSON escapes newlines, so the first one ends the header.
-        header, shapes = json.loads(data[:start])
+        offset = data.index(b"\n") + 1  # JSON escapes newlines, so the first one ends the header.
+        header, shapes = json.loads(data[:offset])
         arrays = []
         for dtype, shape in shapes:
-            arrays.append(np.frombuffer(data, dtype, math.prod(shape), start).reshape(shape).copy())
-            start += arrays[-1].nbytes
+            arrays.append(np.frombuffer(data, dtype, math.prod(shape), offset).reshape(shape).copy())
+            offset += arrays[-1].nbytes
         return header, arrays
 
     def wake(self) -> None:

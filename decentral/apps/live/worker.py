@@ -1,4 +1,8 @@
-"""The protocol-independent part of worker and server processes: events, gradients, emulated links, outages and recovery."""
+"""The protocol-independent part of worker and server processes: events, gradients, emulated links, outages and recovery.
+
+An *op* is an event type, and a *slot* names the buffer of a gradient or message. ``cause_ns`` is the current
+emulated time, from which new delays are counted.
+"""
 
 from __future__ import annotations
 
@@ -100,6 +104,7 @@ class Holder(Process):
         if now_s < self._next_ping_s:
             return
         self._next_ping_s = now_s + PING_S
+        # Any message from a peer counts as an answer, and removes it from _unanswered_since_s.
         for peer in self._recent_receivers & self.peers.keys():
             self._unanswered_since_s.setdefault(peer, now_s)
             self.send_to(peer, "ping")
@@ -191,20 +196,22 @@ class Holder(Process):
 
         ``operands`` are the worker and the slots, and ``values`` the buffers that the event reads. Without ``recorded``, the
         event is logged only if it changes the state.
+
+        ``more`` holds further fields of the log entry.
         """
         worker = operands[0]
         time_ns = self.stamp()
         count = self.counts[op.name, worker]
-        written = self.kernels(op, worker, count, self.state, *values, elapsed=self.elapsed(time_ns))
+        outputs = self.kernels(op, worker, count, self.state, *values, elapsed=self.elapsed(time_ns))
         self.counts[op.name, worker] += 1
         self.gradients += op.gradients
         writes_state = any(operand.writes and operand.bank in ("worker", "server") for operand in op.operands)
         if writes_state:
-            new_state = written.pop(0)
+            new_state = outputs.pop(0)  # The state precedes the buffers.
             self.write(new_state, time_ns, op.name, *operands, **more)
         elif recorded:
             self.log(time_ns, op.name, *operands, **more)
-        return written
+        return outputs
 
     def write(self, state: Tensors, time_ns: int, op: str, *operands: int | str, **more: Any) -> None:
         """Replace the state by the result of an event, and log the event with the checksums of the new state."""
@@ -277,19 +284,20 @@ class Worker(Holder):
         due_ns = self.cause_ns + next(self._durations_ns)
         self.gradient = slot
 
-        def computed(future: Future) -> None:
+        def on_computed(future: Future) -> None:
             """Hand the result from the background thread to the event loop, which waits until it is due."""
-            self.finished.put(lambda: self.at(due_ns, done, future))
+            self.finished.put(lambda: self.at(due_ns, deliver, future))
             self.wire.wake()
 
-        def done(future: Future) -> None:
-            if self.gradient == slot:
+        def deliver(future: Future) -> None:
+            is_still_wanted = self.gradient == slot
+            if is_still_wanted:
                 self.gradient = None
                 gradient = future.result()[0]
                 then(gradient, self.cause_ns - began_ns)
 
         self._future = self._thread.submit(self.kernels, EVALUATE, self.number, count, point)
-        self._future.add_done_callback(computed)
+        self._future.add_done_callback(on_computed)
 
     def start_gradient(self, then: Callable[[], None]) -> None:
         """Compute a gradient at the worker's current model, apply it, and call ``then()``."""
@@ -417,6 +425,7 @@ class Worker(Holder):
         ``written_ns`` is the time of this worker's last write before the request. If it has written its state
         again since, the request is repeated. Replies to older requests are ignored.
         """
+        # _sources lists the workers that are left to ask, and is empty unless a copy is awaited.
         if not self._sources or request != self._pending_request:
             return
         if tensors is None:
@@ -429,7 +438,7 @@ class Worker(Holder):
         self._sources = []
         self.stateless = False
         self.cause_ns = self.clock.now_ns()
-        self._after_restore(True)
+        self._after_restore(True)  # The argument says that a state was copied.
 
     def take(self, state: Tensors, time_ns: int, source: int) -> None:
         """Replace this worker's state by a copy from the worker ``source``, and log the event."""

@@ -128,20 +128,20 @@ def run_meta_training(
     ranks.require_one_process("A meta-training")
     spec = load_meta_spec(source, overrides=overrides, smoke=smoke)
     folders.require_free(out, overwrite)
-    with interruptible() as resume_hint:
+    with interruptible() as set_interrupt_hint:
         training = spec.training(devices)
-        text = tomli_w.dumps(spec.as_dict()).encode()
+        spec_toml = tomli_w.dumps(spec.as_dict()).encode()
         manifest = new_manifest(
             spec.name,
             command_line,
             kind=folders.META_TRAINING,
             devices=training.devices,
-            spec_hash=hash_of(text),
+            spec_hash=hash_of(spec_toml),
             input_hashes=input_hashes(spec.as_dict()),
         )
         with RunWriter.create(out, manifest, overwrite=overwrite) as writer:
-            resume_hint(f"To continue, run: decentral resume {writer.path}")
-            writer.write_spec(text)
+            set_interrupt_hint(f"To continue, run: decentral resume {writer.path}")
+            writer.write_spec(spec_toml)
             return _execute(writer, spec, training, progress)
 
 
@@ -154,8 +154,8 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
         raise Conflict(
             "DIR", f"The meta-training in {path} is already finished, so it cannot be resumed.", str(path)
         )
-    with interruptible() as resume_hint, folders.exclusive(path):
-        resume_hint(f"To continue, run: decentral resume {path}")
+    with interruptible() as set_interrupt_hint, folders.exclusive(path):
+        set_interrupt_hint(f"To continue, run: decentral resume {path}")
         if hash_of(folders.read_spec(path).encode()) != manifest.get("spec_hash"):
             raise Conflict(
                 "spec.toml",
@@ -169,7 +169,7 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
         mark_resumed(manifest)
         writer = RunWriter(path, manifest)
         with writer.recording_status():
-            writer.update()
+            writer.update()  # This writes the changed manifest.
             return _execute(writer, spec, training, progress)
 
 

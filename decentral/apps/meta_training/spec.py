@@ -129,8 +129,8 @@ def _run_of(table: Any, seed: int) -> Spec:
     tables = {key: item for key, item in table.items() if key not in ("kind", "name", "steps")}
     if check_choice("kind", table.get("kind", "problem"), ("problem", "trace")) == "trace":
         check_integer("steps", table.get("steps"))
-        known = "topology", "problem", "algorithm", "protocol", "cluster", "stop", "seed", "seeds"
-        check_keys("task", tables, known, optional=("protocol", "cluster", "seed", "seeds"))
+        allowed_keys = "topology", "problem", "algorithm", "protocol", "cluster", "stop", "seed", "seeds"
+        check_keys("task", tables, allowed_keys, optional=("protocol", "cluster", "seed", "seeds"))
     else:
         check_keys("task", tables, ("problem", "optimizer", "seed", "seeds"), optional=("seed", "seeds"))
         optimizer = tables.pop("optimizer")
@@ -141,6 +141,7 @@ def _run_of(table: Any, seed: int) -> Spec:
                 'a table { kind = "learned", ... }',
                 "Only a learned optimizer can be meta-trained.",
             )
+        # A spec requires an algorithm, a graph and a stop, although the task uses only the optimizer.
         tables["algorithm"] = {"kind": "sgd", "name": "alone", "optimizer": optimizer}
         tables |= {"topology": {"kind": "complete", "n": 1}, "stop": {"kind": "gradients", "gradients": 1}}
     spec = validate({"seed": seed} | _with_placeholder_weights(tables) | {"name": "task"}, "task")

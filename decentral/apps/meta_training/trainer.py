@@ -287,13 +287,13 @@ class MetaTraining:
         leaves, structure = jax.tree.flatten(self.state)
         restored = [jnp.asarray(arrays[f"state_{index:04d}"]) for index in range(len(leaves))]
         for index, leaf in enumerate(leaves):
-            like = unwrap_keys(leaf)
-            if (restored[index].shape, restored[index].dtype) != (like.shape, like.dtype):
+            expected = unwrap_keys(leaf)
+            if (restored[index].shape, restored[index].dtype) != (expected.shape, expected.dtype):
                 raise ValueError(
                     f"The state array {index} has shape {restored[index].shape} and type {restored[index].dtype}, "
-                    f"but {like.shape} and {like.dtype} are expected."
+                    f"but {expected.shape} and {expected.dtype} are expected."
                 )
-            is_random_key = like is not leaf  # Keys are stored as their raw data.
+            is_random_key = expected is not leaf  # Keys are stored as their raw data.
             if is_random_key:
                 restored[index] = jax.random.wrap_key_data(restored[index])
         self.state = self._placed(jax.tree.unflatten(structure, restored))
@@ -359,35 +359,42 @@ class MetaTraining:
         """Advance a task by ``pes.truncation`` steps. Return its meta-gradient, mean loss and episodes."""
         std = self.pes.std
         perturbation = jax.vmap(lambda key: _perturbation(key, step, meta, std))(episodes.key)
-        perturbed = jax.tree.map(
+        # Each leaf gets the leading axes (pairs, 2).
+        perturbed_meta = jax.tree.map(
             lambda weight, shift: jnp.stack([weight + shift, weight - shift], axis=1), meta, perturbation
         )
         # At most one episode ends within a window, so the start of the next one is computed once and not at every step.
         length, age, start_key = jax.vmap(self._draw_episode)(episodes.key, episodes.number)
         # The outer vmap is over the pairs, and the inner one over the two copies, which share their key.
-        start_states = jax.vmap(jax.vmap(task.start, in_axes=(0, None)))(perturbed, start_key)
+        start_states = jax.vmap(jax.vmap(task.start, in_axes=(0, None)))(perturbed_meta, start_key)
         next_episode = start_states, age, length
-        advance = jax.vmap(jax.vmap(task.step))
+        step_all_copies = jax.vmap(jax.vmap(task.step))
 
         def inner_step(carry: tuple, _: None) -> tuple[tuple, tuple]:
             _, age, length = carry
             has_ended = age >= length
             # The pairs whose episode has ended switch to the next one.
             states, age, length = jax.tree.map(partial(by_pair, has_ended), next_episode, carry)
-            states, losses = advance(perturbed, states)
+            states, losses = step_all_copies(perturbed_meta, states)
             return (states, age + 1, length), (losses, has_ended)
 
+        # episodes.ends holds the training states at the end of the previous window.
         carry = episodes.ends, episodes.age, episodes.length
         (states, age, length), (losses, restarted) = jax.lax.scan(
             inner_step, carry, length=self.pes.truncation
         )
+        # The losses have shape (inner steps, pairs, 2).
         plus_losses = losses[..., 0]
         minus_losses = losses[..., 1]
-        gradient, accumulated = pes_gradient(
+        gradient, perturbation_sums = pes_gradient(
             plus_losses, minus_losses, restarted, episodes.accumulated, perturbation, std
         )
         n_started = episodes.number + restarted.any(axis=0)
-        return gradient, jnp.mean(losses), Episodes(states, accumulated, n_started, age, length, episodes.key)
+        return (
+            gradient,
+            jnp.mean(losses),
+            Episodes(states, perturbation_sums, n_started, age, length, episodes.key),
+        )
 
     def _draw_episode(self, key: jax.Array, number: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
         """Draw the log-uniform length, the initial age and the key of a pair's episode ``number``.

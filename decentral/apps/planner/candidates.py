@@ -239,6 +239,7 @@ class Candidate:
         # One synchronization of the proxy run stands for this many real ones.
         link_slowdown = stride * proxy_steps / self.steps
         original = question.description
+        # The host's overhead is a part of a message's time, so it is slowed down like the links.
         for key in ("host_s_per_message", "host_s_per_byte"):
             host_s = getattr(original.base.links, key)
             if host_s:
@@ -268,10 +269,13 @@ def _candidates_of(entry: str, workers: int, batches: Sequence[float]) -> list[C
     int8_choices = (False, True) if method.int8 else (False,)
     is_power_of_two = (workers & (workers - 1)) == 0
     dense_graph = "exponential" if is_power_of_two else "complete"
+    # A ring of up to three workers is already complete. Without gossip, the ring is only a placeholder.
     graph_choices = (dense_graph, "ring") if method.gossips and workers > 3 else ("ring",)
+    # Streaming DiLoCo divides its local steps equally among the fragments of the model.
     step_unit = FRAGMENTS if name == "streaming_diloco" else 1
+    has_local_steps = len(method.steps) > 1
     for option in options:
-        if option.isdecimal() and len(method.steps) > 1 and int(option) % step_unit == 0:
+        if option.isdecimal() and has_local_steps and int(option) % step_unit == 0:
             step_choices = (check_integer("--algorithms", int(option), 1, 100_000),)
         elif option in GRAPHS and method.gossips:
             graph_choices = (option,)
@@ -326,34 +330,40 @@ def estimate(question: Question, candidate: Candidate) -> CandidateEstimate:
 
     The time per token comes from simulated events. The number of tokens is predicted from the critical batch size
     (McCandlish et al. 2018), the local steps and the connectivity of the graph.
+
+    The time is the product of ``pass_s``, the seconds for as many tokens as the baseline uses, and
+    ``length``, the multiple of these tokens that the candidate needs.
     """
     tables = candidate.tables(question, stride=1.0)
     algorithm = tables["algorithm"] | {"optimizer": {"kind": "adam"}}
     job = dataclasses.replace(question.description.job, batch=candidate.gradient_batch(question))
     graph = _graph(candidate.graph, question.workers)
     try:
-        result = price(
+        throughput = price(
             algorithm, dataclasses.replace(question.cluster, workload=job), tables["protocol"], graph
         )
     except InvalidInput as error:
         return CandidateEstimate(unfit="memory" if isinstance(error, TooLarge) else "layout")
     # Both batch sizes are multiples of the baseline's: that of one gradient, and that of one update.
     gradient_batch = candidate.gradient_batch(question) / question.table["batch"]
-    batch = gradient_batch * round(result.gradients_per_update, 1)
+    update_batch = gradient_batch * round(throughput.gradients_per_update, 1)
     # The models drift apart between synchronizations, and further on a graph that mixes slowly.
     drift = candidate.proxy_steps(question.stride) * candidate.batch
     if candidate.method.gossips:
+        # This is the graph's consensus time. chi_1 is its inverse algebraic connectivity, and chi_2 is half
+        # the largest effective resistance of an edge.
         drift *= math.sqrt(graph.chi_1 * graph.chi_2) if candidate.method.is_accelerated else graph.chi_1
     critical_share = question.fewest_steps / question.steps  # the baseline's batch / the critical batch
-    # The tokens needed grow as 1 + batch / critical batch, and double when the drift reaches the patience.
-    batch_penalty = (1 + critical_share * batch) / (1 + critical_share)
+    # The tokens needed grow as 1 + batch / critical batch.
+    batch_penalty = (1 + critical_share * update_batch) / (1 + critical_share)
+    # A method's patience is the drift that doubles the tokens needed, hence the factor 3.
     drift_penalty = math.sqrt(1 + 3 * drift / candidate.method.patience)
     return CandidateEstimate(
-        pass_s=question.steps / gradient_batch * result.step_s,
+        pass_s=question.steps / gradient_batch * throughput.step_s,
         length=batch_penalty * drift_penalty,
-        price=result,
-        batch=batch,
-        unfit="bandwidth" if result.misses_exchanges else "",
+        price=throughput,
+        batch=update_batch,
+        unfit="bandwidth" if throughput.misses_exchanges else "",
     )
 
 

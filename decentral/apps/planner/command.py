@@ -76,28 +76,30 @@ def plan(
     ranks.require_one_process("The planner")
     log = write_line if progress else lambda line: None
     check_number("--price", 0 if price is None else price)
-    methods, only = _read_methods(source, model, algorithms, overrides)
+    methods, selected_entries = _read_methods(source, model, algorithms, overrides)
     cluster = methods.tables["cluster"]
     question = ask(cluster if isinstance(cluster, Mapping) else {"file": cluster}, budget, target, batch)
-    selected = candidates(question.workers, only, _batch_factors(question, methods, batch))
+    selected = candidates(question.workers, selected_entries, _batch_factors(question, methods, batch))
     if batch and not methods.cluster.job.batch:
         methods = methods.with_values({"cluster.global_batch": batch})
     log(CostReport(methods, methods.prices()).table())
     log(setting(question))
     estimates = {candidate: estimate(question, candidate) for candidate in selected}
+    # Of the candidates that scale down to the same proxy run, only the fastest is kept.
     runnable = distinct(question, estimates)
     if not runnable:
         why = " or ".join(sorted({WHY_NOT[rejected.unfit] for rejected in estimates.values()}))
         raise Conflict(
             "--algorithms",
-            f"None of the selected methods ({','.join(only) or 'all'!r}) can run on this cluster, because they {why}. "
+            f"None of the selected methods ({','.join(selected_entries) or 'all'!r}) can run on this "
+            f"cluster, because they {why}. "
             "Select other methods, more local steps or a smaller model.",
-            ",".join(only),
+            ",".join(selected_entries),
         )
-    with folders.fresh(out, "plan") as path, launcher_from(launcher, path / "jobs") as launch:
+    with folders.fresh(out, "plan") as path, launcher_from(launcher, path / "jobs") as launcher_and_capacity:
         log(first_estimate(question, estimates))
-        race = Race(question, launch, log, progress and sys.stderr.isatty())
-        ranking = race.run(runnable, named=bool(only))
+        race = Race(question, launcher_and_capacity, log, progress and sys.stderr.isatty())
+        ranking = race.run(runnable, named=bool(selected_entries))
         recommendation = Recommendation(
             question, ranking, race.dropped(ranking), estimates, race.what_if(ranking), price, path
         )
@@ -140,19 +142,19 @@ def _write_files(recommendation: Recommendation) -> None:
 
 
 def _ranked(methods: Methods, algorithms: Sequence[str]) -> list[str]:
-    """Return the selected methods that the proxy models can rank, and warn about the others.
+    """Return the selected methods that the planner supports, and warn about the others.
 
     An entry of ``algorithms`` is ``NAME`` or ``NAME:OPTIONS``. The result has the algorithm's kind in place
     of its name. Algorithm settings in the spec also cause a warning, because the search ignores them.
     """
     tables = algorithm_tables(methods.tables)
-    kinds = {table.get("name", table["kind"]): table["kind"] for table in tables}
+    kind_by_name = {table.get("name", table["kind"]): table["kind"] for table in tables}
     ranked = []
     unranked = []
-    for entry in algorithms or kinds:
+    for entry in algorithms or kind_by_name:
         name, colon, options = entry.partition(":")
-        if kinds[name] in METHODS:
-            ranked.append(kinds[name] + colon + options)
+        if kind_by_name[name] in METHODS:
+            ranked.append(kind_by_name[name] + colon + options)
         else:
             unranked.append(name)
     message = f"The planner cannot rank {', '.join(unranked)} by time to a loss, only {', '.join(METHODS)}."

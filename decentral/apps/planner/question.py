@@ -152,19 +152,23 @@ def ask(
     target: str | float | None = None,
     batch: int | None = None,
 ) -> Question:
-    """Validate a ``[cluster]`` table and the arguments of ``plan``, and fill in the defaults."""
+    """Validate a ``[cluster]`` table and the arguments of ``plan``, and fill in the defaults.
+
+    ``budget`` is the available time, ``target`` a number of tokens, and ``batch`` the global batch size.
+    """
     table = dict(cluster)
-    description = read_cluster(table)
-    workload = description.job.model
+    cluster_spec = read_cluster(table)
+    workload = cluster_spec.job.model
     if workload is None:
         raise Conflict("cluster.model", "The planner needs a named model, for example --model 1b.")
     _make_portable(table)
+    # The table gets a batch size per worker instead, in question_for.
     table.pop("global_batch", None)
     if batch is None:
-        batch = description.job.global_batch
+        batch = cluster_spec.job.global_batch
     if target is None and budget is None:
-        target = description.job.tokens
-    if description.job.failures is not None:
+        target = cluster_spec.job.tokens
+    if cluster_spec.job.failures is not None:
         message = (
             "The planner simulates runs, which never restart from a checkpoint. Use cluster.faults instead."
         )
@@ -184,14 +188,15 @@ def ask(
     def question_for(workers: int, tokens: float) -> Question:
         workers = check_integer("cluster.workers", workers, 2, MOST_WORKERS)
         question = Question(table | {"workers": workers}, tokens, budget_s)
-        return question.but(batch=_worker_batch(question, description, batch))
+        return question.but(batch=_worker_batch(question, cluster_spec, batch))
 
     # Take the first number of workers with which the model fits, or else the last.
-    *preferred_counts, last_count = _worker_counts(description)
+    *preferred_counts, last_count = _worker_counts(cluster_spec)
     workers = next((count for count in preferred_counts if _fits(question_for(count, tokens))), last_count)
     question = question_for(workers, tokens)
     if target is None and budget_s is not None:
-        # New tokens change the batch size and thus the speed, so they are fitted to the budget twice.
+        # Scale the tokens so that the baseline's compute time (ideal_s) equals the budget. This changes the
+        # batch size and thus the speed, so they are scaled once more with the batch size fixed.
         question = question_for(workers, tokens * budget_s / question.ideal_s)
         question = dataclasses.replace(question, tokens=question.tokens * budget_s / question.ideal_s)
     _check(question, budget if target is None else None)
@@ -230,10 +235,12 @@ def _worker_batch(question: Question, description: ClusterSpec, global_batch: in
     # two per device.
     batch_tokens = REFERENCE_BATCH * question.tokens / question.fewest_steps
     sequences = batch_tokens / (question.model.tokens_per_sample or 1)
-    per_device = 2 ** max(round(math.log2(sequences / description.total_devices)), 0)
+    sequences_per_device = 2 ** max(round(math.log2(sequences / description.total_devices)), 0)
     # Workers of different sizes get the same batch, which each of them must be able to divide among its devices.
-    unit = math.lcm(*(hardware.devices for hardware in description.hardware_of(workers)))
-    return unit * max(round(per_device * description.total_devices / workers / unit), 1)
+    batch_multiple = math.lcm(*(hardware.devices for hardware in description.hardware_of(workers)))
+    return batch_multiple * max(
+        round(sequences_per_device * description.total_devices / workers / batch_multiple), 1
+    )
 
 
 def _check(question: Question, budget: str | float | None) -> None:

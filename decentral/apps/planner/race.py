@@ -145,7 +145,7 @@ class Race:
         """Call ``function(question, *arguments)`` for each task, and return the results by key, in order."""
         if tasks:
             self.log(f"{stage} ...")
-        results = dict.fromkeys(tasks)
+        results = dict.fromkeys(tasks)  # This fixes the order, because tasks may finish in any order.
         work = {key: (self.question, *arguments) for key, arguments in tasks.items()}
         with bar(shown=self.progress, total=len(tasks), leave=False, unit="run") as progress_bar:
             for key, outcome in run_tasks(*self.where, f"{function.__module__}:{function.__name__}", work):
@@ -223,15 +223,17 @@ class Race:
         Each result has all finalists, and the eliminated methods that would beat them on that cluster.
         """
         cluster = self.question.description
-        first, *speeds = np.resize(cluster.base.speeds, self.question.workers).tolist()
+        # The listed speeds repeat cyclically over the workers.
+        first_speed, *other_speeds = np.resize(cluster.base.speeds, self.question.workers).tolist()
         changes = {
             "twice the latency": {"latency_factor": 2 * cluster.latency_factor},
             "half the bandwidth": {"bandwidth_factor": cluster.bandwidth_factor / 2},
-            "one worker half as fast": {"speeds": [first / 2, *speeds]},
+            "one worker half as fast": {"speeds": [first_speed / 2, *other_speeds]},
         }
 
         def slowdowns(stage: str, cases: list[tuple[str, Trial]]) -> dict[tuple[str, Trial], float]:
             """Return the factor by which the time grows for each pair of a change and a trial."""
+            # The scaling law converts a run's final loss into a time to the target.
             tasks = {
                 (change, trial.candidate): (self.laws[SMALL], trial, changes[change])
                 for change, trial in cases
@@ -244,12 +246,13 @@ class Race:
         predictions = {}
         to_beat_s = {}
         for change in changes:
-            slowed = [
+            slowed_finalists = [
                 Finalist(finalist.trials, finalist.seconds * factors[change, finalist.small_trial])
                 for finalist in finalists
             ]
-            predictions[change] = WhatIf(slowed, others_s={})
+            predictions[change] = WhatIf(slowed_finalists, others_s={})
             # The eliminated methods were run only on the small proxy model, so they are compared on that one.
+            # They must be faster than the best finalist by the factor MARGIN.
             to_beat_s[change] = min(trial.mean_s * factors[change, trial] for trial in small_trials) / MARGIN
 
         # No method gets faster on a degraded cluster, so only one whose original time is below the limit can win there.

@@ -83,14 +83,15 @@ def setting(question: Question) -> str:
 
 def first_estimate(question: Question, estimates: Mapping[Candidate, CandidateEstimate]) -> str:
     """Describe the three methods that are fastest by the estimates, before any training."""
+    # estimate.unfit is the reason why a candidate cannot run, or empty if it can.
     unfit_counts = Counter(estimate.unfit for estimate in estimates.values() if estimate.unfit)
     counts = [f"{len(estimates)} candidates"]
     counts += [f"{count} {WHY_NOT[reason]}" for reason, count in unfit_counts.items()]
     lines = [f"{'; '.join(counts)}. A first estimate, without training:"]
 
-    fitting = [candidate for candidate in estimates if not estimates[candidate].unfit]
+    runnable = [candidate for candidate in estimates if not estimates[candidate].unfit]
     best_of_method: dict[str, Candidate] = {}
-    for candidate in sorted(fitting, key=lambda candidate: estimates[candidate].seconds):
+    for candidate in sorted(runnable, key=lambda candidate: estimates[candidate].seconds):
         best_of_method.setdefault(candidate.asked, candidate)
     for candidate in list(best_of_method.values())[:3]:
         estimate = estimates[candidate]
@@ -243,22 +244,23 @@ class Recommendation:
     def _summary(self) -> str:
         """Return the paragraphs that name the fastest method, its time and its parallel layout."""
         question = self.question
-        first = self.ranking[0]
+        winner = self.ranking[0]
         text = f"Result: {self._verdict(self.ranking)}. "
-        text += f"Method 1 is {self.label(first.candidate)}: about {hours(first.mean_s)} hours."
-        if first.candidate != BASELINE:
+        text += f"Method 1 is {self.label(winner.candidate)}: about {hours(winner.mean_s)} hours."
+        if winner.candidate != BASELINE:
             text += f" The all-reduce baseline takes {hours(question.baseline_s)} hours."
         if question.budget_s is not None:
-            tokens = format_number(question.tokens * question.budget_s / first.mean_s)
+            tokens = format_number(question.tokens * question.budget_s / winner.mean_s)
             text += (
                 f" Within your budget of {hours(question.budget_s)} hours, method 1 reaches the loss that the baseline has "
                 f"after about {tokens} {question.unit}."
             )
+        # candidate.asked names the method as the user selected it, such as "diloco:100".
         not_run = {candidate.asked for candidate in self.estimates}
         not_run -= {candidate.asked for candidate in self._shown}
         if not_run:
             text += f" Not run because memory or bandwidth is insufficient: {', '.join(sorted(not_run))}."
-        _, performance = on_devices(self._price(first.candidate))
+        _, performance = on_devices(self._price(winner.candidate))
         layout = performance.layout
         return _paragraphs(text, f"Parallel layout inside each worker: {layout}.")
 
@@ -332,38 +334,38 @@ class Recommendation:
     def figure(self) -> Figure:
         """Return a matplotlib figure with the loss curves of the five fastest methods and their times to the target loss."""
         best = self.ranking[:5]
-        size = format_number(self.question.model.parameters)
-        title = f"A {size} model on {self.question.description.name}: {self._verdict(self.ranking)}"
+        model_size = format_number(self.question.model.parameters)
+        title = f"A {model_size} model on {self.question.description.name}: {self._verdict(self.ranking)}"
         note = (
             "Two small proxy models replace the real model. The top panel shows the large one, rescaled to the hours below. "
             "Its learning rate decays to 0, so only the ends of the curves are comparable. The bars show the variation between "
             "seeds, and not the difference between a proxy model and the real model."
         )
-        with canvas(title, rows=2, panel=(7.6, 2.7), note=note) as (figure, ((above,), (below,))):
+        with canvas(title, rows=2, panel=(7.6, 2.7), note=note) as (figure, ((loss_axes,), (time_axes,))):
             for rank, finalist in enumerate(best):
-                self._draw_finalist(above, below, rank, finalist)
-            above.axhline(1.0, color=INK, lw=0.8, ls="--")
-            above.text(0.01, 1.08, "target", color=INK, transform=above.get_yaxis_transform())
-            above.set(
+                self._draw_finalist(loss_axes, time_axes, rank, finalist)
+            loss_axes.axhline(1.0, color=INK, lw=0.8, ls="--")
+            loss_axes.text(0.01, 1.08, "target", color=INK, transform=loss_axes.get_yaxis_transform())
+            loss_axes.set(
                 title="Loss of the proxy model", ylabel="loss, as a multiple of the target", yscale="log"
             )
-            above.yaxis.set_major_formatter("{x:g}")
-            below.set(
+            loss_axes.yaxis.set_major_formatter("{x:g}")
+            time_axes.set(
                 title="Time to the target loss",
                 xlabel="hours on this cluster",
                 yticks=[],
                 ylim=(len(best) - 0.5, -0.8),
             )
-            right_h = max(above.get_xlim()[1], below.get_xlim()[1])
+            max_hours = max(loss_axes.get_xlim()[1], time_axes.get_xlim()[1])
             baseline_s = self.question.baseline_s
-            below.set_title(
+            time_axes.set_title(
                 f"all-reduce baseline: {hours(baseline_s)} h",
                 loc="right",
                 fontsize=9,
                 fontweight="normal",
             )
-            for axes in (above, below):
-                axes.set_xlim(0, right_h)
+            for axes in (loss_axes, time_axes):
+                axes.set_xlim(0, max_hours)
         return figure
 
     def _draw_finalist(self, loss_axes: Axes, time_axes: Axes, rank: int, finalist: Finalist) -> None:

@@ -135,13 +135,17 @@ class _Run(Simulation):
 def _simulate_events(
     tables: dict[str, Any], seeds: range, question: Question | None
 ) -> tuple[Trace, Problem, Annealed, Environment]:
-    """Simulate a spec's events without training, and return the inputs of their replay."""
+    """Simulate a spec's events without training, and return the inputs of their replay.
+
+    ``tables`` is the spec, which may be modified. ``question`` supplies the hardware of the real cluster.
+    """
     # The spec's only algorithm is a wrapper that decays the learning rate of the inner one.
-    inner = tables["algorithm"][0]["inner"]
-    # The protocol already sets the local steps. As a setting of the algorithm, each value would trigger a new compilation.
-    # An algorithm with a delay must know them, because it stores each message at a fixed step of the round.
-    if "delay" not in inner:
-        inner.pop("local_steps", None)
+    inner_algorithm = tables["algorithm"][0]["inner"]
+    # The protocol already sets the local steps. They are removed from the algorithm, where each value would
+    # trigger a new compilation. Only an algorithm with a delay needs them, because it stores each message at
+    # a fixed step of the round.
+    if "delay" not in inner_algorithm:
+        inner_algorithm.pop("local_steps", None)
     spec = validate(tables | {"seed": seeds[0], "seeds": len(seeds)})
     problem = spec.problem_of(0)
     (name,) = spec.algorithm_names()
@@ -176,24 +180,27 @@ def _simulate(
     """
     losses = []
     seeds_per_batch = REPLICAS // len(rates)
-    for first in range(0, len(seeds), seeds_per_batch):
+    for batch_start in range(0, len(seeds), seeds_per_batch):
         trace, problem, algorithm, environment = _simulate_events(
-            tables, seeds[first : first + seeds_per_batch], question
+            tables, seeds[batch_start : batch_start + seeds_per_batch], question
         )
+        # A replica is one combination. They are ordered by rate and then by seed, and all rates replay the
+        # same events.
         replica_rates = np.repeat(rates, seeds_per_batch)
-        # Identical learning rates in all replicas would compile to a different program.
+        # Perturb one rate, because identical rates in all replicas would need another compiled program.
         replica_rates[0] *= 1 + 1e-6
         algorithms = [algorithm.with_learning_rate(rate) for rate in replica_rates.tolist()]
         setup = replay_setup(
             merge([trace] * len(rates)), problem, algorithms, environment=environment, record=Record(RECORDS)
         )
-        run = _Run(setup, tolerant=True)
+        run = _Run(setup, tolerant=True)  # A replica that diverges does not stop the others.
         while not run.done:
             run.step()
         replica_losses = np.stack([metrics["loss"] for metrics in run.recorded], axis=1)
         losses.append(replica_losses.reshape(len(rates), seeds_per_batch, -1))
     all_losses = np.concatenate(losses, axis=1)
-    return np.fmin(all_losses, all_losses[..., :1])
+    initial_losses = all_losses[..., :1]
+    return np.fmin(all_losses, initial_losses)  # fmin also replaces the NaNs of diverged runs.
 
 
 def _best(rates: Sequence[float], losses: np.ndarray) -> tuple[float, float]:

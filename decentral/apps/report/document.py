@@ -254,13 +254,15 @@ def _tuning(tuning: Mapping[str, Any]) -> Iterable[Markup]:
     target = tuning.get("target")
     seeds = ", ".join(map(str, tuning.get("seeds", [])))
     for name, entry in tuning.get("algorithms", {}).items():
-        score = f"final {entry['metric']}" if target is None else f"seconds to {entry['metric']} {target:g}"
-        trials = {}
+        score_heading = (
+            f"final {entry['metric']}" if target is None else f"seconds to {entry['metric']} {target:g}"
+        )
+        rows = {}
         for trial in entry["trials"]:
             label = ", ".join(f"{key} = {value}" for key, value in trial["values"].items())
             is_chosen = trial["values"] == entry["chosen"]
-            trials[label] = {score: trial["score"], "chosen": "yes" if is_chosen else None}
-        table = table_markup(comparison_table(trials, "html", first="values tried"))
+            rows[label] = {score_heading: trial["score"], "chosen": "yes" if is_chosen else None}
+        table = table_markup(comparison_table(rows, "html", first="values tried"))
         yield folded(f"{name}: tuned on seeds {seeds}", table)
 
 
@@ -272,7 +274,7 @@ def _sweep(path: Path) -> _Report:
     sweep = Sweep.load(path)
     failed = sweep.having("failed")
     missing = sweep.having("missing")
-    best = None
+    best_settings = None
     tables = [element("p", "No run is finished.")]
     curves = None
     if sweep.having("finished"):
@@ -282,9 +284,9 @@ def _sweep(path: Path) -> _Report:
         rows = json.loads(comparison.table(format="json"))
         tables = _tables(comparison, rows)
         curves = curves_of_sweep(comparison, rows, joined=sweep.search != "random")
-        best = _best_settings(sweep, comparison, rows)
-    reasons = {run.id: {"settings": run.label, **(run.failure or {})} for run in failed}
-    warned = [
+        best_settings = _best_settings(sweep, comparison, rows)
+    failure_rows = {run.id: {"settings": run.label, **(run.failure or {})} for run in failed}
+    warning_items = [
         element("li", f"{run.id} ({run.label}): {text}")
         for run in sweep.having("finished")
         for text in _warnings(RunFolder(run.folder))
@@ -303,11 +305,13 @@ def _sweep(path: Path) -> _Report:
         lead=f"A sweep of {len(sweep.runs)} runs: {statuses}.",
         notes=notes,
         sections={
-            "Best settings": best,
+            "Best settings": best_settings,
             "Plots": _plots(curves),
             "Runs": tables,
-            "Warnings": element("ul", warned) if warned else None,
-            "Failed runs": table_markup(comparison_table(reasons, "html", first="run")) if failed else None,
+            "Warnings": element("ul", warning_items) if warning_items else None,
+            "Failed runs": table_markup(comparison_table(failure_rows, "html", first="run"))
+            if failed
+            else None,
         },
         details=[folded("Base spec of the sweep", facts(sweep.source)), _provenance(sweep.provenance)],
         data={"curves": curves},

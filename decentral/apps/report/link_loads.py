@@ -28,20 +28,21 @@ def link_loads_section(run: RunFolder) -> Content:
     arrays = folders.read_arrays(file, "links")
     groups: dict[tuple, tuple[LinkLoad, list[str]]] = {}  # each distinct load, and its algorithms
     # The keys are ALGORITHM/FIELD. All fields are arrays, except the final count of omitted messages.
-    for name in dict.fromkeys(key.rpartition("/")[0] for key in arrays):
+    algorithm_names = dict.fromkeys(key.rpartition("/")[0] for key in arrays)
+    for name in algorithm_names:
         *columns, omitted = (arrays[f"{name}/{field}"] for field in LinkLoad._fields)
         content_key = *(column.tobytes() for column in columns), int(omitted)
         load = LinkLoad._make([*columns, int(omitted)])
         _, names = groups.setdefault(content_key, (load, []))
         names.append(name)
-    workers = run.manifest.get("labels") or list(map(str, range(run.spec["topology"]["n"])))
+    worker_names = run.manifest.get("labels") or list(map(str, range(run.spec["topology"]["n"])))
     caption = (
         "Means over the run of the first seed. Each half of an edge shows the traffic that leaves the node at that end, and "
         "the color of a node shows the utilization of its NIC. Unused links are dotted, and unlimited capacities are gray."
     )
-    figures = [_link_load(", ".join(names), load, workers) for load, names in groups.values()]
-    drawn = any(load.bytes_per_s.any() for load, _ in groups.values())
-    return [figures, element("p", caption, class_="small") if drawn else None]
+    figures = [_link_load(", ".join(names), load, worker_names) for load, names in groups.values()]
+    has_traffic = any(load.bytes_per_s.any() for load, _ in groups.values())
+    return [figures, element("p", caption, class_="small") if has_traffic else None]
 
 
 def _link_load(title: str, load: LinkLoad, workers: Sequence[str]) -> Content:

@@ -32,6 +32,7 @@ def curves_of_sweep(
 
     With ``joined``, points that differ only in the setting on the x axis are connected.
     """
+    # result.place says where a result is stored, and has its settings if it belongs to a sweep.
     swept_keys = [list((result.place and result.place.settings) or {}) for result in comparison]
     axes = {}
     positions = {}  # positions[key][value] is the x coordinate of a value of a setting.
@@ -46,6 +47,7 @@ def curves_of_sweep(
         if joined:  # Connect the points from left to right.
             (x_key,) = line.keys
             line.rows.sort(key=lambda row, x_key=x_key: positions[x_key][row[x_key]])
+        # Unconnected points are separated by empty rows, whose NaN coordinates leave gaps in the line.
         x_values = {
             key: np.array([positions[key].get(row.get(key), np.nan) for row in line.rows])
             for key in line.keys

@@ -31,10 +31,11 @@ SPAN = 2**32 - 2
 def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> dict[str, Any]:
     """Return the data from which ``timeline.js`` draws the first seed of a trace.
 
-    The chart has one row per worker, with one lane per kind of activity. At most ``slices`` activities (``"slices"``) and
-    messages (``"lines"``) are stored, up to ``"exact_until_s"``. About ``cells`` loads (``"shares"``) cover the whole run.
+    For a close zoom, the first ``slices`` bars (``"slices"``) and messages (``"lines"``) are stored
+    individually. For the whole run, about ``cells`` busy fractions (``"shares"``) are stored, one per lane,
+    row and time bin.
     """
-    replicas = len(trace.replicas)
+    n_seeds = len(trace.replicas)
     trace = trace.replica(0)
     chart = chart_of(trace, most=MOST_ROWS)
     horizon_s = trace.horizon_s or 1.0
@@ -42,20 +43,23 @@ def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> 
     bars = Intervals(*map(np.concatenate, zip(*(lane.bars for lane in chart.lanes), strict=True)))
     lane_of_bar = np.repeat(np.arange(len(chart.lanes)), [lane.bars.worker.size for lane in chart.lanes])
     by_start = np.argsort(bars.start_s, kind="stable")
+    # The individual bars are complete up to the start of the first one that is left out.
     exact_until_s = float(bars.start_s[by_start[slices]]) if by_start.size > slices else horizon_s
     first_bars = bars.where(by_start[:slices])
     messages = chart.lines.where(slice(slices))
     messages = messages.where(messages.start_s <= exact_until_s)
-    bins = int(np.clip(cells // (len(chart.lanes) * len(chart.names)), 64, MOST_BINS))
-    timed = trace.duration_s is not None
-    loads, peak_load = _shares(chart.lanes, len(chart.names), np.linspace(0, horizon_s, bins + 1), timed)
+    cells_per_bin = len(chart.lanes) * len(chart.names)
+    n_bins = int(np.clip(cells // cells_per_bin, 64, MOST_BINS))
+    has_durations = trace.duration_s is not None
+    bin_edges_s = np.linspace(0, horizon_s, n_bins + 1)
+    loads, peak_load = _shares(chart.lanes, len(chart.names), bin_edges_s, has_durations)
     return {
         "seed": trace.replicas[0].seed,
-        "replicas": replicas,
+        "replicas": n_seeds,
         "workers": trace.n_workers,
         "events": len(trace),
         "horizon_s": horizon_s,
-        "timed": timed,
+        "timed": has_durations,
         "begin_until_s": chart.beginning_s,
         "exact_until_s": exact_until_s,
         "note": chart.note,
@@ -73,10 +77,10 @@ def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> 
             trace.op[first_bars.event],
         ),
         "lines": _packed_table(messages, horizon_s, messages.sender, messages.receiver),
-        "bins": bins,
+        "bins": n_bins,
         "peak": peak_load,
         "shares": packed(loads),
-        "busy": _busy_shares(trace, chart.workers, horizon_s) if timed else None,
+        "busy": _busy_shares(trace, chart.workers, horizon_s) if has_durations else None,
     }
 
 
@@ -111,6 +115,7 @@ def _shares(lanes: Sequence[Lane], rows: int, edges_s: np.ndarray, timed: bool) 
     for lane_index, lane in enumerate(lanes):
         # Sort by worker and then by start, so that each row's bars lie between two consecutive offsets.
         bars = lane.bars.where(np.lexsort((lane.bars.start_s, lane.bars.worker)))
+        # Overlapping bars are trimmed, so that no time is counted twice.
         start_s = without_overlap(bars.worker, bars.start_s, bars.end_s, rows)
         offsets = np.searchsorted(bars.worker, np.arange(rows + 1))
         for row in range(rows):
