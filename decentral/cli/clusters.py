@@ -171,21 +171,24 @@ def topology(options: argparse.Namespace) -> None:
 
 
 def _graph_arguments(name: str, overrides: list[str]) -> dict[str, Any]:
-    """Return the kind and the arguments of a named graph, a network or the graph of a spec."""
+    """Return the kind and the arguments of a named graph, a network or the graph of a spec.
+
+    A *network* is a packaged cluster file, which also defines a graph and its number of workers.
+    """
     from decentral.cluster.file import cluster_names, read_cluster
     from decentral.config.overrides import packaged, parse_override, read_tables
     from decentral.topology import DIRECTED, TOPOLOGIES
 
-    graphs = TOPOLOGIES | DIRECTED
+    graph_builders = TOPOLOGIES | DIRECTED
     networks = cluster_names()
-    if name in graphs or name in networks:
+    if name in graph_builders or name in networks:
         settings = dict(map(parse_override, overrides))
         arguments = {key.removeprefix("topology."): value for key, value in settings.items()}
         if name in networks:
             return arguments | {"kind": "network", "name": name, "n": len(read_cluster(name).graph())}
         return arguments | {"kind": name}
     if not os.path.exists(name) and name not in packaged("experiments"):
-        known = [*graphs, *networks, *packaged("experiments")]
+        known = [*graph_builders, *networks, *packaged("experiments")]
         raise InvalidInput("topology", name, "a named graph or network, or a spec", suggest(name, known))
 
     tables = read_tables(name, overrides=overrides)
@@ -193,15 +196,19 @@ def _graph_arguments(name: str, overrides: list[str]) -> dict[str, Any]:
     if not isinstance(arguments, dict) or "kind" not in arguments:
         advice = 'This spec does not name a graph. Add, for example, kind = "ring" under [topology].'
         raise InvalidInput("topology", name, "a spec with a [topology] table that sets kind", advice)
-    graph = graphs.get(str(arguments["kind"]))
-    if graph and "seed" in inspect.signature(graph).parameters:
+    build_graph = graph_builders.get(str(arguments["kind"]))
+    if build_graph and "seed" in inspect.signature(build_graph).parameters:
         # A random graph uses the spec's seed, unless it has its own.
         return {"seed": tables.get("seed", 0)} | arguments
     return arguments
 
 
 def _graph_summary(arguments: dict[str, Any], rate: float | None) -> dict[str, Any]:
-    """Return a graph's constants, next to those of uniform edge rates if it has others."""
+    """Return a graph's constants. If its edge rates are not uniform, add those of uniform rates.
+
+    ``rate`` is the number of exchanges per worker and unit of time. Plain gossip needs a time of order chi_1
+    to reach consensus, and accelerated gossip one of order sqrt(chi_1 chi_2).
+    """
     from decentral.cluster.file import named_topology
     from decentral.topology import DIRECTED, named_directed
 

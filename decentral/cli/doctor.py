@@ -45,26 +45,27 @@ def examine() -> tuple[str, bool]:
             f"FAULT: JAX found no usable device with JAX_PLATFORMS={os.environ.get('JAX_PLATFORMS', '')}. Install the JAX "
             f"build and the driver for that platform, or unset the variable to use the CPU. JAX reported: {error!r}\n"
         ), False
-    facts = provenance(None)
-    lines = [f"{name:<12}{version or 'not installed'}" for name, version in facts["versions"].items()]
-    device = facts["device"]
+    installation = provenance(None)
+    lines = [f"{name:<12}{version or 'not installed'}" for name, version in installation["versions"].items()]
+    device = installation["device"]
     lines.append(f"{'device':<12}{device['count']} x {device['kind']} ({device['platform']})")
     lines.append(
-        f"{'threads':<12}OMP_NUM_THREADS={os.environ.get('OMP_NUM_THREADS', 'not set')}, {facts['host']['cpus']} CPUs"
+        f"{'threads':<12}OMP_NUM_THREADS={os.environ.get('OMP_NUM_THREADS', 'not set')}, "
+        f"{installation['host']['cpus']} CPUs"
     )
-    checks = {
-        "jax and jaxlib": _version_fault(facts["versions"]),
+    faults = {
+        "jax and jaxlib": _version_fault(installation["versions"]),
         "batched product": _batched_product_fault(),
     }
     if gpus.visible_gpus() and not os.environ.get("JAX_PLATFORMS") and jax.default_backend() == "cpu":
-        checks["GPU"] = (
+        faults["GPU"] = (
             f"This machine has a GPU, but JAX and PyTorch models are trained on the CPU. {gpus.INSTALL_CUDA} "
             "If you want the CPU, set JAX_PLATFORMS=cpu."
         )
-    checks |= training_faults()
+    faults |= training_faults()
     lines.append("")
-    lines += [f"{name:<20}{'ok' if fault is None else 'FAULT: ' + fault}" for name, fault in checks.items()]
-    return "\n".join(lines) + "\n", all(fault is None for fault in checks.values())
+    lines += [f"{name:<20}{'ok' if fault is None else 'FAULT: ' + fault}" for name, fault in faults.items()]
+    return "\n".join(lines) + "\n", all(fault is None for fault in faults.values())
 
 
 def _version_fault(versions: dict[str, str | None]) -> str | None:

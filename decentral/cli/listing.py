@@ -47,6 +47,7 @@ def _entries(category: str) -> dict[str, str]:
         from decentral.config.overrides import packaged
 
         texts = {name: path.read_text() for name, path in packaged(category).items()}
+        # The first line of a packaged spec is a comment that describes it.
         return {name: text.partition("\n")[0].lstrip("# ") for name, text in texts.items()}
     if category == "networks":
         from decentral.cluster import cluster_names, read_cluster
@@ -55,21 +56,25 @@ def _entries(category: str) -> dict[str, str]:
     if category == "hardware":
         from decentral.cluster import DEVICES, OPTICAL_UNITS
 
-        lines = {
+        descriptions = {
             name: f"{device.vendor}, {device.memory_bytes / 1e9:.0f} GB ({device.tag})"
             for name, device in DEVICES.items()
         }
         for name, unit in OPTICAL_UNITS.items():
-            lines[name] = (
+            descriptions[name] = (
                 f"optical processing unit (OPU), {unit.max_inputs:,} mirrors, {unit.max_outputs:,} pixels ({unit.tag})"
             )
-        return lines
+        return descriptions
     if category == "meta_parameters":
         from decentral.optimizer.meta_parameters import SHIPPED, provenance
 
         origins = {name: provenance(name) for name in SHIPPED}
-        trained = "{by} {name}: {outer_steps} outer steps, meta-loss {meta_loss:.3g}"
-        return {name: origin.get("source") or trained.format(**origin) for name, origin in origins.items()}
+        training_template = "{by} {name}: {outer_steps} outer steps, meta-loss {meta_loss:.3g}"
+        return {
+            name: origin.get("source") or training_template.format(**origin)
+            for name, origin in origins.items()
+        }
+    # The other categories hold classes and functions, which the first line of their docstring describes.
     if category == "topologies":
         from decentral.cluster.file import network_graph
         from decentral.topology import DIRECTED, TOPOLOGIES
@@ -83,9 +88,11 @@ def _entries(category: str) -> dict[str, str]:
         from decentral.spec.registry import REGISTRIES
 
         registry = REGISTRIES[category.removesuffix("s")]
-    lines = {name: (entry.__doc__ or "").strip().partition("\n")[0] for name, entry in registry.items()}
+    descriptions = {
+        name: (entry.__doc__ or "").strip().partition("\n")[0] for name, entry in registry.items()
+    }
     if category == "algorithms":
         from decentral.algorithm.base import NAMED_METHODS
 
-        lines |= {name: f"Short for {table}." for name, table in NAMED_METHODS.items()}
-    return lines
+        descriptions |= {name: f"Short for {table}." for name, table in NAMED_METHODS.items()}
+    return descriptions

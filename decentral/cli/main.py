@@ -111,11 +111,13 @@ def _run_command(arguments: list[str]) -> int:
     options.command_line = ["decentral", *arguments]
     if options.function not in (runs.run, runs.resume):
         ranks.require_one_process(f"The command 'decentral {arguments[0]}'")
-    # Libraries start processes too: on macOS a progress bar starts multiprocessing's resource tracker.
+    # safe_path keeps child processes from importing files in the working directory. Every command needs it,
+    # because libraries start processes too: on macOS, even a progress bar does.
     with interruption.interruptible(), warnings.catch_warnings(), safe_path():
         warnings.showwarning = _show_once()
         _prepare_process(options)
-        ranks.initialize()  # Connected ranks report an invalid spec only once.
+        # The processes of a distributed job connect first, so that only one reports an invalid spec.
+        ranks.initialize()
         status = options.function(options) or 0
     sys.stdout.flush()  # Flush here, so that main() can handle a pipe that was closed by head or less.
     return status
@@ -129,6 +131,7 @@ def _prepare_process(options: argparse.Namespace) -> None:
     if options.single_threaded:
         # The child processes also use one thread, so results are bitwise identical with every launcher.
         os.environ.setdefault("NPROC", "1")
+    # Configuration files in the working directory are untrusted, so dependencies must not read them.
     ignore_local_configuration()
     if options.compiles:
         with contextlib.suppress(InvalidInput):  # A command can do without the cache.

@@ -130,15 +130,18 @@ def trace(options: argparse.Namespace) -> None:
     from decentral.analysis.trace_summary import trace_table
     from decentral.files import blaming
 
+    # Algorithms that ran on the same events share one stored trace.
     traces, trace_name_of_algorithm = _load_traces(options.dir)
     if options.only is not None:
         traces = _selected(traces, trace_name_of_algorithm, options.only.split(","))
+        # Each selected algorithm now has its own entry, so no notes on sharing are needed.
         trace_name_of_algorithm = {}
     sharing_notes = "".join(
         f"{name}: same events as {trace}\n"
         for name, trace in trace_name_of_algorithm.items()
         if name != trace
     )
+    # Unexpected exceptions in this block are reported as a damaged input file.
     with blaming(
         options.dir, "DIR", "a run folder or file with a valid trace", "The trace is damaged ({error})."
     ):

@@ -208,7 +208,7 @@ def resume(options: argparse.Namespace) -> None:
     if stop is not None and folder:
         # --stop is a number in the unit of the run's own stop condition, such as gradients or seconds.
         stop_table = folder.spec.get("stop", {})
-        stop = next((kind(stop) for unit, kind in STOPS.items() if unit in stop_table), stop)
+        stop = next((stop_class(stop) for unit, stop_class in STOPS.items() if unit in stop_table), stop)
     _print_results(
         resume_run(options.dir, stop=stop, progress=sys.stderr.isatty(), plot=False, log=options.log)
     )
@@ -245,18 +245,18 @@ def _print_costs(name: str, result: Result) -> None:
         )
     cost = result.info.get("cost", {})
     if "traffic_money" in cost:
-        devices = _format_money(cost["money"])
-        traffic = _format_money(cost["traffic_money"])
-        print(f"{name}: the devices cost {devices}, and the traffic between sites costs {traffic}")
+        device_cost = _format_money(cost["money"])
+        traffic_cost = _format_money(cost["traffic_money"])
+        print(f"{name}: the devices cost {device_cost}, and the traffic between sites costs {traffic_cost}")
     if "layout" in cost:
         energy = "" if cost["kwh"] is None else f", {cost['kwh']:.3g} kWh"
         print(
             f"{name}: batch {cost['batch']:g} per worker ({cost['layout']}), {cost['device_hours']:.3g} device hours{energy}"
         )
     if result.optical_units:
-        units = result.optical_units[0]
+        first_seed_units = result.optical_units[0]
         which_seed = " (first seed)" if len(result.optical_units) > 1 else ""
-        for unit in units:
+        for unit in first_seed_units:
             print(f"{name}: {unit.description}{which_seed}")
 
 

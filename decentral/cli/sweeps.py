@@ -214,10 +214,11 @@ def _print_sweep(completed: Sweep, requested: Container[str]) -> int:
 
     runs = [run for run in completed.runs if run.id in requested]
     failed = [run for run in runs if run.status == "failed"]
-    finished = len(runs) - len(failed)
-    if finished and len(completed.having("finished")) <= TABLE_RUNS:
+    n_finished = len(runs) - len(failed)
+    # The table covers the whole folder, including the runs of earlier sweeps.
+    if n_finished and len(completed.having("finished")) <= TABLE_RUNS:
         print(load(completed.folder).table())
-    print(f"{finished} of {len(runs)} runs finished, {len(failed)} failed")
+    print(f"{n_finished} of {len(runs)} runs finished, {len(failed)} failed")
     diverged = [run for run in completed.diverged() if run.id in requested]
     for run in diverged[:MOST_LISTED]:
         print(f"diverged      {run.id}  {run.label}")
@@ -229,10 +230,11 @@ def _print_sweep(completed: Sweep, requested: Container[str]) -> int:
     if len(failed) > MOST_LISTED:
         print(f"              and {len(failed) - MOST_LISTED} more")
     if completed.search != "random":
+        # An edge describes a setting whose best value is the smallest or the largest that was tried.
         edges = [edge for best in completed.best() for edge in best.edges]
         for edge in edges[:MOST_LISTED]:
             print(f"grid edge     {edge}: extend the grid in this direction")
     print(f"sweep folder  {completed.folder}")
-    if finished and len(completed.having("finished")) > TABLE_RUNS:
+    if n_finished and len(completed.having("finished")) > TABLE_RUNS:
         print(f"table         decentral compare {completed.folder}")
-    return 0 if finished else 1
+    return 0 if n_finished else 1
