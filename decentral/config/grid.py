@@ -123,6 +123,7 @@ def points_of(
 ) -> list[Point]:
     """Return the grid of ``axes`` combined with each ``listed`` point, or ``draws`` random points.
 
+    ``axes`` maps each dotted key to a list of values, a single value, or a range such as ``"0.1..1"``.
     With the same seed, adding draws or axes does not change the earlier draws.
     """
     plain_axes = {key: _plain(key, values) for key, values in axes.items()}
@@ -148,12 +149,14 @@ def points_of(
         keys = ", ".join(sorted(set_twice))
         message = f"Both --set and the list of points (--list) give values for {keys}. Set each key in only one of them."
         raise Conflict("--set", message, got=keys)
-    lists = {key: values if isinstance(values, list) else [values] for key, values in plain_axes.items()}
-    total = math.prod(map(len, lists.values())) * len(listed_points)
+    values_by_key = {
+        key: values if isinstance(values, list) else [values] for key, values in plain_axes.items()
+    }
+    total = math.prod(map(len, values_by_key.values())) * len(listed_points)
     if not 0 < total <= MOST_POINTS:
         message = f"The given values make {total:,} points, but a sweep must have from 1 to {MOST_POINTS:,}."
         raise Conflict("--set", f"{message} Change the lists of values.", got=total)
-    grid = points(lists)
+    grid = points(values_by_key)
     return [point | grid_point for point in listed_points for grid_point in grid]
 
 

@@ -98,7 +98,10 @@ def overridden(tables: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str
 
 
 def check_not_tuned(tables: Mapping[str, Any], values: Mapping[str, Any], origin: str = "--set") -> None:
-    """Reject an override of a tuned hyperparameter, because tuning would replace it."""
+    """Reject an override of a tuned hyperparameter, because tuning would replace it.
+
+    ``values`` has the overrides by dotted key, and ``origin`` names their option in errors.
+    """
     tune = tables.get("tune")
     tuning_lists = tune.get("algorithm") if isinstance(tune, Mapping) else None
     if not isinstance(tuning_lists, Mapping):
@@ -107,13 +110,15 @@ def check_not_tuned(tables: Mapping[str, Any], values: Mapping[str, Any], origin
     for key, value in values.items():
         if not key.startswith("algorithm."):
             continue
+        # A key addresses a setting of one algorithm (NAME.SETTING) or of all of them (SETTING).
         algorithms, setting = addressed(key.removeprefix("algorithm."), names, f"{origin} {key}", value)
-        affected = set(_keys_within(setting, value))
-        for tuned_key, tried in flat(tuning_lists):
+        overridden_settings = set(_keys_within(setting, value))
+        for tuned_key, tuned_values in flat(tuning_lists):
             tuned_algorithms, tuned_setting = addressed(
-                tuned_key, names, f"tune.algorithm.{tuned_key}", tried
+                tuned_key, names, f"tune.algorithm.{tuned_key}", tuned_values
             )
-            overlaps = tuned_setting in affected or setting.startswith(f"{tuned_setting}.")
+            # The override may be the tuned setting itself, a table that contains it, or a key inside it.
+            overlaps = tuned_setting in overridden_settings or setting.startswith(f"{tuned_setting}.")
             if overlaps and set(algorithms) & set(tuned_algorithms):
                 raise Conflict(
                     f"{origin} {key}",
@@ -150,7 +155,8 @@ def parse_override(text: str) -> tuple[str, Any]:
         if list(parsed) == ["value"]:  # A line break could define further keys.
             return key, parsed["value"]
     except (ValueError, RecursionError):  # An integer with thousands of digits raises ValueError too.
-        if re.fullmatch(r"[^\"'\[\]{}=\n]+", raw):
+        is_bare_word = re.fullmatch(r"[^\"'\[\]{}=\n]+", raw)  # no quotes, brackets, "=" or line breaks
+        if is_bare_word:
             return key, raw
     raise InvalidInput(
         f"--set {key}", raw, "a TOML value, or plain text that contains no quotes, brackets or '='"
@@ -225,6 +231,7 @@ def _set(tables: dict[str, Any], key: str, value: Any, origin: str) -> None:
     ``origin`` names the assignment in errors, such as ``"--set topology.n"``.
     """
     category, _, rest = key.partition(".")
+    # A cluster or a model that is given as a string must become a table before a key inside it can be set.
     if category == "cluster" and rest and isinstance(tables.get("cluster"), str | os.PathLike):
         tables["cluster"] = {"file": os.fspath(tables["cluster"])}
     cluster = tables.get("cluster")
@@ -237,11 +244,12 @@ def _set(tables: dict[str, Any], key: str, value: Any, origin: str) -> None:
     if category != "algorithm" or not rest:
         set_in(tables, key, value, origin)
         return
+    # algorithm.NAME.SETTING changes one algorithm, and algorithm.SETTING changes all of them.
     names = algorithm_names(tables)
-    owners, rest = addressed(rest, names, origin, value)
+    addressed_names, setting = addressed(rest, names, origin, value)
     for table, name in zip(algorithm_tables(tables), names, strict=True):
-        if name in owners:
-            set_in(table, rest, value, origin)
+        if name in addressed_names:
+            set_in(table, setting, value, origin)
 
 
 def addressed(key: str, names: Sequence[str], origin: str, value: Any) -> tuple[list[str], str]:

@@ -101,7 +101,10 @@ def named_in(tables: Any) -> list[Any]:
 
 
 def _names(value: Any, category: str | None) -> Iterator[tuple[str | None, str]]:
-    """Yield every string of a spec with the category that the keys above it indicate, if any."""
+    """Yield every string of a spec with the category that the keys above it indicate, if any.
+
+    For example, ``{"problem": {"kind": "mine"}}`` yields ``("problem", "mine")``.
+    """
     if isinstance(value, str):
         yield category, value
     elif isinstance(value, list | tuple):

@@ -44,10 +44,12 @@ def table_type(
     types: Mapping[str, Any] | None = None,
     number: Any = None,
 ) -> type:
-    """Return a frozen dataclass of the arguments of ``build``, with a pydantic ``adapter``.
+    """Return the schema of a table: a frozen dataclass with one field per argument of ``build``.
 
-    ``more`` adds keys, which are optional except for ``kind``. ``types`` replaces annotations, where None
-    removes the argument. ``number`` replaces every ``float`` and ``Any``. Optional keys default to None.
+    Its attribute ``adapter`` validates a table with pydantic. Optional keys default to None.
+    ``more`` maps additional keys to their types. They are optional, except for the key ``"kind"``.
+    ``types`` overrides the types of arguments, and a type of None leaves the argument out.
+    ``number`` is the type to use for arguments that are annotated as ``float`` or ``Any``.
     """
     types = types or {}
     # A required field is (name, type), and an optional one is (name, type, default).
@@ -62,14 +64,14 @@ def table_type(
         for key, parameter in inspect.signature(build).parameters.items():
             annotation = types[key] if key in types else _readable(hints.get(key, Any), number)
             if annotation is not None:
-                # The run supplies a seed.
+                # A seed is always optional, because the run supplies one.
                 is_required = parameter.default is parameter.empty and key != "seed"
                 fields.append((key, annotation) if is_required else (key, annotation | None, None))
     fields.sort(key=len)  # The fields without a default must come first.
-    table = dataclasses.make_dataclass(name, fields, frozen=True)
-    table.__pydantic_config__ = ConfigDict(extra="forbid", allow_inf_nan=False)  # type: ignore[attr-defined]
-    table.adapter = TypeAdapter(table)  # type: ignore[attr-defined]
-    return table
+    schema = dataclasses.make_dataclass(name, fields, frozen=True)
+    schema.__pydantic_config__ = ConfigDict(extra="forbid", allow_inf_nan=False)  # type: ignore[attr-defined]
+    schema.adapter = TypeAdapter(schema)  # type: ignore[attr-defined]
+    return schema
 
 
 def _readable(hint: Any, number: Any) -> Any:
@@ -130,6 +132,7 @@ def read(
         checked = kind.adapter.validate_json(json.dumps(dict(table), default=str), strict=True)  # type: ignore[attr-defined]
     except ValidationError as error:
         is_required = {field.name: field.default is dataclasses.MISSING for field in dataclasses.fields(kind)}
+        # The table's own key "kind", such as "ring", is mentioned in the messages.
         quoted_kind = repr(table["kind"]) if "kind" in table else ""
         problems += [_explain(item, key, is_required, quoted_kind) for item in error.errors()]
         invalid_keys = {item["loc"][0] for item in error.errors()}
@@ -161,16 +164,20 @@ def _magnitude_errors(key: str, value: Any) -> Iterator[str]:
 
 
 def _explain(error: Mapping[str, Any], key: str, fields: Mapping[str, bool], quoted_kind: str) -> str:
-    """Convert an error of pydantic to a message that starts with the dotted key."""
+    """Convert an error of pydantic to a message that starts with the dotted key.
+
+    ``key`` names the table, and ``fields`` has its valid keys. ``quoted_kind`` is the value of its key
+    ``kind`` in quotes, or empty if it has none.
+    """
     # For a union type, pydantic's location also names each alternative. Keep only the list indices.
     indices = [str(part) for part in error["loc"][1:] if isinstance(part, int)]
     path = ".".join(filter(None, [key, str(error["loc"][0]), *indices]))
     if error["type"] == "unexpected_keyword_argument":
-        of_kind = f" of {quoted_kind}" if quoted_kind else ""
-        return f"{path}: unknown key{of_kind}. {suggest(str(error['loc'][-1]), fields)}"
+        kind_suffix = f" of {quoted_kind}" if quoted_kind else ""
+        return f"{path}: unknown key{kind_suffix}. {suggest(str(error['loc'][-1]), fields)}"
     if error["type"] == "missing":
         return f"{path}: missing; {quoted_kind} needs it." if quoted_kind else f"{path}: missing."
     allowed = error["msg"].removeprefix("Input should be ")
-    for theirs, ours in PHRASES.items():
-        allowed = allowed.replace(theirs, ours)
+    for pydantic_phrase, toml_phrase in PHRASES.items():
+        allowed = allowed.replace(pydantic_phrase, toml_phrase)
     return str(InvalidInput(path, error["input"], allowed))
