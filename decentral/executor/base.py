@@ -305,17 +305,18 @@ def cut_into_pieces(
     pieces = []
     n_evaluations = len(window.barriers)
     for segment, (section, end_section) in enumerate(itertools.pairwise(segment_sections)):
+        # Only the last piece of a segment gets the index of the evaluation. The last segment has none (-1).
         barrier = window.first_barrier + segment if segment < n_evaluations else -1
         row = int(section_rows[section])
         while True:
             # A piece has as many whole sections as fit. A section that does not fit is cut between its rows.
-            fitting_section = int(np.searchsorted(section_rows, row + capacity, side="right")) - 1
-            reached_section = min(fitting_section, section + group_capacity, end_section)
-            if reached_section >= end_section:
+            end_of_fitting = int(np.searchsorted(section_rows, row + capacity, side="right")) - 1
+            piece_end_section = min(end_of_fitting, section + group_capacity, end_section)
+            if piece_end_section >= end_section:
                 pieces.append(Piece(row, int(section_rows[end_section]), section, end_section, barrier))
                 break
-            if reached_section > section:
-                piece = Piece(row, int(section_rows[reached_section]), section, reached_section)
+            if piece_end_section > section:
+                piece = Piece(row, int(section_rows[piece_end_section]), section, piece_end_section)
             else:
                 piece = Piece(row, row + capacity, section, section)
             pieces.append(piece)

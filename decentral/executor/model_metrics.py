@@ -49,7 +49,11 @@ def gradient_metrics(
 
 
 def _alignments(layout: RunLayout, replica: int, params: PyTree, state: PyTree) -> dict[str, float]:
-    """Return the cosine between each hidden layer's update by random feedback and its gradient, on a fixed batch."""
+    """Return the cosine between each hidden layer's update by random feedback and its gradient.
+
+    The result is empty unless the run uses direct feedback alignment with random matrices, outside a
+    pipeline. ``replica`` is the index of the seed. The batch is the same in every evaluation.
+    """
     feedback = layout.context.algorithm.feedback
     if layout.context.feedback_keys is None or not feedback.is_random or layout.holder == "stage":
         return {}
@@ -57,10 +61,12 @@ def _alignments(layout: RunLayout, replica: int, params: PyTree, state: PyTree) 
     # Workers with private feedback matrices are averaged. Otherwise, the first worker stands for all.
     if feedback.units != "private" or not len(recorded_workers):
         recorded_workers = [0]
-    keys = layout.context.feedback_keys.reshape(layout.replicas, -1)[replica]
+    feedback_keys = layout.context.feedback_keys.reshape(layout.replicas, -1)[replica]
     batch = example_batch(layout.problems[replica], AT_ONCE)
-    alignment = _alignment(feedback, layout.program.problem.stages)
-    cosines = np.mean([alignment(params, state, batch, keys[worker]) for worker in recorded_workers], axis=0)
+    layer_cosines = _alignment(feedback, layout.program.problem.stages)
+    cosines = np.mean(
+        [layer_cosines(params, state, batch, feedback_keys[worker]) for worker in recorded_workers], axis=0
+    )
     return {f"alignment_{layer}": cosine for layer, cosine in enumerate(cosines)}
 
 

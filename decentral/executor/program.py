@@ -161,7 +161,9 @@ class Program:
 
     def _oracle(self, context: ExecutionContext, algorithm: Any, worker) -> Callable:
         """Return ``oracle(params, key, count)`` for a worker's data, scale and feedback matrix."""
+        # Feedback keys exist only if a random projection of the output error replaces backpropagation.
         if context.feedback_keys is None:
+            # The sequential executor may substitute a function of its own.
             gradient = context.gradient or self.problem.oracle(algorithm.oracle)
         else:
             gradient = algorithm.feedback.oracle(self.problem, self.readers)

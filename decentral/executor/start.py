@@ -50,7 +50,7 @@ class Start:
     def _user_params(self) -> PyTree:
         """The user's initial parameters as NumPy arrays, with or without a leading worker axis."""
         structure = jax.tree.structure(self._shapes)
-        n = self.trace.n_workers
+        n_workers = self.trace.n_workers
         if jax.tree.structure(self.initial) != structure:
             raise InvalidInput(
                 "initial",
@@ -58,13 +58,15 @@ class Start:
                 f"a pytree with the structure of the problem's parameters, {structure}",
             )
 
-        def checked(given, leaf):
-            is_torch_tensor = hasattr(given, "detach")
-            array = np.asarray(as_array("initial", given) if is_torch_tensor else given, leaf.dtype)
-            if array.shape not in (leaf.shape, (n, *leaf.shape)):
+        def checked(user_value, expected):
+            is_torch_tensor = hasattr(user_value, "detach")
+            array = np.asarray(
+                as_array("initial", user_value) if is_torch_tensor else user_value, expected.dtype
+            )
+            if array.shape not in (expected.shape, (n_workers, *expected.shape)):
                 message = (
-                    f"An initial parameter has the shape {array.shape}, but the problem needs {leaf.shape}, or "
-                    f"{(n, *leaf.shape)} for one value per worker."
+                    f"An initial parameter has the shape {array.shape}, but the problem needs "
+                    f"{expected.shape}, or {(n_workers, *expected.shape)} for one value per worker."
                 )
                 raise Conflict("initial", message, array.shape)
             return array
@@ -93,23 +95,24 @@ class Start:
 
     def starting_points(self, roots: Sequence[jax.Array]) -> PyTree:
         """Return the initial parameters of all workers, with leaves of shape ``(total_workers, ...)``."""
-        n = self.trace.n_workers
+        n_workers = self.trace.n_workers
         if self.initial is not None:
 
             def for_all_workers(array, leaf):
-                copies = np.broadcast_to(array, (n, *leaf.shape))
-                return np.tile(copies, (len(self.trace.replicas),) + (1,) * leaf.ndim)
+                one_per_worker = np.broadcast_to(array, (n_workers, *leaf.shape))
+                n_seeds = len(self.trace.replicas)
+                return np.tile(one_per_worker, (n_seeds,) + (1,) * leaf.ndim)
 
             return jax.tree.map(for_all_workers, self._user_params, self._shapes)
-        parts = []
+        points_by_seed = []
         for root, problem in zip(roots, self.problems, strict=True):
             if problem.initial_per_worker:
-                points = jax.vmap(partial(_drawn_point, problem))(worker_keys([root], n))
+                points = jax.vmap(partial(_drawn_point, problem))(worker_keys([root], n_workers))
             else:
                 point = _drawn_point(problem, root)
-                points = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (n, *leaf.shape)), point)
-            parts.append(points)
-        return jax.tree.map(lambda *leaves: jnp.concatenate(leaves), *parts)
+                points = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (n_workers, *leaf.shape)), point)
+            points_by_seed.append(points)
+        return jax.tree.map(lambda *leaves: jnp.concatenate(leaves), *points_by_seed)
 
     def states_at(self, params: PyTree, context: ExecutionContext) -> PyTree:
         """Return the stacked initial states of all models. This works under ``jax.jit``.
@@ -184,12 +187,14 @@ def _starter(program: Program, models: int, servers: int) -> Callable:
     n_workers = program.n_workers
 
     def states_at(params: PyTree, context: ExecutionContext) -> PyTree:
-        def initialized(name: str, workers: slice | np.ndarray, keys: jax.Array) -> PyTree:
-            def start(params, key, replica):
-                return initial_state(program.algorithm_of(context, replica), name, params, key)
+        def initialized(init_method: str, workers: slice | np.ndarray, keys: jax.Array) -> PyTree:
+            """Return one stacked state for each of ``workers``, created from that worker's parameters."""
 
-            selected = jax.tree.map(lambda leaf: leaf[workers], params)
-            return jax.vmap(start)(selected, keys, context.replica_of[workers])
+            def start(params, key, replica):
+                return initial_state(program.algorithm_of(context, replica), init_method, params, key)
+
+            worker_params = jax.tree.map(lambda leaf: leaf[workers], params)
+            return jax.vmap(start)(worker_params, keys, context.replica_of[workers])
 
         # A model that several workers share starts from the first of them.
         workers = slice(None) if servers else slice(None, None, n_workers // models)
@@ -198,7 +203,8 @@ def _starter(program: Program, models: int, servers: int) -> Callable:
             return states
         # Each server starts from the first worker of its seed, and derives its key from that worker's.
         first_workers = np.repeat(np.arange(0, len(context.keys), n_workers), servers)
-        keys = jax.vmap(server_key)(context.keys[first_workers], np.arange(len(first_workers)) % servers)
+        index_in_seed = np.arange(len(first_workers)) % servers
+        keys = jax.vmap(server_key)(context.keys[first_workers], index_in_seed)
         return {"worker": states, "server": initialized("init_server", first_workers, keys)}
 
     return jax.jit(states_at)

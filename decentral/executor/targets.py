@@ -53,12 +53,12 @@ def targets_of(
     seeds have different problems.
     """
     dtype = problems[0].dtype
-    recorded = []
+    evaluated_models = []
     for replica in trace.replicas:
         # One uniform number per model, which depends only on the seed.
         draws = uniforms(replica.seed or 0, int(Purpose.RECORDED_WORKERS), (0, 0), 0, models)
         shuffled_models = np.argsort(draws)
-        recorded.append(np.sort(shuffled_models[:workers]))
+        evaluated_models.append(np.sort(shuffled_models[:workers]))
 
     def stacked(items: Sequence[Any], per_seed: bool = per_problem, dtype: Any = dtype) -> Any:
         """Stack one pytree per seed, or take the first unless ``per_seed``. Any None gives None."""
@@ -67,15 +67,18 @@ def targets_of(
         cast = [jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), item) for item in items]
         return jax.tree.map(lambda *leaves: jnp.stack(leaves), *cast) if per_seed else cast[0]
 
-    distinct = problems if per_problem else problems[:1]
+    distinct_problems = problems if per_problem else problems[:1]
     weighted_optimum = None
     if rates is not None:
-        optima = [problem.weighted_optimum(of_seed) for problem, of_seed in zip(problems, rates, strict=True)]
+        # This is the minimizer of the objective in which each worker counts in proportion to its rate.
+        optima = [
+            problem.weighted_optimum(seed_rates) for problem, seed_rates in zip(problems, rates, strict=True)
+        ]
         weighted_optimum = stacked(optima, per_seed=True)
     return Targets(
-        validation=stacked([problem.device_validation for problem in distinct], dtype=None),
-        recorded=jnp.asarray(np.stack(recorded)),
-        optimum=stacked([problem.optimum for problem in distinct]),
-        optimal_value=stacked([problem.optimal_value for problem in distinct]),
+        validation=stacked([problem.device_validation for problem in distinct_problems], dtype=None),
+        recorded=jnp.asarray(np.stack(evaluated_models)),
+        optimum=stacked([problem.optimum for problem in distinct_problems]),
+        optimal_value=stacked([problem.optimal_value for problem in distinct_problems]),
         weighted_optimum=weighted_optimum,
     )

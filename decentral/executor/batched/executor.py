@@ -104,19 +104,24 @@ class BatchedExecutor(Executor):
             trace, window.barriers, self._widths, self._event_bytes(), self.layout.unit_s, self._carry
         )
         if is_first:
+            # These sizes are array shapes of the compiled loop, so later windows must keep them.
             self.capacity, self.group_capacity = self._capacities(events)
             self._adopt_earlier_sizes()
             self.slots = {bank: size for bank, size in self.plan.slots.items() if bank in self.layout.used}
-        segments = self.plan.segment_sections.tolist()
-        return cut_into_pieces(window, self.plan.section_rows, segments, self.capacity, self.group_capacity)
+        segment_sections = self.plan.segment_sections.tolist()
+        return cut_into_pieces(
+            window, self.plan.section_rows, segment_sections, self.capacity, self.group_capacity
+        )
 
     def _fixed_widths(self, trace: Trace, actual_barriers: np.ndarray) -> tuple[int, ...] | None:
         """Return the widths that the rows must have, or None if the plan may choose them."""
         layout = self.layout
-        # An extended run batches its events as an uninterrupted one does, because the widths affect the rounding.
+        # A run that extends a finished one keeps that run's evaluation times. The widths affect the rounding,
+        # so they are chosen for the evaluations that an uninterrupted run would have.
         horizons_s = np.array([replica.horizon_s for replica in layout.trace.replicas])
         evaluation_points = layout.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
         if self._stream is not None:
+            # All windows need the same widths, which are estimated from the beginning of the stream.
             first_events = self._stream.sample
             return choose_widths(
                 first_events,
@@ -126,7 +131,7 @@ class BatchedExecutor(Executor):
             )
         earlier = self._earlier_shapes()
         if earlier is not None and earlier.widths:
-            return earlier.widths
+            return earlier.widths  # Equal widths let this run reuse an earlier run's compiled code.
         uninterrupted_barriers = evaluation_points.before(layout.trace, first=0)
         if np.array_equal(uninterrupted_barriers, actual_barriers):
             return None
@@ -141,12 +146,12 @@ class BatchedExecutor(Executor):
             self.capacity, self.group_capacity = earlier.capacities
         earlier_slots = dict(earlier.slots)
         slots = {}
-        for bank, size in self.plan.slots.items():
-            if bank in earlier_slots and size <= earlier_slots[bank]:
+        for bank, needed_slots in self.plan.slots.items():
+            if bank in earlier_slots and needed_slots <= earlier_slots[bank]:
                 slots[bank] = earlier_slots[bank]
             else:
                 # The code has to be compiled again, so leave room for later runs.
-                slots[bank] = max(2 * size, self.plan.trace.total_workers)
+                slots[bank] = max(2 * needed_slots, self.plan.trace.total_workers)
         self.plan = dataclasses.replace(self.plan, slots=slots)
 
     @property
@@ -238,16 +243,19 @@ class BatchedExecutor(Executor):
         plan = self.plan
         dtype = self.layout.dtype
         loops = row_loops(self.program)
+        # The inputs are padded to the capacities, so that every call has the same shapes.
         rows = plan.rows(first_row, end_row, self.capacity, dtype)
-        if not self.program.active_groups():
-            self.banks = loops.run_rows(self.banks, rows, 0, end_row - first_row, self.context)
+        n_rows = end_row - first_row
+        if not self.program.active_groups():  # The run has no collectives.
+            self.banks = loops.run_rows(self.banks, rows, 0, n_rows, self.context)
             return
-        groups = plan.group_rows(first_section, end_section, self.group_capacity, dtype)
+        collectives = plan.group_rows(first_section, end_section, self.group_capacity, dtype)
         n_sections = end_section - first_section
+        # Entry k is the number of this call's rows that precede the collectives of its section k.
         section_ends = np.zeros(self.group_capacity, np.int32)
         section_ends[:n_sections] = plan.section_rows[first_section + 1 : end_section + 1] - first_row
         self.banks = loops.run_sections(
-            self.banks, rows, groups, section_ends, n_sections, end_row - first_row, self.context
+            self.banks, rows, collectives, section_ends, n_sections, n_rows, self.context
         )
 
     def last_write_s(self, record: int | None) -> np.ndarray:  # noqa: D102
@@ -267,23 +275,25 @@ class BatchedExecutor(Executor):
 
         ``elapsed`` is the time since each model's last update, and ``members`` is a mask of the workers that are up.
         """
-        targets = self.layout.targets.among(self.layout.among_models(members))
-        recorded = self.recorder(self.banks, elapsed, self.context, targets)
-        if self.program.model_state is None:
-            return recorded.as_dict()
         layout = self.layout
+        # The targets are the reference values, and the models to evaluate individually (`recorded`).
+        targets = layout.targets.among(layout.among_models(members))
+        recorder_output = self.recorder(self.banks, elapsed, self.context, targets)
+        if self.program.model_state is None:  # The problem is not a ModelProblem.
+            return recorder_output.as_dict()
         # For a ModelProblem, the compiled recorder returns the models instead of their losses.
-        distances, models = recorded
+        distances, models = recorder_output
         metrics = distances.as_dict()
         if layout.record.evaluate:
-            inputs = fetched(
+            inputs_by_seed = fetched(
                 (models, self.model_states(), targets.recorded, layout.among_model_states(members))
             )
-            losses = [
-                self._model_losses(replica, *jax.tree.map(itemgetter(replica), inputs))
+            losses_by_seed = [
+                self._model_losses(replica, *jax.tree.map(itemgetter(replica), inputs_by_seed))
                 for replica in range(layout.replicas)
             ]
-            metrics |= stacked_metrics(losses)
+            metrics |= stacked_metrics(losses_by_seed)
+        # Each state also logs the loss and the gradient norm of its latest mini-batch.
         return metrics | batch_metrics(layout, self.states(log_of, layout.log_bank), members)
 
     def _model_losses(
@@ -303,6 +313,7 @@ class BatchedExecutor(Executor):
         device = jax.local_devices()[0]
         state_shapes = layout.state_shapes.model_state
         mean_state = jax.tree.map(partial(average, members=members), model_states)
+        # On the host, random keys are raw data, which wrap_keys turns back into JAX keys.
         state = wrap_keys(mean_state, state_shapes)
         mean_metrics = problem.evaluator.metrics(models.mean, state, problem.evaluated_splits(), device)
         mean_metrics |= gradient_metrics(layout, replica, models.mean, state, device)
@@ -314,6 +325,7 @@ class BatchedExecutor(Executor):
         state = wrap_keys(jax.tree.map(itemgetter(recorded_workers), model_states), state_shapes)
         splits = problem.evaluated_splits(of_workers=True)
         worker_metrics = problem.evaluator.metrics(models.recorded, state, splits, device, is_stacked=True)
+        # Workers that are down do not count. There is no mask if no worker can fail.
         is_up = slice(None) if models.is_up is None else models.is_up
         return with_worker_metrics(
             mean_metrics, {name: values[is_up] for name, values in worker_metrics.items()}
@@ -359,17 +371,17 @@ class BatchedExecutor(Executor):
     def load(self, arrays: Mapping[str, np.ndarray], *, grow: bool) -> None:
         """Restore the banks from a checkpoint. With ``grow``, banks that are too short are padded with zeros."""
         leaves, structure = jax.tree.flatten(unwrap_keys(self.banks))
-        stored = []
-        for number, leaf in enumerate(leaves):
-            value = stored_array(arrays, f"state_{number}", leaf.dtype)
+        restored_leaves = []
+        for leaf_index, leaf in enumerate(leaves):
+            value = stored_array(arrays, f"state_{leaf_index}", leaf.dtype)
             if grow and value.shape[1:] == leaf.shape[1:] and len(value) < len(leaf):
                 padding = np.zeros((len(leaf) - len(value), *leaf.shape[1:]), value.dtype)
                 value = np.concatenate([value, padding])
             if value.shape != leaf.shape:
                 raise other_states()
-            stored.append(value)
+            restored_leaves.append(value)
         self.banks = wrap_keys(
-            jax.tree.unflatten(structure, [jnp.array(value) for value in stored]), self.banks
+            jax.tree.unflatten(structure, [jnp.array(value) for value in restored_leaves]), self.banks
         )
 
     @property

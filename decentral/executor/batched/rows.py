@@ -8,6 +8,8 @@ A *place* such as ``("exchange", 1)`` stands for the second operand of every exc
 A *replica* is the workers of one seed. A *group op* (an all-reduce or a mixing step) computes weighted sums over a replica.
 Its inputs, ``group``, have a leading replica axis: whether it takes place (``active``), the time since each state's last
 write (``elapsed``), the number of earlier such ops (``count``), and each term's ``sender``, ``receiver`` and ``weight``.
+
+An *actor* is a state together with its algorithm, and with a worker's gradient oracle and random key.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ def row_step(program: Program, banks: Banks, row: dict, context: ExecutionContex
 
     All ops share one gather and one scatter per leaf, because separate scatters would make XLA copy the whole bank.
     """
+    # inputs[bank][place] has the states that the events read, and gathered[bank] has them before the split.
     inputs: dict[str, dict[tuple[str, int], Any]] = {}
     gathered: dict[str, Any] = {}
     for bank, elements in banks.items():
@@ -43,6 +46,7 @@ def row_step(program: Program, banks: Banks, row: dict, context: ExecutionContex
         if not places:
             continue
         index = jnp.concatenate(indices)
+        # Padding events have indices out of range. They read the last element, and their writes are dropped.
         gathered[bank] = jax.tree.map(lambda leaf, index=index: leaf.at[index].get(mode="clip"), elements)
         parts = _split(gathered[bank], [len(part) for part in indices])
         inputs[bank] = dict(zip(places, parts, strict=True))
@@ -55,6 +59,7 @@ def row_step(program: Program, banks: Banks, row: dict, context: ExecutionContex
             continue
         index = jnp.concatenate(indices)
         updates = jax.tree.map(lambda *parts: jnp.concatenate(parts), *(results[place] for place in places))
+        # Passing the gathered values orders the write after the read, so that XLA can write in place.
         new_banks[bank] = put(elements, index, updates, gathered.get(bank))
     return new_banks
 
@@ -138,7 +143,7 @@ def group_step(program: Program, banks: Banks, row: dict, context: ExecutionCont
     banks = dict(banks)
     for op in program.active_groups():
         group = row[op.name]
-        if op.is_reduction:
+        if op.is_reduction:  # An all-reduce of gradients updates the global model.
             bank = "server"
             # An overlapped all-reduce frees (closes) a slot with the parameters that it loaded earlier.
             stale_points = next((banks[operand.bank] for operand in op.operands if operand.closes), None)
@@ -147,13 +152,13 @@ def group_step(program: Program, banks: Banks, row: dict, context: ExecutionCont
             bank = "worker"
             new_states = _communicate(op, program, banks[bank], group, context)
 
-        def where_active(leaf, value, active=group["active"]):
-            mask = jnp.repeat(active, leaf.shape[0] // active.shape[0])
-            return jnp.where(mask.reshape(-1, *(1,) * (leaf.ndim - 1)), value, leaf)
+        def where_active(old, new, active=group["active"]):
+            states_per_replica = old.shape[0] // active.shape[0]
+            mask = jnp.repeat(active, states_per_replica)
+            return jnp.where(mask.reshape(-1, *(1,) * (old.ndim - 1)), new, old)
 
-        new_states = jax.vmap(partial(as_stored, element=element_of(banks[bank]), op=op.name, bank=bank))(
-            new_states
-        )
+        cast_to_bank_dtypes = partial(as_stored, element=element_of(banks[bank]), op=op.name, bank=bank)
+        new_states = jax.vmap(cast_to_bank_dtypes)(new_states)
         banks[bank] = jax.tree.map(where_active, banks[bank], new_states)
     return banks
 
@@ -165,10 +170,10 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, stal
     ``group["entry_count"]`` has, for each term, the number of gradients that its sender has computed before.
     """
 
-    def of_replica(state, replica, elapsed, count, slot, sender, weight, entry_count):
+    def update_server(state, replica, elapsed, count, slot, sender, weight, entry_count):
         def mean_gradient(point):
-            def gradient_of(point, member, gradient_count):
-                worker = replica * program.n_workers + member
+            def gradient_of(point, worker_in_replica, gradient_count):
+                worker = replica * program.n_workers + worker_in_replica
                 actor = program.actor(
                     context, state=None, worker=worker, elapsed=elapsed[0], count=gradient_count
                 )
@@ -176,15 +181,19 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, stal
 
             def mean(leaf):
                 if not jnp.issubdtype(leaf.dtype, jnp.inexact):
-                    return largest(leaf)
+                    return largest(leaf)  # Counters and random keys cannot be averaged.
                 return jnp.tensordot(weight.astype(leaf.dtype), leaf, 1, precision="highest")
 
+            # The result stacks one gradient per term. Padding terms have the weight 0.
             gradients = accumulated_gradients(
                 gradient_of, point, sender, entry_count, weight > 0, program.n_workers
             )
             return jax.tree.map(mean, gradients)
 
-        server = program.actor(context, state, replica * program.n_workers, elapsed[0], count)
+        # The server uses the random key of its first worker. `elapsed[0]` is the server's entry.
+        first_worker = replica * program.n_workers
+        server = program.actor(context, state, first_worker, elapsed[0], count)
+        # step calls mean_gradient at the current parameters, and reduce at the stale ones.
         if stale_points is None:
             return step(mean_gradient, server)
         point = jax.tree.map(lambda leaf: leaf.at[slot].get(mode="clip"), stale_points)
@@ -193,34 +202,37 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, stal
         return reduce(mean_gradient, server, n_gradients, point)
 
     replicas = jnp.arange(group["active"].shape[0])
-    columns = (group[name] for name in ("elapsed", "count", "slot", "sender", "weight", "entry_count"))
-    return jax.vmap(of_replica)(states, replicas, *columns)
+    replica_inputs = (group[name] for name in ("elapsed", "count", "slot", "sender", "weight", "entry_count"))
+    return jax.vmap(update_server)(states, replicas, *replica_inputs)
 
 
 def _communicate(op: Op, program: Program, states, group: dict, context: ExecutionContext):
     """Let all workers send their messages, and apply the weighted sum that each of them receives."""
     n_workers = program.n_workers
-    replicas = group["active"].shape[0]
-    all_workers = jnp.arange(n_workers * replicas)
+    n_replicas = group["active"].shape[0]
+    all_workers = jnp.arange(n_workers * n_replicas)
     elapsed = group["elapsed"].reshape(-1)
     count = jnp.repeat(group["count"], n_workers)
     # The group numbers the workers within their replica, and the states over all replicas.
-    first_worker = n_workers * jnp.arange(replicas)[:, None]
+    first_worker = n_workers * jnp.arange(n_replicas)[:, None]
     # Padding entries point past the last worker, so the scatter drops them.
     receiver = jnp.where(
-        group["receiver"] < n_workers, group["receiver"] + first_worker, n_workers * replicas
+        group["receiver"] < n_workers, group["receiver"] + first_worker, n_workers * n_replicas
     )
-    receives = jnp.zeros(n_workers * replicas, bool).at[receiver.reshape(-1)].set(True, mode="drop")
+    is_receiver = jnp.zeros(n_workers * n_replicas, bool).at[receiver.reshape(-1)].set(True, mode="drop")
     sender = group["sender"] + first_worker
     weight = group["weight"]
 
     def received_sums(leaf):
         """Turn one leaf of the workers' messages into the sum that each worker receives."""
-        terms = leaf[sender] * weight.astype(leaf.dtype).reshape(*weight.shape, *(1,) * (leaf.ndim - 1))
+        messages = leaf[sender]  # The shape is (replicas, terms, ...).
+        terms = messages * weight.astype(leaf.dtype).reshape(*weight.shape, *(1,) * (leaf.ndim - 1))
         if op.pattern == AVERAGE.pattern:  # All workers receive the same sum.
             return jnp.repeat(terms.sum(1), n_workers, axis=0)
-        flat = lax.collapse(terms, 0, 2)
-        return jax.ops.segment_sum(flat, receiver.reshape(-1), num_segments=n_workers * replicas)
+        terms_of_all_replicas = lax.collapse(terms, 0, 2)
+        return jax.ops.segment_sum(
+            terms_of_all_replicas, receiver.reshape(-1), num_segments=n_workers * n_replicas
+        )
 
     def map_workers(function, *columns):
         """Call ``function(actor, *values)`` for each worker, with its entry of each column."""
@@ -230,7 +242,7 @@ def _communicate(op: Op, program: Program, states, group: dict, context: Executi
 
         return jax.vmap(on_worker)(states, all_workers, elapsed, count, *columns)
 
-    return communicate(map_workers, lambda messages: jax.tree.map(received_sums, messages), receives)
+    return communicate(map_workers, lambda messages: jax.tree.map(received_sums, messages), is_receiver)
 
 
 class RowLoops:

@@ -152,16 +152,18 @@ class BatchPlan:
         groups = trace.groups
         code = [op.name for op in trace.ops].index(name)
         op = trace.ops[code]
+        # The index -1 selects an arbitrary event, here and below. `active` masks such positions.
         active = (event >= 0) & (trace.op[event] == code)
-        group_number = self._group_number[event]
+        group_number = self._group_number[event]  # The index among the group events only.
 
-        # Each term of a sum is copied from its entry in a table to the position (section, replica, term).
+        # `groups` concatenates the entries of all tables. Each term of each active event is copied from its
+        # entry there to the position (section, replica, term).
         table = trace.operands[event[active], group_position(op)]
-        sizes = groups.sizes[table]
-        term = _concatenated_ranges(sizes)
-        entry = np.repeat(groups.start[table], sizes) + term
+        n_terms = groups.sizes[table]
+        term = _concatenated_ranges(n_terms)
+        entry = np.repeat(groups.start[table], n_terms) + term
         section, replica = np.nonzero(active)
-        position = (np.repeat(section, sizes), np.repeat(replica, sizes), term)
+        position = (np.repeat(section, n_terms), np.repeat(replica, n_terms), term)
 
         def padded(values, padding, dtype) -> np.ndarray:
             array = np.full((*event.shape, self.group_entries[name]), padding, dtype)
@@ -171,13 +173,17 @@ class BatchPlan:
         receiver = groups.receiver[entry]
         entry_count = 0
         if op.is_reduction:
+            # self.entry_count lists the gradients of all reductions, one event after the other.
             first_gradient = self._first_entry[group_number[active]]
-            entry_count = self.entry_count[np.repeat(first_gradient, sizes) + term]
+            entry_count = self.entry_count[np.repeat(first_gradient, n_terms) + term]
         return {
             "active": active,
             "elapsed": np.where(active[..., None], self.group_elapsed[group_number], 0.0).astype(dtype),
+            # A group event is counted at its first operand.
             "count": self.count[event, 0],
+            # Only an overlapped all-reduce uses this slot, which holds its stale parameters.
             "slot": self.operands[event, closed_position(op)],
+            # Terms without a receiver get an index out of range, like padding.
             "receiver": padded(np.where(receiver < 0, trace.n_workers, receiver), trace.n_workers, np.int32),
             "sender": padded(groups.sender[entry], 0, np.int32),
             "weight": padded(groups.weight[entry], 0, dtype),
@@ -189,10 +195,10 @@ class BatchPlan:
 
         Padding has indices out of range, which a scatter drops. They are distinct within a row, as the scatter assumes.
         """
-        arrays = {}
+        inputs_by_op = {}
         padding_used = dict.fromkeys(self.bank_sizes, 0)
-        places = _Places(self.trace.op, self.event, self.row_start, self.column)
-        of_events = _Columns(self.operands, self.elapsed, self.count)
+        event_positions = _Places(self.trace.op, self.event, self.row_start, self.column)
+        event_inputs = _Columns(self.operands, self.elapsed, self.count)
         for code, op in enumerate(self.trace.ops):
             width = self.widths[code]
             arity = len(op.operands)
@@ -204,11 +210,14 @@ class BatchPlan:
                 first_padding[position] = self.bank_sizes[operand.bank] + padding_used[operand.bank]
                 padding_used[operand.bank] += width
             shape = (capacity, width, arity)
-            of_rows = _Columns(np.empty(shape, np.int32), np.zeros(shape, dtype), np.zeros(shape, np.uint32))
-            of_rows.operands[:] = first_padding + np.arange(width, dtype=np.int32)[:, None]
-            _fill(places, of_events, code, first, last, of_rows)
-            arrays[op.name] = of_rows._asdict()
-        return arrays
+            row_inputs = _Columns(
+                np.empty(shape, np.int32), np.zeros(shape, dtype), np.zeros(shape, np.uint32)
+            )
+            # All positions start as padding, and _fill overwrites those that hold an event.
+            row_inputs.operands[:] = first_padding + np.arange(width, dtype=np.int32)[:, None]
+            _fill(event_positions, event_inputs, code, first, last, row_inputs)
+            inputs_by_op[op.name] = row_inputs._asdict()
+        return inputs_by_op
 
 
 class _Places(NamedTuple):
@@ -285,6 +294,7 @@ def make_plan(
     from the previous window needs explicit widths, and is updated in place.
     """
     barriers_array = _checked_barriers(trace, barriers)
+    # In `operands`, the IDs of gradients and messages are replaced by the indices of their slots.
     if carry is None:
         operands, slots = assign_slots(trace)
         carry = Carry.start(trace, slots, group_entries(trace))
@@ -300,15 +310,16 @@ def make_plan(
     sections = _sections(trace, barriers_array)
     rows = _pack(accesses, sections, row_widths)
     clocks = _clocks(trace, accesses, barriers_array, carry)
+    # Tabulate the group event that ends each section in each replica, with -1 for none.
     group_indices = np.flatnonzero(_is_group(trace))
     group_event = np.full((sections.first[-1], len(trace.replicas)), -1, np.int64)
     group_event[sections.of_event[group_indices], trace.replica_of_event[group_indices]] = group_indices
-    event, row_start = _by_row(rows)
-    n_persistent = clocks.last_write_s.shape[1]
+    events_by_row, row_start = _by_row(rows)
+    n_permanent = clocks.last_write_s.shape[1]
     return BatchPlan(
         trace=trace,
         widths=row_widths,
-        event=event,
+        event=events_by_row,
         row_start=row_start,
         column=rows.column,
         elapsed=clocks.elapsed_s / unit_s,
@@ -322,7 +333,7 @@ def make_plan(
         entry_count=_entry_count(trace, carry.gradients),
         barriers=barriers_array,
         last_write_s=clocks.last_write_s,
-        final_write_s=carry.last_write_s[:n_persistent].copy(),
+        final_write_s=carry.last_write_s[:n_permanent].copy(),
         group_entries=carry.group_entries,
     )
 
@@ -372,14 +383,17 @@ def _sections(trace: Trace, barriers: np.ndarray) -> _Sections:
     """Assign each event to a section. Every barrier, and every group op of its replica, starts a new one."""
     segment = np.searchsorted(barriers, np.arange(len(trace)), side="right")
     is_group = _is_group(trace)
-    in_rows = _in_rows(trace)[trace.op]
+    is_in_row = _in_rows(trace)[trace.op]
     if not is_group.any():
-        return _Sections(order=np.flatnonzero(in_rows), of_event=segment, first=np.arange(len(barriers) + 2))
+        return _Sections(
+            order=np.flatnonzero(is_in_row), of_event=segment, first=np.arange(len(barriers) + 2)
+        )
     replica = trace.replica_of_event
     # Within its segment, an event's section is the number of its replica's group ops that precede it.
     section_in_segment = np.zeros(len(trace), np.int64)
-    for index in range(len(trace.replicas)):
-        events = np.flatnonzero(replica == index)
+    for replica_index in range(len(trace.replicas)):
+        events = np.flatnonzero(replica == replica_index)
+        # Entry k counts the group ops among the replica's first k events.
         groups_before = np.concatenate([[0], np.cumsum(is_group[events])])
         segment_starts = np.searchsorted(segment[events], np.arange(len(barriers) + 1))
         groups_before_segment = groups_before[segment_starts]
@@ -387,10 +401,10 @@ def _sections(trace: Trace, barriers: np.ndarray) -> _Sections:
     # A segment has one section per group op of the replica that has the most, and one more for the remaining events.
     most_groups = np.zeros(len(barriers) + 1, np.int64)
     np.maximum.at(most_groups, segment, section_in_segment + is_group)
-    first = np.concatenate([[0], np.cumsum(most_groups + 1)])
-    of_event = first[segment] + section_in_segment
-    order = np.argsort(of_event, kind="stable")
-    return _Sections(order=order[in_rows[order]], of_event=of_event, first=first)
+    first_section_of_segment = np.concatenate([[0], np.cumsum(most_groups + 1)])
+    section_of_event = first_section_of_segment[segment] + section_in_segment
+    order = np.argsort(section_of_event, kind="stable")
+    return _Sections(order=order[is_in_row[order]], of_event=section_of_event, first=first_section_of_segment)
 
 
 def _in_rows(trace: Trace) -> np.ndarray:
@@ -471,16 +485,18 @@ def _choose(
     in_rows = _in_rows(trace)
     counts = np.array([counts_by_op[op.name] for op in trace.ops], float) * in_rows
     if not counts.sum():
-        return tuple(map(int, in_rows))
-    share = counts / counts.sum()
+        return tuple(map(int, in_rows))  # No event goes into a row, so a width of 1 suffices.
+    op_share = counts / counts.sum()
     independent_events = _parallelism(trace, accesses, barriers)
     arity = np.array([len(op.operands) for op in trace.ops], float)
-    mean_bytes = float((share * np.broadcast_to(np.asarray(event_bytes, float), counts.shape)).sum())
-    cache_limit = ROW_BYTES / mean_bytes if mean_bytes else np.inf
+    bytes_by_op = np.broadcast_to(np.asarray(event_bytes, float), counts.shape)
+    mean_event_bytes = float((op_share * bytes_by_op).sum())
+    events_in_cache = ROW_BYTES / mean_event_bytes if mean_event_bytes else np.inf
     # Use at least two operands per row. Exceeding the cache costs far less than a row with a single operand.
-    mean_arity = float((share * arity).sum())
-    events_per_row = max(min(independent_events, cache_limit), 2.0 / mean_arity, 1.0)
-    widths = np.where(counts > 0, np.maximum(1, np.rint(events_per_row * share)), 0).astype(int)
+    mean_arity = float((op_share * arity).sum())
+    events_per_row = max(min(independent_events, events_in_cache), 2.0 / mean_arity, 1.0)
+    widths = np.where(counts > 0, np.maximum(1, np.rint(events_per_row * op_share)), 0).astype(int)
+    # XLA would copy a whole bank if a row accessed only one of its elements.
     _widen_single_accesses(trace, counts, widths)
     return tuple(int(width) for width in widths)
 
@@ -544,7 +560,8 @@ def _accesses(trace: Trace, operands: np.ndarray, slots: dict[str, int]) -> _Acc
     """Convert each operand from an index in its bank to an element, and tabulate what each op reads and writes."""
     sizes = persistent_banks(trace) | slots
     starts = np.cumsum([0, *sizes.values()])
-    # The base of a bank is its first element. It is -1 for tables of participants and for OPUs, which have no state.
+    # The base of a bank is its first element. It is -1 for operands without a state: tables of participants,
+    # optical processing units, and all operands of markers, which are events that compute nothing.
     base_of = dict(zip(sizes, starts.tolist(), strict=False)) | {"group": -1, "unit": -1}
     shape = (len(trace.ops), operands.shape[1])
     base = np.full(shape, -1, np.int32)
@@ -598,7 +615,7 @@ def _place(accesses, sections, widths, last_read, last_written, next_free, taken
 
     ``last_read[element]`` and ``last_written[element]`` are the latest rows that read and write an element.
     ``taken[op, row]`` counts events, and ``next_free[op]`` is a union-find forest that leads to the next row with space.
-    ``rows`` receives the result.
+    ``rows`` receives the result. An operand without a state has the element -1.
     """
     section = -1
     first_row = 0
@@ -620,6 +637,7 @@ def _place(accesses, sections, widths, last_read, last_written, next_free, taken
                 if accesses.writes[code, position] and row < last_read[element]:
                     row = last_read[element]
         while next_free[code, row] != row:
+            # Path halving shortens later searches.
             next_free[code, row] = next_free[code, next_free[code, row]]
             row = next_free[code, row]
 
@@ -635,7 +653,7 @@ def _place(accesses, sections, widths, last_read, last_written, next_free, taken
             for other_code in range(widths.size):
                 next_free[other_code, n_rows] = n_rows
                 taken[other_code, n_rows] = 0
-        rows.of_section[section + 1] = n_rows
+        rows.of_section[section + 1] = n_rows  # The next section starts after all rows so far.
 
         # Later events depend on its accesses.
         for position in range(accesses.element.shape[1]):
@@ -666,27 +684,32 @@ class _EventClocks(NamedTuple):
 
 
 def _clocks(trace: Trace, accesses: _Accesses, barriers: np.ndarray, carry: Carry) -> _EventClocks:
-    """Compute the elapsed times and the counts of all events, and update ``carry``."""
+    """Compute the elapsed times and the counts of all events, and update ``carry``.
+
+    For each operand, these are the time since its last write and the number of its earlier uses by the same
+    op.
+    """
     shape = accesses.element.shape
-    replicas = len(trace.replicas)
+    n_replicas = len(trace.replicas)
     n_permanent = sum(persistent_banks(trace).values())
     group_events = np.flatnonzero(_is_group(trace))
-    at_server = np.array([op.is_reduction for op in trace.ops], bool)
-    has_global_model = all(op.is_reduction for op in trace.ops if op.is_group)
+    is_reduction_op = np.array([op.is_reduction for op in trace.ops], bool)
+    writes_only_servers = all(op.is_reduction for op in trace.ops if op.is_group)
     # A group op writes either the server of its replica or all workers of its replica.
-    is_at_server = at_server[trace.op[group_events]]
+    writes_server = is_reduction_op[trace.op[group_events]]
     replica = trace.replica_of_event[group_events]
     # Among the elements, the servers follow the workers of all replicas.
-    first_element = np.where(is_at_server, trace.n_workers * replicas + replica, trace.n_workers * replica)
-    n_written = np.where(is_at_server, 1, trace.n_workers)
+    first_element = np.where(writes_server, trace.n_workers * n_replicas + replica, trace.n_workers * replica)
+    n_written = np.where(writes_server, 1, trace.n_workers)
     group_writes = np.stack([group_events, first_element, n_written], axis=1)
     clocks = _EventClocks(
         elapsed_s=np.zeros(shape),
         count=np.zeros(shape, np.uint32),
         # A window without group events gets one unused entry.
-        group_elapsed_s=np.zeros((max(1, len(group_events)), 1 if has_global_model else trace.n_workers)),
+        group_elapsed_s=np.zeros((max(1, len(group_events)), 1 if writes_only_servers else trace.n_workers)),
         last_write_s=np.zeros((len(barriers), n_permanent)),
     )
+    # This compiled loop over the events fills the arrays in place.
     _tick(trace.time_s, accesses, group_writes, barriers, carry.last_write_s, carry.seen, clocks)
     return clocks
 
@@ -698,32 +721,35 @@ def _tick(time_s, accesses, group_writes, barriers, written_s, seen, clocks):
     ``written_s[element]`` (the last write) and ``seen[op, element]`` (the uses) are updated in place. ``group_writes`` has
     ``(event, first element, number of elements)`` for what each group event writes.
     """
-    barrier = 0
-    group = 0
+    next_barrier = 0
+    next_group = 0
     n_permanent = clocks.last_write_s.shape[1]
     # The additional iteration serves the barriers after the last event.
     for event in range(time_s.size + 1):
-        while barrier < barriers.size and barriers[barrier] == event:
+        while next_barrier < barriers.size and barriers[next_barrier] == event:
             for element in range(n_permanent):
-                clocks.last_write_s[barrier, element] = written_s[element]
-            barrier += 1
+                clocks.last_write_s[next_barrier, element] = written_s[element]
+            next_barrier += 1
         if event == time_s.size:
             break
         code = accesses.op[event]
         now_s = time_s[event]
-        if group < group_writes.shape[0] and group_writes[group, 0] == event:
+        if next_group < group_writes.shape[0] and group_writes[next_group, 0] == event:
+            # A group event is counted at its first operand, which is a worker of its replica.
             worker = accesses.element[event, 0]
             clocks.count[event, 0] = seen[code, worker]
             seen[code, worker] += 1
-            for k in range(group_writes[group, 2]):
-                element = group_writes[group, 1] + k
-                clocks.group_elapsed_s[group, k] = now_s - written_s[element]
+            first_element = group_writes[next_group, 1]
+            n_written = group_writes[next_group, 2]
+            for k in range(n_written):
+                element = first_element + k
+                clocks.group_elapsed_s[next_group, k] = now_s - written_s[element]
                 written_s[element] = now_s
-            group += 1
+            next_group += 1
             continue
         for position in range(accesses.element.shape[1]):
             element = accesses.element[event, position]
-            if element >= 0:
+            if element >= 0:  # An operand without a state has the element -1.
                 clocks.count[event, position] = seen[code, element]
                 seen[code, element] += 1
                 if element < n_permanent:

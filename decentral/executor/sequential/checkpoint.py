@@ -38,6 +38,7 @@ def checkpoint_arrays(layout: RunLayout, interpreter: EventInterpreter) -> LazyA
     store = interpreter.store
     banks = {bank for bank, _ in store.elements}
     packings = {bank: _packing(layout, interpreter, bank) for bank in banks}
+    # A tensor is copied to the host only when its loader is called.
     fetcher = _Fetcher()
     tensor_numbers: dict[tuple[Buffer, int, tuple[int, ...]], int] = {}
     loaders: dict[str, Callable[[], np.ndarray]] = {}
@@ -53,7 +54,7 @@ def checkpoint_arrays(layout: RunLayout, interpreter: EventInterpreter) -> LazyA
                 number = tensor_numbers.setdefault(identity, len(tensor_numbers))
                 leaf_numbers[segment.leaf] = number
                 owners[segment.leaf] = _EVERY_RANK if buffer.owner is None else buffer.owner
-                if buffer.value is not None:
+                if buffer.value is not None:  # The buffers of other ranks have no value here.
                     loaders[f"state_{number}"] = partial(fetcher.tensor, buffer.value, segments, position)
         tables[f"elements_{bank}"].append([index, *leaf_numbers])
         tables[f"owners_{bank}"].append(owners)
@@ -68,6 +69,7 @@ def load_checkpoint(
     """Replace the states and the messages in flight with those of a checkpoint from any number of devices."""
     store = interpreter.store
     tables = {name.removeprefix("elements_"): arrays[name] for name in arrays if name.startswith("elements_")}
+    # The checkpoint must have as many states of each kind as this run. other_states() builds the error.
     if any(len(tables.get(bank, ())) != count for bank, count in layout.state_banks.items()):
         raise other_states()
     # Keep the initial states to which failed workers are reset. The checkpoint of a run without outages has none.
@@ -80,8 +82,8 @@ def load_checkpoint(
             raise other_states()
         # Earlier versions did not store the owners.
         owners = arrays.get(f"owners_{bank}", np.zeros_like(rows[:, 1:]))
-        for (index, *numbers), row_owners in zip(rows.tolist(), owners.tolist(), strict=True):
-            store.put((bank, index), loader.element((bank, index), packing, numbers, row_owners))
+        for (index, *tensor_numbers), row_owners in zip(rows.tolist(), owners.tolist(), strict=True):
+            store.put((bank, index), loader.element((bank, index), packing, tensor_numbers, row_owners))
     interpreter.clock.load(arrays)
 
 

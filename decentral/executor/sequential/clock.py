@@ -111,21 +111,22 @@ class EventClock:
         n_written = 1 if op.is_reduction else trace.n_workers
         written_s = self.written_s[bank][replica * n_written : (replica + 1) * n_written]
         elapsed = (trace.time_s[event] - written_s) / self.unit_s
-        written_s[:] = trace.time_s[event]
+        written_s[:] = trace.time_s[event]  # The slice is a view, so this updates the clock.
 
         sender = groups.sender[terms].tolist()
-        steps = []
+        earlier_gradients = []
         if op.is_reduction:
             for member in sender:
-                steps.append(int(self.gradients[first_worker + member]))
+                earlier_gradients.append(int(self.gradients[first_worker + member]))
                 self.gradients[first_worker + member] += 1
         # The event is counted at the first worker of its seed.
         count = int(self.seen["worker"][op_index, first_worker])
-        slot = int(self.operands[event, closed_position(op)])
         self.seen["worker"][op_index, first_worker] += 1
+        # Only an overlapped all-reduce uses this slot, which holds its stale parameters.
+        slot = int(self.operands[event, closed_position(op)])
         receiver = groups.receiver[terms].tolist()
         weight = groups.weight[terms].tolist()
-        return GroupEvent(replica, elapsed, count, slot, sender, receiver, weight, steps)
+        return GroupEvent(replica, elapsed, count, slot, sender, receiver, weight, earlier_gradients)
 
     def _counters(self) -> dict[str, np.ndarray]:
         counters = {f"clock_written_{bank}": values for bank, values in self.written_s.items()}

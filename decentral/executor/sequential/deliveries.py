@@ -42,30 +42,36 @@ class Deliveries:
         store = workspace.store
         trace = workspace.clock.trace
         op = trace.ops[trace.op[reader]]
+        # A server that answers a message opens a new slot for its reply.
         expects_reply = op.reads("server") and op.opens_slots
         if expects_reply:
             # The sender keeps its message, because it needs it again when the server's reply arrives.
             return
-        places = workspace.places(op, reader)
-        device = workspace.placement.of_event(op, places)
-        operand = places.index(slot)
-        key = (op.name, operand)
-        if key not in self._needed_buffers:
-            self._needed_buffers[key] = _needed_buffers(workspace, op, operand)
-        positions = self._needed_buffers[key]
-        element = store.elements[slot]
-        buffers = [element[k] for k in positions]
-        for k, buffer in zip(positions, store.move_to(buffers, device), strict=True):
-            element[k] = buffer
+        operand_addresses = workspace.places(op, reader)
+        device = workspace.placement.of_event(op, operand_addresses)
+        operand_position = operand_addresses.index(slot)
+        cache_key = (op.name, operand_position)
+        if cache_key not in self._needed_buffers:
+            self._needed_buffers[cache_key] = _needed_buffers(workspace, op, operand_position)
+        buffer_indices = self._needed_buffers[cache_key]
+        slot_buffers = store.elements[slot]
+        needed_buffers = [slot_buffers[index] for index in buffer_indices]
+        for index, buffer in zip(buffer_indices, store.move_to(needed_buffers, device), strict=True):
+            slot_buffers[index] = buffer
 
 
 def _next_readers(workspace: Workspace) -> np.ndarray:
-    """Return, for each event and each of its slots, the next event that reads the slot's value."""
+    """Return, for each event and each of its slots, the next event that reads the slot's value.
+
+    The shape is ``(events, operands)``. Operands that are states, and values that are not read again, have
+    ``_NO_READER``.
+    """
     trace = workspace.clock.trace
     operands = workspace.clock.operands
     state_banks = workspace.program.persistent
 
     def slot_positions(op: Op) -> list[int]:
+        # Markers compute nothing, and collectives fetch their own inputs.
         if op.is_mark or op.is_group:
             return []
         return [position for position, operand in enumerate(op.operands) if operand.bank not in state_banks]
@@ -75,9 +81,9 @@ def _next_readers(workspace: Workspace) -> np.ndarray:
     next_reader_of: dict[Place, int] = {}
     # Going backward, an event that uses a slot without reading it leaves the earlier value with no reader.
     for event in reversed(range(len(trace))):
-        code = trace.op[event]
-        for position in slot_positions_by_op[code]:
-            operand = trace.ops[code].operands[position]
+        op_index = trace.op[event]
+        for position in slot_positions_by_op[op_index]:
+            operand = trace.ops[op_index].operands[position]
             slot = (operand.bank, int(operands[event, position]))
             readers[event, position] = next_reader_of.pop(slot, _NO_READER)
             if operand.reads:

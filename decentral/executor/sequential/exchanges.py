@@ -1,6 +1,9 @@
 """The events that change two states, computed one side at a time so that only messages move between devices.
 
 A single device runs the same programs, which makes the results independent of the number of devices.
+
+An *actor* is a state together with its algorithm and random key. A *routine* is a traced function of the
+reference-counted buffers in the store, and a *packing* tells how such buffers hold a pytree.
 """
 
 from __future__ import annotations
@@ -47,16 +50,17 @@ class TwoSidedEvent:
 
     def execute(self) -> None:
         """Update both states, and store the messages that arrive later."""
-        if self._op.name == SYNC.name:
+        if self._op.name == SYNC.name:  # A worker sends to a server, which replies at once.
             self._sync()
             return
+        # Each of the two sides computes its message. `operands[side]` is the position of its state.
         if self._op.is_of_pipeline:
             operands = (1, 2)
             messages = [self._run(_offer_stage, operands[side], _scalar(side, np.int32)) for side in (0, 1)]
         else:
             operands = (0, 1)
             messages = [self._run(instructions.offer_message, operand) for operand in operands]
-        if self._op.opens_slots:
+        if self._op.opens_slots:  # The messages arrive in later events.
             slots = self._places[2:]
             for side in (0, 1):
                 self._store_pair(slots[side], theirs=messages[1 - side], mine=messages[side], operand=side)
@@ -89,16 +93,20 @@ class TwoSidedEvent:
             message, state = function(actor, *arguments)
             return message, as_stored(state, workspace.shapes[bank], self._op.name, bank)
 
-        # The new state (result 1) overwrites the old one (argument 2), and the values after it are released.
+        # The routine takes (context, scalars, state, *values) and returns (message, state). The new state
+        # (result 1) overwrites the old one (argument 2), and the values are released without being reused.
         consumed = {2: 1} | dict.fromkeys(range(3, 3 + len(values)))
         shapes = [value.shapes for value in values]
         routine = workspace.actor_routine((function, bank), compute, bank, shapes, consumed)
         device = self._device(operand)
         arguments = [store.move_to(value.buffers, device) for value in values]
-        actor = workspace.actor_scalars(worker, self._elapsed[operand], self._count[operand])
-        message, state = workspace.run(routine, [actor, store.elements[place], *arguments], worker, device)
+        actor_scalars = workspace.actor_scalars(worker, self._elapsed[operand], self._count[operand])
+        message, state = workspace.run(
+            routine, [actor_scalars, store.elements[place], *arguments], worker, device
+        )
         store.elements[place] = state
-        return _Value(message, routine.result_packings[0])
+        message_packing, _ = routine.result_packings
+        return _Value(message, message_packing)
 
     def _store_pair(self, slot: Place, theirs: _Value, mine: _Value, operand: int) -> None:
         """Store the messages that one side will apply. The slot shares their buffers."""

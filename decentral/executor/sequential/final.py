@@ -50,17 +50,20 @@ def final_models(
     # Models that are too large to copy to all ranks are averaged here, on their devices.
     # The condition does not depend on the number of ranks, so the rounding of the average does not either.
     if total_bytes > REPLICATED_BYTES:
-        replicas = [index // layout.models for index in models[:: layout.models]]
-        averages = gather(reader.store, (_average(reader, replica, elapsed, members) for replica in replicas))
-        if layout.models == 1:
+        seed_indices = [index // layout.models for index in models[:: layout.models]]
+        averages = gather(
+            reader.store, (_average(reader, replica, elapsed, members) for replica in seed_indices)
+        )
+        if layout.models == 1:  # A seed's only model equals its average.
             return FinalModels.of_workers([[average] for average in averages])
-    parameters = []
+    worker_params = []
+    # The workers' own models are dropped if they are large and the user does not want them saved.
     if total_bytes <= KEPT_STATE_BYTES or layout.record.final != "none":
         views = (reader.parameters(index, elapsed[index]) for index in models)
-        parameters = _gather_if_possible(reader.store, views, total_bytes, "own models")
-    if not parameters:
+        worker_params = _gather_if_possible(reader.store, views, total_bytes, "own models")
+    if not worker_params:
         return FinalModels.of_averages(averages)
-    by_seed = [parameters[first : first + layout.models] for first in range(0, len(models), layout.models)]
+    by_seed = [worker_params[first : first + layout.models] for first in range(0, len(models), layout.models)]
     return replace(FinalModels.of_workers(by_seed), averages=[jax.tree.leaves(tree) for tree in averages])
 
 

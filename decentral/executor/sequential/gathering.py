@@ -113,15 +113,18 @@ class _Receiver:
         if store.is_local(owner):
             payload = np.concatenate([array.ravel().view(np.uint8) for array in _to_host(buffers)])
         message = store.adopt(payload, owner)
-        copies = store.broadcast(message, [owner, *self._targets])
+        message_by_rank = store.broadcast(message, [owner, *self._targets])
         if ranks.rank() in self._targets:
-            (received,) = _to_host(copies[ranks.rank()])
-            ends = np.cumsum([buffer.nbytes for buffer in buffers])
-            for buffer, data in zip(buffers, np.split(received, ends[:-1]), strict=True):
-                like = jax.eval_shape(unwrap_keys, buffer.shape) if is_key(buffer.shape) else buffer.shape
+            (received,) = _to_host(message_by_rank[ranks.rank()])
+            end_offsets = np.cumsum([buffer.nbytes for buffer in buffers])
+            for buffer, buffer_bytes in zip(buffers, np.split(received, end_offsets[:-1]), strict=True):
+                # Random keys have been sent as their uint32 data.
+                raw_type = jax.eval_shape(unwrap_keys, buffer.shape) if is_key(buffer.shape) else buffer.shape
                 # The copy is aligned for its dtype.
-                self.arrays[buffer.original] = data.copy().view(like.dtype).reshape(like.shape)
-        store.release(itertools.chain(message, *copies.values()))
+                self.arrays[buffer.original] = (
+                    buffer_bytes.copy().view(raw_type.dtype).reshape(raw_type.shape)
+                )
+        store.release(itertools.chain(message, *message_by_rank.values()))
 
 
 def _to_host(buffers: Element) -> list[np.ndarray]:

@@ -4,6 +4,10 @@ A *place* is the address ``(bank, index)`` of a state or message in the store, s
 *element* is the list of reference-counted buffers that hold it. A *routine* is a traced function of elements. Those of
 this module take ``(context, scalars, state, *values)``, and ``consumed`` maps each argument that is given up to the
 result that overwrites it, or to None. A *point* is the parameters at which a gradient is computed.
+
+The *scalars* are the indices of a seed and a worker, an elapsed time, and a counter that selects the random
+draws. A *packing* tells how an element's buffers hold a pytree. A routine can pause at an *external call*,
+whose result its caller supplies.
 """
 
 from __future__ import annotations
@@ -32,15 +36,17 @@ from decentral.trace.ops import AVERAGE, Op
 def reduce_gradients(workspace: Workspace, op: Op, group: GroupEvent) -> None:
     """Update the global model with a weighted sum of gradients, which are computed and added one at a time."""
     store = workspace.store
-    server = ("server", group.replica)
-    device = workspace.placement.of_state(server)
+    server_place = ("server", group.replica)
+    device = workspace.placement.of_state(server_place)
     # An overlapped all-reduce computes its gradients at older parameters, which wait in a slot.
     has_stale_point = op.closes_slots
-    slot = ("gradient", group.slot)
+    stale_point_place = ("gradient", group.slot)
+    # A gradient does not need `start`, a stored point's second copy of the non-trainable state.
     point_shapes = without_start(workspace.shapes["gradient"])
+    # This routine computes one worker's gradient. It reads no state, so it has no bank.
     gradient_routine = workspace.actor_routine("member", _member_gradient, bank="", others=[point_shapes])
-    (packing,) = gradient_routine.result_packings
-    update_routine = _update_routine(workspace, op, packing)
+    (gradient_packing,) = gradient_routine.result_packings
+    update_routine = _update_routine(workspace, op, gradient_packing)
 
     def supply_mean(routine: Routine, request: Cut, inputs: list[Buffer]) -> Element:
         """Answer the update's request for the mean gradient at a point."""
@@ -49,18 +55,19 @@ def reduce_gradients(workspace: Workspace, op: Op, group: GroupEvent) -> None:
         store.release(point)
         return store.move_to(mean, device)
 
+    # The server uses the random key of its seed's first worker.
     first_worker = group.replica * workspace.program.n_workers
     n_gradients = max(1, sum(weight > 0 for weight in group.weight))
     arguments = [
         workspace.context,
         workspace.actor_scalars(first_worker, group.elapsed[0], group.count),
-        store.elements[server],
+        store.elements[server_place],
         scalars([n_gradients], np.int32),
-        store.elements[slot] if has_stale_point else [],
+        store.elements[stale_point_place] if has_stale_point else [],
     ]
-    (store.elements[server],) = workspace.runner.run(update_routine, arguments, device, supply_mean)
+    (store.elements[server_place],) = workspace.runner.run(update_routine, arguments, device, supply_mean)
     if has_stale_point:
-        del store.elements[slot]  # The routine has released its buffers.
+        del store.elements[stale_point_place]  # The routine has released its buffers.
 
 
 def _update_routine(workspace: Workspace, op: Op, packing: Packing) -> Routine:
@@ -70,7 +77,7 @@ def _update_routine(workspace: Workspace, op: Op, packing: Packing) -> Routine:
 
     def request_mean(point):
         buffers = packing.pack(point)
-        # The buffers are both the template of the result and the argument.
+        # The gradient has the shapes of the point, so the buffers are also the template of the result.
         return packing.unpack(external_call(supplied_gradient, buffers, buffers))
 
     def update(server, n_gradients, stale_point):
@@ -82,7 +89,8 @@ def _update_routine(workspace: Workspace, op: Op, packing: Packing) -> Routine:
 
     integer_shape, _, _ = workspace.scalar_shapes()
     value_shapes = [integer_shape, shapes["gradient"] if has_stale_point else None]
-    consumed = {2: 0, 4: None}  # The new state overwrites the old one, and the stale point is released.
+    # The new state (result 0) overwrites the old one (argument 2). The stale point (argument 4) is released.
+    consumed = {2: 0, 4: None}
     return workspace.actor_routine(op.name, update, "server", value_shapes, consumed)
 
 
@@ -101,33 +109,37 @@ def _mean_gradient(
     store = workspace.store
     (packing,) = gradient_routine.result_packings
     first_worker = group.replica * workspace.program.n_workers
-    devices = {sender: workspace.placement.of_worker(first_worker + sender) for sender in group.sender}
-    point_by_device = store.broadcast(point, sorted(devices.values()))
+    device_by_sender = {
+        sender: workspace.placement.of_worker(first_worker + sender) for sender in group.sender
+    }
+    point_by_device = store.broadcast(point, sorted(device_by_sender.values()))
     # A worker that accumulates gradients starts each forward pass from the model state that the previous one left.
-    accumulates = len(devices) < len(group.sender)
+    accumulates = len(device_by_sender) < len(group.sender)
+    # These are the positions of the model state among the buffers. Without accumulation, the slice is empty,
+    # and the model state is averaged like the rest of the gradient.
     state_slice = packing.buffers_of(state_leaves(packing.shapes)) if accumulates else slice(0, 0)
-    model_states: dict[int, Element] = {}
-    gradients = WeightedSum(workspace, packing)
-    for sender, weight, step in zip(group.sender, group.weight, group.steps, strict=True):
-        device = devices[sender]
+    latest_model_states: dict[int, Element] = {}
+    gradient_sum = WeightedSum(workspace, packing)
+    for sender, weight, earlier_gradients in zip(group.sender, group.weight, group.steps, strict=True):
+        device = device_by_sender[sender]
         sender_point = list(point_by_device[device])
-        sender_point[state_slice] = model_states.get(sender, sender_point[state_slice])
-        actor = workspace.actor_scalars(first_worker + sender, group.elapsed[0], step)
-        (gradient,) = workspace.run(
-            gradient_routine, [actor, [], sender_point], first_worker + sender, device
-        )
-        store.release(model_states.get(sender, ()))
-        model_states[sender] = store.hold(gradient[state_slice])
-        gradients.add(weight, gradient, device)
+        sender_point[state_slice] = latest_model_states.get(sender, sender_point[state_slice])
+        actor_scalars = workspace.actor_scalars(first_worker + sender, group.elapsed[0], earlier_gradients)
+        arguments = [actor_scalars, [], sender_point]  # The routine reads no state.
+        (gradient,) = workspace.run(gradient_routine, arguments, first_worker + sender, device)
+        store.release(latest_model_states.get(sender, ()))
+        latest_model_states[sender] = store.hold(gradient[state_slice])
+        gradient_sum.add(weight, gradient, device)
     store.release(itertools.chain(*point_by_device.values()))
-    mean = gradients.total()
-    if mean[state_slice]:  # Only the last model state of each worker counts.
+    mean = gradient_sum.total()
+    if mean[state_slice]:
+        # The sum includes intermediate model states. Replace them with the mean of each worker's last one.
         store.release(mean[state_slice])
         weight_by_sender = np.bincount(group.sender, group.weight)
-        final_states = WeightedSum(workspace, workspace.packing(packing.shapes.model_state))
-        for sender, model_state in model_states.items():
-            final_states.add(weight_by_sender[sender], model_state, devices[sender])
-        mean[state_slice] = final_states.total()
+        model_state_sum = WeightedSum(workspace, workspace.packing(packing.shapes.model_state))
+        for sender, model_state in latest_model_states.items():
+            model_state_sum.add(weight_by_sender[sender], model_state, device_by_sender[sender])
+        mean[state_slice] = model_state_sum.total()
     return mean
 
 
@@ -146,6 +158,7 @@ class _CommunicationStep:
 
     Each worker *sends* a message. Each receiver then *merges* a weighted sum of messages, and its own message, into its
     state. A message is computed when it is first needed, and released on a device after its last pending use there.
+    A term of the sum that nobody receives has the receiver -1.
     """
 
     def __init__(self, workspace: Workspace, op: Op, group: GroupEvent) -> None:
@@ -165,8 +178,9 @@ class _CommunicationStep:
 
         # A receiver keeps only those buffers of its own message that the merge reads from its last argument.
         kernel = self._merge.kernel
-        read_mask = kernel.inputs_of(self._merge.outputs)
-        self._is_read_by_merge = [read_mask >> k & 1 for k in kernel.argument_inputs[-1]]
+        read_mask = kernel.inputs_of(self._merge.outputs)  # Bit k is set if input buffer k is read.
+        own_message_inputs = kernel.argument_inputs[-1]
+        self._is_read_by_merge = [(read_mask >> k) & 1 for k in own_message_inputs]
         self._own_messages: dict[int, Element] = {}
         # By sender and then by device: the copy of the message, and the number of terms that still need it.
         self._messages: dict[int, dict[int, Element]] = {}
@@ -214,6 +228,7 @@ class _CommunicationStep:
             self._merge_arguments(worker, store.hold(total_by_device[self._devices[worker]]))
             for worker in receivers
         ]
+        # Each merge now holds its own reference to the sum, so the last one on a device frees it.
         store.release(itertools.chain(total, *total_by_device.values()))
         results = self._workspace.runner.run_each(self._merge, argument_lists, devices)
         for worker, (state,) in zip(receivers, results, strict=True):
@@ -228,14 +243,15 @@ class _CommunicationStep:
                 incoming[receiver].append((sender, weight))
                 self._pending_uses[sender][self._devices[receiver]] += 1
         # Messages for other devices leave first, because each device would otherwise wait for the previous one.
-        for sender, uses in self._pending_uses.items():
-            if uses.keys() != {self._devices[sender]}:
+        for sender, uses_by_device in self._pending_uses.items():
+            if uses_by_device.keys() != {self._devices[sender]}:
                 self._send_message(sender)
         terms = WeightedSum(self._workspace, self._message_packing)
         for receiver in sorted(incoming):
             device = self._devices[receiver]
             for sender, weight in incoming[receiver]:
                 terms.add(weight, self._take_message(sender, device), device)
+            # total() also empties the sum for the next receiver.
             arguments = self._merge_arguments(receiver, terms.total())
             (state,) = self._workspace.runner.run(self._merge, arguments, device)
             self._store.elements[self._places[receiver]] = state
@@ -271,6 +287,7 @@ class _CommunicationStep:
             ]
         else:
             # A worker that does not receive keeps the state that it had before sending.
+            # The additional reference keeps the routine from overwriting that state.
             message, state = self._run(self._send, worker, store.hold(store.elements[place]))
             store.release(state)
         self._messages[worker] = {

@@ -34,6 +34,7 @@ from decentral.trace.trace import Trace
 
 def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventInterpreter:
     """Fill a store with the initial states, each on its device, and return an interpreter for them."""
+    # The gradients of a ModelProblem are computed outside the compiled code of the events.
     is_model = layout.program.problem.model is not None
     gradient = partial(_model_gradient, layout.problems) if is_model else None
     clock = EventClock(events, layout.unit_s)
@@ -69,24 +70,26 @@ def _initialize_seed(layout: RunLayout, workspace: Workspace, replica: int) -> N
     """Compute and store the initial states of one seed."""
     n_workers = layout.trace.n_workers
     # A model that several workers share starts from the first of them.
-    workers = range(0, n_workers, 1 if layout.served else n_workers // layout.models)
-    points = _initial_points(layout, workspace, replica, workers)
+    source_workers = range(0, n_workers, 1 if layout.served else n_workers // layout.models)
+    points = _initial_points(layout, workspace, replica, source_workers)
     replica_scalar = scalars([replica], np.int32)
-    for bank, count in _state_counts(layout).items():
+    for bank, n_states in _state_counts(layout).items():
         is_server = layout.served and bank == "server"
         argument_lists = []
-        for index in range(count):
+        for index in range(n_states):
             # A server starts from the first worker's parameters, and derives its key from that worker's.
             source = 0 if is_server else index
-            worker_and_index = scalars([replica * n_workers + workers[source], index], np.int32)
+            worker_over_all_seeds = replica * n_workers + source_workers[source]
+            worker_and_index = scalars([worker_over_all_seeds, index], np.int32)
+            # There is only one point if all workers start from the same parameters.
             point = points[0] if len(points) == 1 else points[source]
             argument_lists.append([workspace.context, [*replica_scalar, *worker_and_index], point])
-        places = [(bank, replica * count + index) for index in range(count)]
+        places = [(bank, replica * n_states + index) for index in range(n_states)]
         devices = [_device_of(layout, workspace, place) for place in places]
         routine = _initial_routine(workspace, "init_server" if is_server else "init")
-        for place, (state,) in zip(
-            places, workspace.runner.run_each(routine, argument_lists, devices), strict=True
-        ):
+        # run_each lets the states on a device share the buffers that do not depend on the worker.
+        results = workspace.runner.run_each(routine, argument_lists, devices)
+        for place, (state,) in zip(places, results, strict=True):
             _put_state(layout, workspace, place, state)
     workspace.store.release(buffer for point in points for buffer in point)
 
@@ -122,10 +125,10 @@ def _initial_routine(workspace: Workspace, method: str) -> Routine:
 def _put_state(layout: RunLayout, workspace: Workspace, place: Place, state: Element) -> None:
     """Store one of the algorithm's states. That of a pipeline is split into its stages."""
     store = workspace.store
-    parts = {place: state}
-    holder, model = place
+    element_by_place = {place: state}
+    holder, model_index = place
     if holder == "stage":
-        places_by_bank = stage_places(layout, model)
+        places_by_bank = stage_places(layout, model_index)
 
         def split(context, state):
             """Return the state of each stage, in the order of their places."""
@@ -136,13 +139,14 @@ def _put_state(layout: RunLayout, workspace: Workspace, place: Place, state: Ele
                 for k in range(len(places_by_bank[bank]))
             )
 
+        # The routine releases the state of the whole pipeline (argument 1).
         routine = workspace.routine("split into stages", split, [layout.state_shapes], consumed={1: None})
-        states = workspace.runner.run(
+        stage_states = workspace.runner.run(
             routine, [workspace.context, state], _device_of(layout, workspace, place)
         )
-        parts = dict(zip(itertools.chain(*places_by_bank.values()), states, strict=True))
-    for part, element in parts.items():
-        store.put(part, store.move_to(element, workspace.placement.of_state(part)))
+        element_by_place = dict(zip(itertools.chain(*places_by_bank.values()), stage_states, strict=True))
+    for destination, element in element_by_place.items():
+        store.put(destination, store.move_to(element, workspace.placement.of_state(destination)))
 
 
 def _put_given_states(layout: RunLayout, workspace: Workspace) -> None:
@@ -162,6 +166,7 @@ def _put_given_states(layout: RunLayout, workspace: Workspace) -> None:
         for index in range(count):
             place = (bank, index)
             state = jax.tree.map(lambda leaf, k=index: np.array(leaf[k]), user_states[bank])
+            # The checked states have random keys as raw data, and the store needs JAX keys.
             arrays = workspace.packed(wrap_keys(state, layout.elements[bank]))
             element = workspace.store.adopt(arrays, _device_of(layout, workspace, place))
             _put_state(layout, workspace, place, element)

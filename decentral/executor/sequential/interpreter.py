@@ -62,7 +62,7 @@ class EventInterpreter(Workspace):
                 continue
             if not op.is_group:
                 self._single(self.program.as_executed(op), event)
-            elif op.is_reduction:
+            elif op.is_reduction:  # An all-reduce of gradients updates the global model.
                 reduce_gradients(self, op, self.clock.tick_group(event))
             else:
                 communicate(self, op, self.clock.tick_group(event))
@@ -99,7 +99,7 @@ class EventInterpreter(Workspace):
             store.elements[place] if operand.reads else []
             for operand, place in zip(op.operands, places, strict=True)
         ]
-        worker = indices[0]
+        worker = indices[0]  # The first operand is the worker whose data the event uses.
         results = self.run(self.event_routine(op), arguments, worker, self.placement.of_event(op, places))
         for operand, place in zip(op.operands, places, strict=True):
             if operand.reads and (operand.writes or operand.closes):
@@ -137,18 +137,21 @@ class EventInterpreter(Workspace):
         """
         store = self.store
         trace = self.clock.trace
-        for later in range(event + 1, min(event + LOOKAHEAD_EVENTS, len(trace))):
-            op = trace.ops[trace.op[later]]
+        for later_event in range(event + 1, min(event + LOOKAHEAD_EVENTS, len(trace))):
+            op = trace.ops[trace.op[later_event]]
             if op.is_group:
                 return
             buffers = [
-                buffer for place in self._read_places(op, later) for buffer in store.elements.get(place, ())
+                buffer
+                for place in self._read_places(op, later_event)
+                for buffer in store.elements.get(place, ())
             ]
-            if buffers:
-                device = self.placement.of_event(op, self.places(op, later))
+            if buffers:  # Only the first event that reads any array is prefetched.
+                device = self.placement.of_event(op, self.places(op, later_event))
                 # Prefetching is this rank's own decision, so it must not start a transfer between devices.
                 buffers = [buffer for buffer in buffers if buffer.owner in (device, None)]
-                if store.reserve(device, size=0, needed=buffers, after=later):
+                # Make room only by offloading what is not needed until after that event.
+                if store.reserve(device, size=0, needed=buffers, after=later_event):
                     # Reading the values moves them to the device.
                     store.values([buffer for buffer in buffers if buffer.location == HOST], device)
                 return

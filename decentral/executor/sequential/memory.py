@@ -106,6 +106,7 @@ def plan_memory(
     if devices[0].platform == "cpu":
         rank_bytes_by_use = {states_label: plan.state_bytes, _WORKING: plan.working_bytes}
     else:
+        # With accelerators, the host holds only the states that do not fit on them.
         on_devices_bytes = plan.capacity_bytes * len(devices) / ranks.count()
         rank_bytes_by_use = {states_label: max(0.0, plan.state_bytes - on_devices_bytes)}
     # The ranks on one machine share its host memory.
@@ -114,6 +115,7 @@ def plan_memory(
     for other_host, other_bytes_by_use in ranks.all_gather((host, rank_bytes_by_use), "the memory estimate"):
         if other_host == host:
             machine_bytes_by_use.update(other_bytes_by_use)
+    # A shortage on a device or on the host is first shared as text, so that all ranks raise the same error.
     shortage = plan.shortage
     try:
         require_memory(machine_bytes_by_use, _MEMORY_ADVICE)
@@ -139,7 +141,8 @@ def guarded_store(layout: RunLayout, plan: MemoryPlan, devices: Sequence[Any]) -
 class _Planner:
     """Predicts the memory of one rank, without communicating with the others.
 
-    ``slots`` has the largest number of gradients or messages in flight, for each kind (*bank*).
+    ``slots`` has the largest number of gradients or messages in flight, for each kind (*bank*). A *shortage*
+    is an explanation of why the run does not fit, or an empty string.
     """
 
     def __init__(
@@ -151,6 +154,7 @@ class _Planner:
         self._devices = devices
         local_indices = Store(devices, is_dry=True).local_devices
         self._local_devices = [devices[index] for index in local_indices]
+        # The dry run grows with the number of workers, so that it has about 12 events or more for each.
         self._dry_run_events = min(len(trace), max(DRY_RUN_EVENTS, 12 * trace.total_workers))
         self._device_limit_bytes = free_device_bytes(self._local_devices, layout.devices)
         # The working memory of one gradient, and the most that any compiled call of a dry run has needed.
@@ -169,9 +173,9 @@ class _Planner:
         unshared_bytes = self._worker_fraction * sum(
             count * layout.element_bytes[bank] for bank, count in counts.items()
         )
-        is_small = unshared_bytes < min(
-            NEGLIGIBLE_BYTES, (self._device_limit_bytes - self._gradient_bytes) / COPIES
-        )
+        # COPIES allows for each array itself, a temporary and a checkpoint.
+        fitting_bytes = (self._device_limit_bytes - self._gradient_bytes) / COPIES
+        is_small = unshared_bytes < min(NEGLIGIBLE_BYTES, fitting_bytes)
         if is_small or layout.holder == "stage":
             # Without a figure for the memory of a gradient, allow for temporary copies of the states.
             working_bytes = self._gradient_bytes or (COPIES - 1) * unshared_bytes
@@ -186,14 +190,15 @@ class _Planner:
         model = self._layout.program.problem.model
         for device in self._local_devices:
             free_bytes = None if model is None else model.free_bytes(device)
-            if free_bytes is None:
+            if free_bytes is None:  # The gradient takes its memory from JAX's pool or from the host.
                 return ""
-            report = device.memory_stats() or {}
-            idle_pool_bytes = max(0, report.get("pool_bytes", 0) - report.get("bytes_in_use", 0))
+            memory_stats = device.memory_stats() or {}
+            # The states can also use the idle part of JAX's pool, but the framework cannot.
+            idle_pool_bytes = max(0, memory_stats.get("pool_bytes", 0) - memory_stats.get("bytes_in_use", 0))
             usable_bytes = free_bytes + idle_pool_bytes
-            limits = self._layout.devices
-            if limits and limits.memory_gib is not None:
-                usable_bytes = min(usable_bytes, limits.memory_gib * 2**30)
+            device_options = self._layout.devices
+            if device_options and device_options.memory_gib is not None:
+                usable_bytes = min(usable_bytes, device_options.memory_gib * 2**30)
             if self._gradient_bytes > min(free_bytes, usable_bytes):
                 return (
                     f"One gradient needs about {self._gradient_bytes / 2**30:,.3g} GiB outside JAX's memory pool, but "
@@ -208,19 +213,22 @@ class _Planner:
     def _plan_by_dry_run(self) -> MemoryPlan:
         """Measure the peak without a memory limit. If it does not fit, plan to offload states to the host."""
         limit_bytes = self._device_limit_bytes
+        # More messages may be in flight later in the run than during the dry run.
         later_message_bytes = self._later_bytes()
         reader = self._dry_run(capacity_bytes=math.inf)
         reserve_bytes = self._reserve_bytes()  # The working memory of one device.
         fits = reader.store.peak_device_bytes + later_message_bytes + reserve_bytes <= limit_bytes
         if self._devices[0].platform == "cpu":
+            # The result keeps the final models in the same memory. Reading them adds them to the peak.
             for model in range(reader.count()):
-                reader.parameters(model, elapsed=0.0)  # The result keeps the final models.
+                reader.parameters(model, elapsed=0.0)
         state_bytes = reader.store.peak_bytes + later_message_bytes
         working_bytes = reserve_bytes * len(self._local_devices)
         # Without events nothing shows how far the states will grow, so they have to be able to leave the device.
         if fits and (self._dry_run_events or limit_bytes == math.inf):
             return MemoryPlan(state_bytes, working_bytes)
         capacity_bytes = max(0.0, limit_bytes - reserve_bytes)
+        # The arrays of the current event cannot be offloaded, so the peak may still exceed the capacity.
         needed_bytes = self._dry_run(capacity_bytes).store.peak_device_bytes + reserve_bytes
         shortage = ""
         if needed_bytes > limit_bytes:

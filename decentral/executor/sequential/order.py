@@ -36,24 +36,24 @@ def _first_of_streaks(trace: Trace, barriers: np.ndarray) -> np.ndarray:
     and at an evaluation. ``barriers`` has the number of events before each evaluation.
     """
     streak_starts = np.arange(len(trace))
-    open_streaks: dict[int, int] = {}
+    streak_start_by_worker: dict[int, int] = {}
     after_evaluations = set(barriers.tolist())
-    for event, code in enumerate(trace.op.tolist()):
-        op = trace.ops[code]
+    for event, op_index in enumerate(trace.op.tolist()):
+        op = trace.ops[op_index]
         operand_indices = trace.operands[event].tolist()
         if event in after_evaluations:
-            open_streaks.clear()
+            streak_start_by_worker.clear()
         if op.name in _LOCAL_OPS:
             worker = operand_indices[0]
-            streak_starts[event] = open_streaks.setdefault(worker, event)
-        elif op.is_group:
+            streak_starts[event] = streak_start_by_worker.setdefault(worker, event)
+        elif op.is_group:  # A collective involves all workers of its seed.
             first_worker = trace.replica_of_event[event] * trace.n_workers
             for worker in range(first_worker, first_worker + trace.n_workers):
-                open_streaks.pop(worker, None)
-        elif not op.is_mark:
+                streak_start_by_worker.pop(worker, None)
+        elif not op.is_mark:  # Markers are not executed.
             for operand, index in zip(op.operands, operand_indices, strict=False):
                 if operand.bank == "worker":
-                    open_streaks.pop(index, None)
+                    streak_start_by_worker.pop(index, None)
     return streak_starts
 
 
@@ -61,13 +61,13 @@ def _with_unique_gradient_ids(trace: Trace) -> np.ndarray:
     """Return the operands with a new ID for each gradient, because reused IDs would collide in another order."""
     operands = trace.operands.copy()
     new_ids: dict[tuple[int, int], int] = {}
-    for event, code in enumerate(trace.op.tolist()):
-        for position, operand in enumerate(trace.ops[code].operands):
+    for event, op_index in enumerate(trace.op.tolist()):
+        for position, operand in enumerate(trace.ops[op_index].operands):
             if operand.bank != "gradient":
                 continue
-            gradient = (trace.replica_of_event[event], operands[event, position])
+            seed_and_old_id = (trace.replica_of_event[event], operands[event, position])
             # The index of the event that starts a gradient becomes its ID.
             if operand.opens:
-                new_ids[gradient] = event
-            operands[event, position] = new_ids[gradient]
+                new_ids[seed_and_old_id] = event
+            operands[event, position] = new_ids[seed_and_old_id]
     return operands

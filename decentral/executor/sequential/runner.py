@@ -82,10 +82,12 @@ class Routine:
 
         self.kernel = kernel = Kernel(on_buffers, *(packing.buffer_shapes for packing in packings), cut=True)
         self.results = kernel.result_outputs
+        # The kernel's further outputs, which follow the results, only serve the external calls.
         self.outputs = range(self.results[-1].stop)
         self.computed = kernel.computed(self.outputs)
         self.output_bytes = [size_in_bytes(shape) for shape in kernel.output_shapes]
         self.expired, final_intermediates = self._last_uses()
+        # A call releases the consumed arguments, and the values from cuts that have not expired.
         self.consumed = [k for argument in consumed for k in kernel.argument_inputs[argument]]
         self.consumed += final_intermediates
         self.donors = self._donors(consumed)
@@ -145,6 +147,7 @@ def jit_between_calls(function: Callable) -> Callable:
             routines[signature] = Routine(
                 lambda *values: (function(*values),), shapes_like(arguments), consumed={}
             )
+        # The runner executes external calls, but only on buffers, so the arguments go into a temporary store.
         store = Store(jax.local_devices()[:1])
         routine = routines[signature]
         (result,) = Runner(store).run(routine, [store.adopt(arguments)], device=0)
@@ -175,32 +178,33 @@ class Runner:
         """Call a routine on one device, and release the arguments that it consumes.
 
         ``known`` has outputs that need not be computed again. The caller must release the results.
+        ``gradient_for`` answers the external calls that request a gradient.
         """
         store = self.store
         kernel = routine.kernel
         inputs = list(itertools.chain(*arguments))
-        for cut in kernel.cuts:
+        for cut in kernel.cuts:  # Each external call appends its results to the inputs.
             self._run_cut(routine, cut, inputs, device, gradient_for)
-        computed = dict(known or {})
-        missing = tuple(k for k in routine.computed if k not in computed)
-        call = kernel.call(missing, routine.donors)
+        buffer_by_output = dict(known or {})
+        missing_outputs = tuple(k for k in routine.computed if k not in buffer_by_output)
+        call = kernel.call(missing_outputs, routine.donors)
         # Forwarded outputs are held before the inputs are released. The other outputs are filled in below.
         outputs = [inputs[kernel.forwarded[k]] if k in kernel.forwarded else None for k in routine.outputs]
         store.hold(filter(None, outputs))
         # Inputs that are given up without being read are freed before the results are allocated.
-        read = set(call.inputs)
-        store.release(inputs[k] for k in routine.consumed if k not in read)
-        fresh = self._call(routine, call, inputs, device)
+        read_inputs = set(call.inputs)
+        store.release(inputs[k] for k in routine.consumed if k not in read_inputs)
+        new_buffers = self._call(routine, call, inputs, device)
         # The donated inputs come first, and the call has released them.
-        donated = set(call.inputs[: call.donated])
-        store.release(inputs[k] for k in routine.consumed if k in read and k not in donated)
+        donated_inputs = set(call.inputs[: call.donated])
+        store.release(inputs[k] for k in routine.consumed if k in read_inputs and k not in donated_inputs)
         # Equal outputs share the buffer of the first of them, and each holds a reference of its own.
-        computed.update(zip(call.outputs, fresh, strict=True))
+        buffer_by_output.update(zip(call.outputs, new_buffers, strict=True))
         for k in routine.outputs:
             if outputs[k] is None:
-                outputs[k] = buffer = computed[kernel.first_equal[k]]
+                outputs[k] = buffer = buffer_by_output[kernel.first_equal[k]]
                 buffer.holders += 1
-        store.release(fresh)
+        store.release(new_buffers)  # Only the outputs' references remain.
         return [outputs[result.start : result.stop] for result in routine.results]  # type: ignore[misc]
 
     def _run_cut(
@@ -227,16 +231,17 @@ class Runner:
     ) -> Element:
         """Compute the result of an external call with a function of flat lists of arrays, and release the arguments."""
         store = self.store
-        sizes = [size_in_bytes(shape) for shape in cut.callee.result_shapes]
-        store.reserve(device, sum(sizes), arguments)
+        result_bytes = [size_in_bytes(shape) for shape in cut.callee.result_shapes]
+        # If the device is full, other arrays move to the host.
+        store.reserve(device, sum(result_bytes), arguments)
         values = store.values(arguments, device)
         if not store.computes_on(device):
-            results = [None] * len(sizes)
+            results = [None] * len(result_bytes)
         else:
-            self.wait(device)
+            self.wait(device)  # This bounds the number of queued computations.
             with _computing_on(store.devices[device]):
                 results = function(values)
-            smallest_result = results[sizes.index(min(sizes))]
+            smallest_result = results[result_bytes.index(min(result_bytes))]
             self.launched(device, smallest_result)  # A later wait() can block on it.
         buffers = store.new(results, cut.callee.result_shapes, device)
         store.release(arguments)
@@ -293,23 +298,24 @@ class Runner:
             return []
         store = self.store
         arguments = [inputs[k] for k in call.inputs]
-        sizes = [routine.output_bytes[k] for k in call.outputs]
+        output_bytes = [routine.output_bytes[k] for k in call.outputs]
+        # call.donated is the number of donated inputs, which come first.
         donated = arguments[: call.donated]
-        read = arguments[call.donated :]
+        read_only = arguments[call.donated :]
         reused_bytes = sum(buffer.nbytes for buffer in donated if not buffer.is_shared)
-        store.reserve(device, sum(sizes) - reused_bytes, arguments)
-        self.wait(device)
+        store.reserve(device, sum(output_bytes) - reused_bytes, arguments)
+        self.wait(device)  # This bounds the number of queued computations.
         # A donated buffer that something else still uses is copied first.
         donated = store.exclusive(donated, device)
-        values = store.values(donated + read, device)
+        values = store.values(donated + read_only, device)
         if self.on_call is not None and store.is_local(device):
-            self.on_call(routine.kernel, call, device)
+            self.on_call(routine.kernel, call, device)  # A dry run measures the call's working memory here.
         if not store.computes_on(device):
-            results = [None] * len(sizes)
+            results = [None] * len(output_bytes)
         else:
             results = routine.kernel.executable(call, store.devices[device])(*values)
             if results:
-                smallest_result = results[sizes.index(min(sizes))]
+                smallest_result = results[output_bytes.index(min(output_bytes))]
                 self.launched(device, smallest_result)  # A later wait() can block on it.
             else:
                 jax.effects_barrier()  # There is no result to wait for later.

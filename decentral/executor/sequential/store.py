@@ -216,13 +216,13 @@ class Store:
                 assert buffer.owner is not None
                 requested_originals.add(buffer.original)
                 missing_by_owner.setdefault(buffer.owner, []).append(buffer)
-        copies = []
-        for source, group in missing_by_owner.items():
-            copies += self._transfer(group, source, device)
+        transferred = []
+        for source, missing in missing_by_owner.items():
+            transferred += self._transfer(missing, source, device)
         # Every value now has a buffer on the device. The references of the result replace those of the transfers.
-        held = self.hold(filter(None, (self._replica(buffer, device) for buffer in buffers)))
-        self.release(copies)
-        return held
+        buffers_on_device = self.hold(filter(None, (self._replica(buffer, device) for buffer in buffers)))
+        self.release(transferred)
+        return buffers_on_device
 
     def move_to(self, buffers: Element, device: int) -> Element:
         """Exchange the caller's references to buffers for references to their values on a device."""
@@ -265,6 +265,7 @@ class Store:
 
     def _transfer(self, buffers: Element, source: int, target: int) -> Element:
         """Start copying buffers from their owner to another device, and return the new replicas."""
+        # If the target is full, this offloads other arrays to make room for the copies.
         self.reserve(target, size=0, needed=buffers)
         values = [buffer.value for buffer in buffers]
         shapes = [buffer.shape for buffer in buffers]
@@ -286,17 +287,18 @@ class Store:
         Only the buffers that other code may still use are copied.
         """
         buffers = list(self.move_to(buffers, device))
-        shared = [k for k, buffer in enumerate(buffers) if buffer.is_shared]
-        if shared:
-            originals = [buffers[k] for k in shared]
-            values = [None] * len(shared)
+        shared_positions = [position for position, buffer in enumerate(buffers) if buffer.is_shared]
+        if shared_positions:
+            shared_buffers = [buffers[position] for position in shared_positions]
+            values = [None] * len(shared_positions)
             if self.computes_on(device):
-                values = [buffer.value for buffer in originals]
+                values = [buffer.value for buffer in shared_buffers]
                 values = jax.device_put(values, self.devices[device], may_alias=False)
-            copies = self.new(values, [buffer.shape for buffer in originals], device)
-            self.release(originals)
-            for k, copy in zip(shared, copies, strict=True):
-                buffers[k] = copy
+            copies = self.new(values, [buffer.shape for buffer in shared_buffers], device)
+            self.release(shared_buffers)
+            for position, copy in zip(shared_positions, copies, strict=True):
+                buffers[position] = copy
+        # A buffer that belongs to the device may still be offloaded to the host.
         for buffer in buffers:
             if buffer.location != device and self.is_local(device):
                 self._move(buffer, device)
@@ -348,20 +350,20 @@ class Store:
         """
         if self.capacity_bytes == math.inf or not self.is_local(device):
             return True
-        kept = set(needed)
-        incoming_bytes = sum(buffer.nbytes for buffer in kept if buffer.location != device)
-        limit = self.capacity_bytes - size - incoming_bytes
-        if self.resident_bytes[device] <= limit:
+        pinned = set(needed)
+        incoming_bytes = sum(buffer.nbytes for buffer in pinned if buffer.location != device)
+        resident_limit_bytes = self.capacity_bytes - size - incoming_bytes
+        if self.resident_bytes[device] <= resident_limit_bytes:
             return True
         latest_first = sorted(((self.next_use(place), place) for place in self.elements), reverse=True)
         # The first pass offloads only arrays with one holder, because a shared one is probably needed sooner.
-        for most_holders in (1, math.inf):
-            candidates = (self.elements[place] for use, place in latest_first if use > after)
+        for max_holders in (1, math.inf):
+            candidates = (self.elements[place] for next_use, place in latest_first if next_use > after)
             for buffer in itertools.chain.from_iterable(candidates):
-                if buffer.location != device or not 0 < buffer.holders <= most_holders or buffer in kept:
+                if buffer.location != device or not 0 < buffer.holders <= max_holders or buffer in pinned:
                     continue
                 if buffer.nbytes >= SMALLEST_OFFLOADED_BYTES and not is_key(buffer.value):
                     self._move(buffer, HOST)
-                    if self.resident_bytes[device] <= limit:
+                    if self.resident_bytes[device] <= resident_limit_bytes:
                         return True
         return False

@@ -62,16 +62,21 @@ class Transfers:
         if self._unconfirmed_bytes[link] >= RECEIPT_INTERVAL_BYTES:
             self._unconfirmed_bytes[link] = 0
             (receipt,) = self._send([np.int32(0)], [_RECEIPT], target, source)
-            if receipt is not None:
+            if receipt is not None:  # Only the source's rank gets the receipt.
                 self._receipts.append(receipt)
         return copies
 
     def _send(self, values: Sequence[Any], shapes: Sequence[Any], source: int, target: int) -> list[Any]:
-        """Copy arrays to another rank. JAX can send neither typed keys nor empty arrays."""
+        """Copy arrays to another rank. JAX can send neither typed keys nor empty arrays.
+
+        Keys travel as raw data, and the target creates the empty arrays itself. Other ranks than the target's
+        get Nones.
+        """
         nonempty = [k for k, shape in enumerate(shapes) if shape.size]
         if self._rank_of[source] == self._rank:
             arrays = jax.device_put(unwrap_keys([values[k] for k in nonempty]), self._shardings[source])
         else:
+            # The other ranks make the same call, with arrays that have no data.
             arrays = [self._placeholder(shapes[k], source) for k in nonempty]
         received = iter(jax.device_put(arrays, self._shardings[target]))
         if self._rank_of[target] != self._rank:

@@ -122,6 +122,7 @@ class StateReader:
         index_shape, elapsed_shape, _ = interpreter.scalar_shapes()
         shapes = [index_shape, elapsed_shape, *(layout.elements[name] for name in banks)]
         routine = interpreter.routine((key, bank or layout.holder), compute, shapes)
+        # The states are ordered by seed, and all seeds (replicas) have the same number of them.
         seed_index = index * layout.replicas // self.count(bank)
         arguments = [interpreter.context, scalars([seed_index], np.int32), scalars([elapsed], layout.dtype)]
         arguments += [self.store.elements[place] for place in places]

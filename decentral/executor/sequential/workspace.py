@@ -73,7 +73,9 @@ class Workspace:
         self.parameter_shapes = shapes_like(jax.eval_shape(program.problem.initial, jax.random.key(0)))
         leaves, structure = jax.tree.flatten(shapes_like((context, dict(shapes))))
         signature = (structure, tuple(leaves), jax.config.read("jax_enable_x64"))
-        # No routine depends on which ops occur, so a run shares them with the observer that has generated its events.
+        # Runs with equal programs and shapes share their routines. No routine depends on which event types
+        # occur, so that field is left out. A run then also shares them with the earlier pass that has
+        # generated its events, if these depend on the states.
         self._routines = _routines(dataclasses.replace(program, occurs=()), signature)
         stage_kinds = program.problem.stages.kinds if program.problem.workers_per_model > 1 else ()
         self.placement = Placement(clock.trace, len(store.devices), stage_kinds)
@@ -144,16 +146,17 @@ class Workspace:
             return program.apply(op, shapes, context, states, indices, elapsed, count)
 
         scalar_shapes = [[shape] * len(op.operands) for shape in self.scalar_shapes()]
-        states = [shapes[operand.bank] if operand.reads else None for operand in op.operands]
-        first_state = 1 + len(scalar_shapes)  # The context is argument 0.
-        # There is one result per operand. It overwrites an updated operand, and a closed operand is released.
+        state_shapes = [shapes[operand.bank] if operand.reads else None for operand in op.operands]
+        first_state_argument = 1 + len(scalar_shapes)  # The context is argument 0.
+        # There is one result per operand, which overwrites the operand if the event updates it. A gradient or
+        # message that the event uses up (closes) is released.
         consumed = {}
         for position, operand in enumerate(op.operands):
             if operand.reads and operand.writes:
-                consumed[first_state + position] = position
+                consumed[first_state_argument + position] = position
             elif operand.reads and operand.closes:
-                consumed[first_state + position] = None
-        return self.routine(op.name, compute, [*scalar_shapes, *states], consumed)
+                consumed[first_state_argument + position] = None
+        return self.routine(op.name, compute, [*scalar_shapes, *state_shapes], consumed)
 
     def actor_routine(
         self,
@@ -205,7 +208,11 @@ class Workspace:
     def _compute_gradient(
         self, worker: int, device: int, routine: Routine, cut: Cut, inputs: list[Buffer]
     ) -> Element:
-        """Compute the gradient that a routine requests in its external call ``cut``."""
+        """Compute the gradient that a routine requests in its external call ``cut``.
+
+        The call's arguments, such as the parameters (``point``), are first computed from the routine's
+        ``inputs``.
+        """
         point = self.runner.evaluate(routine, cut.argument(_POINT_ARGUMENT), inputs, device)
         shard_and_key = self._shard_and_key(worker, device, routine, cut, inputs)
         (step_count,) = self.runner.evaluate(routine, cut.argument(_STEP_COUNT_ARGUMENT), inputs, device)
