@@ -65,11 +65,13 @@ class Callee:
                 "needs the same shapes in every step, so pad all batches to one length.",
             )
         # Each result must be a JAX array of its own, so an argument that is returned is copied.
-        arguments = set(map(id, leaves))
+        argument_ids = set(map(id, leaves))
         arrays = []
         for result, shape in zip(results, self.result_shapes, strict=True):
             is_usable = (
-                isinstance(result, jax.Array) and result.dtype == shape.dtype and id(result) not in arguments
+                isinstance(result, jax.Array)
+                and result.dtype == shape.dtype
+                and id(result) not in argument_ids
             )
             arrays.append(result if is_usable else jnp.array(result, shape.dtype))
         return arrays
@@ -122,39 +124,41 @@ def cut_at_calls(jaxpr: Jaxpr) -> tuple[Jaxpr, list[Cut]]:
         return jaxpr, []
     equations = needed_equations(jaxpr.eqns, jaxpr.outvars, keep_effects=True)
     calls = [equation for equation in equations if equation.primitive is _external_call_p]
+    # A value belongs to a part, and can be carried, only if it depends on one call and another needs it.
     part_of = _parts(equations, calls)
     last_part = len(calls)
     # For each part, the new input variable that stands for each value that it carries.
     carried: list[dict[Var, Var]] = [{} for _ in calls]
 
-    def read_in(part: int, atoms: Iterable[Any]) -> list[Any]:
+    def with_carried_inputs(part: int, atoms: Iterable[Any]) -> list[Any]:
         """Replace the variables that an earlier part computes with the inputs that carry them."""
         replaced = []
         for atom in atoms:
-            if isinstance(atom, Var) and part_of.get(atom, part) < part:
+            if isinstance(atom, Var) and atom in part_of and part_of[atom] < part:
                 atom = carried[part_of[atom]].setdefault(atom, Var(atom.aval))
             replaced.append(atom)
         return replaced
 
-    compiled = []
+    compiled_equations = []
     for equation in equations:
         if equation.primitive is not _external_call_p:
+            # An equation whose outputs belong to no part counts as one of the last part.
             part = min((part_of.get(output, last_part) for output in equation.outvars), default=last_part)
-            compiled.append(equation.replace(invars=read_in(part, equation.invars)))
+            compiled_equations.append(equation.replace(invars=with_carried_inputs(part, equation.invars)))
     inputs = list(jaxpr.invars)
-    outputs = read_in(last_part, jaxpr.outvars)
-    arguments = [read_in(part, call.invars) for part, call in enumerate(calls)]
+    outputs = with_carried_inputs(last_part, jaxpr.outvars)
+    call_arguments = [with_carried_inputs(part, call.invars) for part, call in enumerate(calls)]
     # _extend appends to the program's outputs or inputs, and returns the new indices.
     cuts = [
         Cut(
             call.params["callee"],
-            arguments=_extend(outputs, arguments[part]),
+            arguments=_extend(outputs, call_arguments[part]),
             carried=_extend(outputs, carried[part]),
             inputs=_extend(inputs, [*carried[part].values(), *call.outvars]),
         )
         for part, call in enumerate(calls)
     ]
-    return rewired(jaxpr, inputs, compiled, outputs), cuts
+    return rewired(jaxpr, inputs, compiled_equations, outputs), cuts
 
 
 def _parts(equations: Sequence[JaxprEqn], calls: Sequence[JaxprEqn]) -> dict[Var, int]:
@@ -163,11 +167,13 @@ def _parts(equations: Sequence[JaxprEqn], calls: Sequence[JaxprEqn]) -> dict[Var
     Values that depend only on the program's inputs are left out. They are often as large as the model and cheap to compute, so
     they are computed again instead of being kept during a call.
     """
-    derived = {result for call in calls for result in call.outvars}
+    depends_on_call = {result for call in calls for result in call.outvars}
     producers: dict[Var, JaxprEqn] = {}
     for equation in equations:
-        if equation.primitive is not _external_call_p and not derived.isdisjoint(_variables(equation.invars)):
-            derived.update(equation.outvars)
+        if equation.primitive is not _external_call_p and not depends_on_call.isdisjoint(
+            _variables(equation.invars)
+        ):
+            depends_on_call.update(equation.outvars)
             producers |= dict.fromkeys(equation.outvars, equation)
     # Walk back from the arguments of each call, and claim the values that no earlier call needs.
     part_of: dict[Var, int] = {}

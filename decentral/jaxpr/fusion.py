@@ -44,12 +44,15 @@ def fuse_tensors(jaxpr: Jaxpr) -> Jaxpr:
     # _inlined is lazy, so it applies each new entry of renamed to all later equations.
     for equation in _inlined(jaxpr, renamed):
         if equation.primitive is join_p:
+            # If possible, the joined buffer is computed from whole buffers instead of its tensors.
             renamed[equation.outvars[0]] = fusion.buffer_of(equation.invars).variable
         else:
             fusion.add(equation)
+        # An addition of scalars may complete a sum over all tensors of a buffer.
         if equation.primitive.name == "add" and not _shape(equation.outvars[0]):
             renamed[equation.outvars[0]] = fusion.sum_of(equation)
     outputs = _substituted(jaxpr.outvars, renamed)
+    # This drops the equations on single tensors that have become unused.
     equations = needed_equations(fusion.equations, outputs, keep_effects=True)
     return rewired(jaxpr, jaxpr.invars, equations, outputs)
 
@@ -102,6 +105,7 @@ class _Fusion:
             for position, tensor in enumerate(equation.outvars):
                 self._origins[tensor] = _Origin(equation, position)
         elif equation.primitive.name == "reshape" and equation.params["dimensions"] is None:
+            # Such a reshape keeps the order of the entries, so a sum can read its operand instead.
             self._reshaped[equation.outvars[0]] = equation.invars[0]
         elif _sums_all_entries(equation):
             reduction = equation.replace(invars=_substituted(equation.invars, self._reshaped))
@@ -133,12 +137,13 @@ class _Fusion:
 
         Once it has ``sum(a) + sum(b) + ...`` for all tensors of a buffer, one reduction replaces those terms.
         """
-        previous, last = addition.invars
+        running_sum, new_summand = addition.invars
         (total,) = addition.outvars
-        earlier = self._summands.get(previous) if isinstance(previous, Var) else None
-        summands = [*(earlier or [previous]), last]
+        earlier_summands = self._summands.get(running_sum) if isinstance(running_sum, Var) else None
+        summands = [*(earlier_summands or [running_sum]), new_summand]
         self._summands[total] = summands
-        split = self._reduced_split(last)
+        # If the new summand is the sum of one tensor, look for those of the other tensors of the same buffer.
+        split = self._reduced_split(new_summand)
         tensor_sums = [summand for summand in summands if self._reduced_split(summand) is split]
         if split is None or len(tensor_sums) != len(split.outvars):
             return total
@@ -146,11 +151,12 @@ class _Fusion:
         buffer_sum = self._fuse_reductions([self._reductions[term] for term in tensor_sums])
         if buffer_sum is None:
             return total
-        others = [summand for summand in summands if self._reduced_split(summand) is not split]
+        # Rebuild the running sum from the one reduction and the summands that it does not replace.
+        other_summands = [summand for summand in summands if self._reduced_split(summand) is not split]
         total = buffer_sum
-        for summand in others:
+        for summand in other_summands:
             total = self._append(addition.replace(invars=[total, summand]), shape=())
-        self._summands[total] = [buffer_sum, *others]
+        self._summands[total] = [buffer_sum, *other_summands]
         return total
 
     def _fuse_reductions(self, reductions: Sequence[JaxprEqn]) -> Var | None:
@@ -185,15 +191,20 @@ class _Fusion:
         return self._buffers[key]
 
     def _fuse(self, tensors: Sequence[Atom], depth: int) -> _Fused | None:
-        """Apply the operation that produces all the tensors to whole buffers, if there is such an operation."""
+        """Apply the operation that produces all the tensors to whole buffers, if there is such an operation.
+
+        For example, ``[a1 * b1, a2 * b2]`` becomes ``join(a1, a2) * join(b1, b2)``. ``depth`` counts the
+        levels of the recursion through :meth:`buffer_of`.
+        """
         producers = [self._producers[key] for key in self._identities(tensors) if key in self._producers]
+        # Every tensor must come from an elementwise equation, and all of these must do the same.
         if len(producers) < len(tensors) or len(set(map(_operation, producers))) > 1:
             return None
-        has_axes = any(map(_shape, tensors))
+        has_nonscalar_tensor = any(map(_shape, tensors))
         operands = []
         # Each iteration handles one operand of the operation, with one atom per tensor.
         for atoms in zip(*(producer.invars for producer in producers), strict=True):
-            if has_axes and not _shape(atoms[0]) and len(set(self._identities(atoms))) == 1:
+            if has_nonscalar_tensor and not _shape(atoms[0]) and len(set(self._identities(atoms))) == 1:
                 operands.append(_Fused(atoms[0]))  # All tensors share this scalar, which is broadcast.
             elif list(map(_shape, atoms)) == list(map(_shape, tensors)):
                 operands.append(self.buffer_of(atoms, depth + 1))
@@ -227,10 +238,10 @@ def _inlined(jaxpr: Jaxpr, renamed: dict[Var, Atom]) -> Iterator[JaxprEqn]:
             continue
         body = equation.params["jaxpr"].jaxpr
         # Several calls share one body, so each needs variables of its own.
-        local = dict(zip(body.invars, inputs, strict=True))
-        local |= {output: Var(output.aval) for inner in body.eqns for output in inner.outvars}
-        yield from _inlined(body, local)
-        renamed.update(zip(equation.outvars, _substituted(body.outvars, local), strict=True))
+        renamed_in_body = dict(zip(body.invars, inputs, strict=True))
+        renamed_in_body |= {output: Var(output.aval) for inner in body.eqns for output in inner.outvars}
+        yield from _inlined(body, renamed_in_body)
+        renamed.update(zip(equation.outvars, _substituted(body.outvars, renamed_in_body), strict=True))
 
 
 def _is_simple_call(equation: JaxprEqn) -> bool:

@@ -74,14 +74,15 @@ class Kernel:
     """
 
     def __init__(self, function: Callable, *arguments: Any, cut: bool = False) -> None:
-        closed, self.result_shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
+        closed_jaxpr, self.result_shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
         self.argument_inputs = _ranges(arguments)
         self.result_outputs = _ranges(self.result_shapes)
-        jaxpr = closed.jaxpr
+        jaxpr = closed_jaxpr.jaxpr
         self.cuts: list[Cut] = []
         if cut:
+            # Fusion turns operations on the single tensors of a flat buffer into operations on all of it.
             jaxpr, self.cuts = cut_at_calls(fuse_tensors(jaxpr))
-        self._closed = ClosedJaxpr(jaxpr, closed.consts)
+        self._closed = ClosedJaxpr(jaxpr, closed_jaxpr.consts)
         self.input_shapes = shapes_like(self._closed.in_avals)
         self.output_shapes = shapes_like(self._closed.out_avals)
         self._calls: dict[Any, Call] = {}  # The cache of call().
@@ -90,24 +91,27 @@ class Kernel:
     def _find_dependencies(self) -> None:
         """Record the inputs that the outputs and side effects need, and the outputs that are mere copies."""
         jaxpr = self._closed.jaxpr
+        # Each input depends on itself, and the results of an equation on all that its operands depend on.
         input_masks = {variable: 1 << k for k, variable in enumerate(jaxpr.invars)}
         # Side effects such as jax.debug.print run in every call that computes results, which thus needs their inputs.
         self.effect_inputs = 0
         for equation in jaxpr.eqns:
-            mask = union(input_masks.get(v, 0) for v in equation.invars if not isinstance(v, Literal))
+            mask = union(
+                input_masks.get(operand, 0) for operand in equation.invars if not isinstance(operand, Literal)
+            )
             input_masks |= dict.fromkeys(equation.outvars, mask)
             if equation.effects:
                 self.effect_inputs |= mask
 
-        # Literals are not hashable, so each gets a name of its own.
-        names: list[Any] = [
+        # Literals are not hashable, so each gets a key of its own.
+        output_keys: list[Any] = [
             object() if isinstance(variable, Literal) else variable for variable in jaxpr.outvars
         ]
         input_index = {variable: k for k, variable in enumerate(jaxpr.invars)}
-        first_output = {}
-        self.dependencies = [input_masks.get(name, 0) for name in names]
-        self.forwarded = {k: input_index[name] for k, name in enumerate(names) if name in input_index}
-        self.first_equal = [first_output.setdefault(name, k) for k, name in enumerate(names)]
+        first_output_by_key = {}
+        self.dependencies = [input_masks.get(key, 0) for key in output_keys]
+        self.forwarded = {k: input_index[key] for k, key in enumerate(output_keys) if key in input_index}
+        self.first_equal = [first_output_by_key.setdefault(key, k) for k, key in enumerate(output_keys)]
 
     def inputs_of(self, outputs: Iterable[int]) -> int:
         """Return the inputs on which any of the outputs depends, as a bit mask."""
@@ -143,11 +147,12 @@ class Kernel:
         ``donors`` has pairs ``(output, input)`` in which the output may overwrite the input.
         """
         input_mask = self.inputs_of(outputs) | (self.effect_inputs if effects else 0)
-        wanted = set(outputs)
+        requested_outputs = set(outputs)
         donor_of = {}
+        # Only the first of equal outputs is computed. It takes the first donor that the call reads.
         for output, donor in donors:
             is_donor_read = (input_mask >> donor) & 1
-            if self.first_equal[output] in wanted and is_donor_read:
+            if self.first_equal[output] in requested_outputs and is_donor_read:
                 donor_of.setdefault(self.first_equal[output], donor)
         # JAX pairs donated arguments with results of the same shape in order, so both lists begin with the pairs.
         donated = set(donor_of.values())
@@ -158,8 +163,8 @@ class Kernel:
             jaxpr = self._closed.jaxpr
             results = [jaxpr.outvars[k] for k in outputs]
             equations = needed_equations(jaxpr.eqns, results, keep_effects=effects)
-            part = rewired(jaxpr, [jaxpr.invars[k] for k in inputs], equations, results)
-            return jaxpr_as_fun(ClosedJaxpr(part, self._closed.consts))(*values)
+            pruned_jaxpr = rewired(jaxpr, [jaxpr.invars[k] for k in inputs], equations, results)
+            return jaxpr_as_fun(ClosedJaxpr(pruned_jaxpr, self._closed.consts))(*values)
 
         has_effects = effects and any(equation.effects for equation in self._closed.jaxpr.eqns)
         return Call(outputs, inputs, len(donated), compute, has_effects, executables={}, temporary_bytes={})

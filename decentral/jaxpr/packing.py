@@ -197,26 +197,30 @@ def _contains(node: Any, params: Any) -> bool:
 def _fill_buffers(leaves: Sequence[Any], part: range) -> list[tuple[Segment, ...]]:
     """Distribute the leaves with the indices ``part`` over as few buffers as the limits allow."""
     sizes = {index: math.prod(leaves[index].shape) for index in part}
-    largest = LARGEST_PACKED_SIZE_ON_CPU if jax.default_backend() == "cpu" else LARGEST_BUFFER_SIZE
+    largest_packed_size = (
+        LARGEST_PACKED_SIZE_ON_CPU if jax.default_backend() == "cpu" else LARGEST_BUFFER_SIZE
+    )
+    # A few scalars, such as the indices of an event, are passed one by one.
     is_few_scalars = len(part) <= MOST_SEPARATE_SCALARS and not any(leaves[index].shape for index in part)
     # If most of the work is on large tensors, packing the others would only lengthen the compilation.
-    is_worth_packing = not is_few_scalars and sum(sizes.values()) <= largest * len(part)
+    is_worth_packing = not is_few_scalars and sum(sizes.values()) <= largest_packed_size * len(part)
     buffers: list[list[Segment]] = []
     # For each dtype, the buffer to which tensors are currently added.
-    unfilled: dict[Any, list[Segment]] = {}
+    open_buffer_by_dtype: dict[Any, list[Segment]] = {}
     # Tensors of odd sizes come last, so that the others are aligned for vector instructions without padding.
     for index in sorted(part, key=lambda index: -math.gcd(sizes[index], _ALIGNMENT)):
         leaf = leaves[index]
         size = sizes[index]
-        is_packed = is_worth_packing and size <= largest and not is_key(leaf)
-        buffer = unfilled.get(leaf.dtype) if is_packed else None
+        # A tensor that is not packed gets a buffer of its own.
+        is_packed = is_worth_packing and size <= largest_packed_size and not is_key(leaf)
+        buffer = open_buffer_by_dtype.get(leaf.dtype) if is_packed else None
         if buffer is None or buffer[-1].stop + size > LARGEST_BUFFER_SIZE:
             buffer = []
             buffers.append(buffer)
         start = buffer[-1].stop if buffer else 0
         buffer.append(Segment(index, tuple(leaf.shape), start, start + size))
         if is_packed:
-            unfilled[leaf.dtype] = buffer
+            open_buffer_by_dtype[leaf.dtype] = buffer
     # The buffers are ordered by the index of their first leaf.
     return sorted(map(tuple, buffers))
 
