@@ -65,6 +65,7 @@ def initialize() -> None:
 
     launch = current_launch()
     if xla_bridge.backends_are_initialized():
+        # It is too late to configure the devices, so they must already be able to reach the other ranks.
         backend.check_started_devices(count())
         backend.start_watchdog(_connection())
     else:
@@ -119,7 +120,7 @@ def on_first(function: Callable[[], Value], name: str = "a decision of rank 0") 
             broadcast({"error": described(error), "setting": setting}, name)
             raise
         return broadcast({"value": value}, name)["value"]
-    outcome: dict[str, Any] = broadcast({}, name)
+    outcome: dict[str, Any] = broadcast({}, name)  # Only rank 0's argument is sent.
     if "value" in outcome:
         return outcome["value"]
     setting = outcome["setting"]

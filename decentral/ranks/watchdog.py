@@ -87,6 +87,7 @@ class _Watchdog:
         self.handlers: list[Callable[[Failure], str]] = []
         self._connection = connection
         self._count: int = connection.num_processes
+        # Whether JAX lets ranks outlive a dead one. Each rank then watches the next one.
         self._detects_deaths = detects_deaths
         # The first failure that this rank has reported itself.
         self._failure: Failure | None = None
@@ -120,10 +121,10 @@ class _Watchdog:
     def finish(self) -> None:
         """Wait at a normal exit until all ranks exit, because they may still need this rank's arrays."""
         client = self._connection.client
-        if client is None:
+        if client is None:  # The user has already shut down jax.distributed.
             return
         self._set(f"exited/{self.rank}", str(self.collectives))
-        self.wait_until_ended()
+        self.wait_until_ended()  # This returns once every rank has set its key.
         self._is_finished.set()
         if self._detects_deaths and self.rank > 0:
             # This releases the previous rank, which watches this one by blocking in the same call.
@@ -186,6 +187,7 @@ class _Watchdog:
             if len(exited) == self._count:
                 return
             for rank in exited:
+                # A rank that has exited after fewer collectives will never join this rank's latest one.
                 if int(entries[f"exited/{rank}"]) < self.collectives:
                     message = (
                         f"Rank {rank} has exited, but rank {self.rank} still needs it. All ranks must make the "
@@ -203,8 +205,9 @@ class _Watchdog:
             _print(self._explain(failure))
             self._set("printed")
             self._wait_for({f"ended/{rank}" for rank in range(1, self._count)}, _GRACE_S)
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_S)  # The other ranks set their keys just before they exit.
         else:
+            # If rank 0 does not explain the failure, this rank does so before its deadline.
             if not self._wait_for({"printed"}, _DEADLINE_S / 2):
                 _print(str(failure))
             self._set(f"ended/{self.rank}")
