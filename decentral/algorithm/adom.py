@@ -137,22 +137,23 @@ class ADOM(Accelerated):
 
     def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
         # The smallest positive and the largest eigenvalue of I - W.
-        low, high = environment.gossip_spectrum
+        lambda_min, lambda_max = environment.gossip_spectrum
         mixings = self._steps(environment)
         if self.chi is not None:
             chi = known("chi", self.chi, "Leave chi unset to compute it from the graph.")
         elif mixings > 1:
-            # T mixing steps multiply the disagreement by at most (1 - 1/chi)^T, so T >= chi ln 2 gives an effective chi of 2.
-            chi = max(2.0, 1 / -math.expm1(mixings * math.log1p(-low / high)))
+            # With r = lambda_max / lambda_min, T steps multiply the disagreement by at most (1 - 1/r)^T.
+            log_contraction = mixings * math.log1p(-lambda_min / lambda_max)
+            chi = max(2.0, 1 / -math.expm1(log_contraction))
         else:
-            chi = high / low
+            chi = lambda_max / lambda_min
         tau_2 = math.sqrt(mu / smooth)
         nu = mu / 2 if self.nu is None else self.nu
         sigma_2 = tau_2 / (16 * chi)
         return {
             "chi": chi,
             "mixings": mixings,
-            "scale": 1 / high,
+            "scale": 1 / lambda_max,
             "tau_1": 1 / (1 / tau_2 + 0.5),
             "tau_2": tau_2,
             "sigma_1": 1 / (1 / sigma_2 + 0.5),
@@ -178,7 +179,7 @@ class ADOM(Accelerated):
         return jax.tree.map(lambda x, x_f: self.tau_1 * x + (1 - self.tau_1) * x_f, state.x, state.x_f)
 
     def update(self, state, gradient, key) -> ADOMState:
-        # Two linear equations in (x+, y+): [[1 + eta alpha, -eta], [theta, 1 + theta beta]].
+        # The implicit equations for (x+, y+) have the matrix [[a, -eta], [theta, b]]. Use Cramer's rule.
         a = 1 + self.eta * self.alpha
         b = 1 + self.theta * self.beta
         determinant = a * b + self.eta * self.theta
@@ -186,20 +187,21 @@ class ADOM(Accelerated):
         def leaf(gradient, x_g, x, y, z, m, y_f, z_f):
             y_g = self.sigma_1 * y + (1 - self.sigma_1) * y_f
             z_g = self.sigma_1 * z + (1 - self.sigma_1) * z_f
-            shifted = gradient - self.nu * x_g
-            total = y_g + z_g
-            right_side_x = x + self.eta * (self.alpha * x_g - shifted)
-            right_side_y = y + self.theta * (self.beta * shifted - total / self.nu)
+            shifted_gradient = gradient - self.nu * x_g
+            dual_sum = y_g + z_g
+            right_side_x = x + self.eta * (self.alpha * x_g - shifted_gradient)
+            right_side_y = y + self.theta * (self.beta * shifted_gradient - dual_sum / self.nu)
             new_x = (b * right_side_x + self.eta * right_side_y) / determinant
             new_y = (a * right_side_y - self.theta * right_side_x) / determinant
             x_f = x_g + self.tau_2 * (new_x - x)
             y_f = y_g + self.sigma_2 * (new_y - y)
-            return new_x, new_y, x_f, y_f, z_g, self.gamma / self.nu * total + m, total
+            with_error_feedback = self.gamma / self.nu * dual_sum + m
+            return new_x, new_y, x_f, y_f, z_g, with_error_feedback, dual_sum
 
         trees = (gradient, self.query_point(state), state.x, state.y, state.z, state.m, state.y_f, state.z_f)
         x, y, x_f, y_f, z_g, *sent = leafwise(leaf, *trees)
         # `sent` holds the two vectors that P is applied to, and `now` their values after `step` mixing steps.
-        # Until the last of these, z_f holds z_g.
+        # At the last of these, `receive` updates z, z_f and m. Until then, z_f holds z_g.
         sent = tuple(sent)
         return state._replace(x=x, y=y, x_f=x_f, y_f=y_f, z_f=z_g, sent=sent, now=sent, step=0 * state.step)
 

@@ -81,13 +81,13 @@ class AsyncLocalSGD(Buffered):
         # Versions count the server's steps, so their difference is the staleness of the message.
         version = server.version + 1
         pseudo_gradient = self._discounted(message.value, server.version - message.version)
-        total = jax.tree.map(jnp.add, server.buffer, pseudo_gradient)
+        pseudo_gradient_sum = jax.tree.map(jnp.add, server.buffer, pseudo_gradient)
         updates_momentum = version % n == 0
-        momentum = jax.tree.map(lambda m, g: beta * m + g / n, server.momentum, total)
+        momentum = jax.tree.map(lambda m, g: beta * m + g / n, server.momentum, pseudo_gradient_sum)
         momentum = choose(updates_momentum, momentum, server.momentum)
         momentum_weight = beta * jnp.where(updates_momentum, 1 - c * n + c, c)
         x = jax.tree.map(
             lambda x, m, g: x - rate * (momentum_weight * m + g / n), server.x, momentum, pseudo_gradient
         )
-        buffer = choose(updates_momentum, optax.tree.zeros_like(total), total)
+        buffer = choose(updates_momentum, optax.tree.zeros_like(pseudo_gradient_sum), pseudo_gradient_sum)
         return ServerState(x, server.start, version, momentum, buffer)

@@ -109,6 +109,7 @@ def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:
             "a decentral.Algorithm, a name such as 'gossip', or a table (dict) with the key 'kind'",
         )
     if isinstance(value, str) and value not in ALGORITHMS:
+        # A class name such as "DiLoCo" is accepted in place of its kind, "diloco".
         kinds_by_class_name = {cls.__name__: kind for kind, cls in ALGORITHMS.items()}
         value = kinds_by_class_name.get(value, value)
     table = {"kind": value} if isinstance(value, str) else value
@@ -116,7 +117,8 @@ def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:
     check_choice(f"{name}.kind", table.get("kind"), ALGORITHMS | NAMED_METHODS)
     kind, arguments = split_table(name, expand_method(table), ALGORITHMS)
     algorithm_class = function_of(name, ALGORITHMS, kind, arguments)
-    # The __post_init__ of a user's class need not call that of Algorithm, so the tables are converted here too.
+    # with_objects builds the optimizers and the feedback from their tables. Algorithm.__post_init__ does so
+    # too, but a user's class need not call it.
     return algorithm_class(**with_objects(arguments))
 
 

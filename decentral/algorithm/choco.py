@@ -170,7 +170,10 @@ def undirected(environment: Environment | None) -> Topology | None:
 
 
 def theory_gamma(compressor: Compressor | None, problem: Any, topology: Topology | None) -> float:
-    """Return the theoretical consensus step size for Metropolis weights."""
+    """Return the theoretical consensus step size for Metropolis weights.
+
+    The formula is that of Koloskova, Stich and Jaggi (2019), which :class:`CHOCO` states under ``gamma``.
+    """
     advice = (
         "This consensus step size has a default only if a topology and a problem are given and the compressor has"
         " a contraction guarantee. Set algorithm.gamma."

@@ -243,6 +243,7 @@ class DADAO(Accelerated):
         mu *= known("mu_factor", self.mu_factor, "Use 1.0 to leave the problem's constant unchanged.")
         smooth *= known("L_factor", self.L_factor, "Use 1.0 to leave the problem's constant unchanged.")
         check_order(mu, smooth)
+        # The constants of `delayed` include the link delays. `known` raises if a constant is missing.
         graph = environment.delayed if self._adapts_to(environment) else environment
         time_unit = self.time_unit or 1.0
         chi_1 = known(
@@ -285,7 +286,8 @@ class DADAO(Accelerated):
 
     def flow(self, state, dt) -> DADAOState:
         # The pairs (x, x_tilde) and (z, z_tilde) keep their means, and their gaps decay exponentially. The
-        # pair (y, y_tilde) is a damped oscillator of frequency omega, driven by z + nu x_tilde.
+        # pair (y, y_tilde) is a damped oscillator of frequency omega, driven by z + nu x_tilde:
+        # y'' + alpha y' + alpha theta y = -alpha theta (z + nu x_tilde).
         x_rate = 2 * self.eta
         z_rate = self.alpha + self.alpha_tilde
         dt = dt / self.time_unit
@@ -294,7 +296,7 @@ class DADAO(Accelerated):
         z_decay = jnp.exp(-z_rate * dt)
         y_decay = jnp.exp(-self.alpha * dt / 2)
         cosine = jnp.cos(omega * dt)
-        sine = jnp.sin(omega * dt) / omega
+        sine_over_omega = jnp.sin(omega * dt) / omega
 
         def response(rate):
             """Return the amplitude of y under the drive ``exp(-rate * t)``."""
@@ -307,25 +309,28 @@ class DADAO(Accelerated):
             z_gap = z - z_tilde
             # The drive is a constant plus the two decaying gaps, and the particular solution has a term for
             # each.
-            constant = z_mean + self.nu * x_mean
-            from_x = response(x_rate) * -self.nu * x_gap
-            from_z = response(z_rate) * (self.alpha / z_rate) * z_gap
+            constant_drive = z_mean + self.nu * x_mean
+            y_from_x = response(x_rate) * -self.nu * x_gap
+            y_from_z = response(z_rate) * (self.alpha / z_rate) * z_gap
             # Since y_tilde = y + y' / alpha, the decaying terms of y_tilde are these multiples of those of y.
             x_ratio = 1 - x_rate / self.alpha
             z_ratio = 1 - z_rate / self.alpha
             # The remainder h solves the homogeneous equation, so it oscillates freely.
-            h = y - (-constant + from_x + from_z)
-            h_tilde = y_tilde - (-constant + x_ratio * from_x + z_ratio * from_z)
-            free = y_decay * (cosine * h + sine * self.alpha * (h_tilde - h / 2))
-            free_tilde = y_decay * (cosine * h_tilde + sine * (self.alpha / 2 * h_tilde - self.theta * h))
-            return (
-                x_mean + x_gap * x_decay,
-                x_mean - x_gap * x_decay,
-                free - constant + from_x * x_decay + from_z * z_decay,
-                free_tilde - constant + x_ratio * from_x * x_decay + z_ratio * from_z * z_decay,
-                z_mean + (self.alpha / z_rate) * z_gap * z_decay,
-                z_mean - (self.alpha_tilde / z_rate) * z_gap * z_decay,
+            h = y - (-constant_drive + y_from_x + y_from_z)
+            h_tilde = y_tilde - (-constant_drive + x_ratio * y_from_x + z_ratio * y_from_z)
+            free = y_decay * (cosine * h + sine_over_omega * self.alpha * (h_tilde - h / 2))
+            free_tilde = y_decay * (
+                cosine * h_tilde + sine_over_omega * (self.alpha / 2 * h_tilde - self.theta * h)
             )
+            new_x = x_mean + x_gap * x_decay
+            new_x_tilde = x_mean - x_gap * x_decay
+            new_y = free - constant_drive + y_from_x * x_decay + y_from_z * z_decay
+            new_y_tilde = (
+                free_tilde - constant_drive + x_ratio * y_from_x * x_decay + z_ratio * y_from_z * z_decay
+            )
+            new_z = z_mean + (self.alpha / z_rate) * z_gap * z_decay
+            new_z_tilde = z_mean - (self.alpha_tilde / z_rate) * z_gap * z_decay
+            return new_x, new_x_tilde, new_y, new_y_tilde, new_z, new_z_tilde
 
         return DADAOState(*leafwise(leaf, *state))
 

@@ -252,18 +252,20 @@ class DecoupledDiLoCo(PseudoGradients):
         layout = self._layout(server.x)
         # argmax takes the first maximum, so the message counts are rotated to start at the requested
         # fragment.
-        ahead = jnp.roll(server.buffer.messages, -server.requested).argmax().astype(jnp.int32)
-        fragment = (server.requested + ahead) % self.fragments
+        offset = jnp.roll(server.buffer.messages, -server.requested).argmax().astype(jnp.int32)
+        fragment = (server.requested + offset) % self.fragments
         # The sums of the pseudo-gradients (or directions) and of their norms are weighted by the local steps.
-        total, norms, steps, _ = jax.tree.map(lambda sums: sums[fragment], server.buffer)
+        weighted_sum, norm_sums, total_local_steps, _ = jax.tree.map(
+            lambda sums: sums[fragment], server.buffer
+        )
         if self.merge == "radial":
             # Norms belong to tensors, so the flat fragment is rescaled in the shape of the model.
-            directions = layout.replace(optax.tree.zeros_like(server.x), fragment, total)
-            rescaled = jax.tree.map(lambda leaf, length: length * _unit(leaf), directions, norms)
-            total = layout.split(rescaled)[fragment]
-        change = total / jnp.maximum(steps, 1)
-        momentum = self.outer_momentum * server.momentum[fragment] + change
-        step = self.outer_learning_rate * (self.outer_momentum * momentum + change)
+            directions = layout.replace(optax.tree.zeros_like(server.x), fragment, weighted_sum)
+            rescaled = jax.tree.map(lambda leaf, length: length * _unit(leaf), directions, norm_sums)
+            weighted_sum = layout.split(rescaled)[fragment]
+        pseudo_gradient = weighted_sum / jnp.maximum(total_local_steps, 1)
+        momentum = self.outer_momentum * server.momentum[fragment] + pseudo_gradient
+        step = self.outer_learning_rate * (self.outer_momentum * momentum + pseudo_gradient)
         return SyncerState(
             x=layout.join(layout.split(server.x).at[fragment].add(-step)),
             momentum=server.momentum.at[fragment].set(momentum),

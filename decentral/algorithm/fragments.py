@@ -48,16 +48,19 @@ class Fragments:
 
     def __init__(self, like: PyTree, count: int, by: str) -> None:
         self._like = like
-        offsets = np.cumsum([0, *(leaf.size for leaf in jax.tree.leaves(like))])
-        tensors = len(offsets) - 1
-        total = offsets[-1]
-        if by == "size" or tensors == 1:
-            width = (total + count - 1) // count
-            self._bounds = np.minimum(np.arange(count + 1) * width, total)
-        elif tensors >= count:
-            self._bounds = offsets[np.arange(count + 1) * tensors // count]
+        tensor_offsets = np.cumsum([0, *(leaf.size for leaf in jax.tree.leaves(like))])
+        n_tensors = len(tensor_offsets) - 1
+        n_parameters = tensor_offsets[-1]
+        # Fragment k has the entries _bounds[k]:_bounds[k + 1] of the flattened parameters.
+        if by == "size" or n_tensors == 1:
+            fragment_size = (n_parameters + count - 1) // count
+            self._bounds = np.minimum(np.arange(count + 1) * fragment_size, n_parameters)
+        elif n_tensors >= count:
+            # Each fragment gets about the same number of whole tensors.
+            first_tensors = np.arange(count + 1) * n_tensors // count
+            self._bounds = tensor_offsets[first_tensors]
         else:
-            allowed = f"at most {tensors}, the number of the model's tensors"
+            allowed = f"at most {n_tensors}, the number of the model's tensors"
             raise InvalidInput(
                 "algorithm.fragments", count, allowed, "For more fragments, set fragment_by = 'size'."
             )

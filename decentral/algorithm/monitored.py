@@ -93,15 +93,15 @@ class Monitored(Wrapper):
         check_choice("algorithm.stream", self.stream, STREAMS)
         detector = as_detector(Newma(WINDOW) if self.detector is None else self.detector)
         # "rows" is the number of random features.
-        default = {"kind": "fourier", "rows": detector.factors.features}
-        features = as_features(default if self.features is None else self.features)
-        optical = features.kind == "optical"
-        default_levels = 4 if optical else 0
+        default_features = {"kind": "fourier", "rows": detector.factors.features}
+        features = as_features(default_features if self.features is None else self.features)
+        is_optical = features.kind == "optical"
+        default_levels = 4 if is_optical else 0
         code = Direction(levels=default_levels) if self.code is None else as_code(self.code)
-        if optical and not code.levels:
+        if is_optical and not code.levels:
             advice = "An optical processing unit takes only binary inputs, and levels = 0 would leave the values real."
             raise InvalidInput("algorithm.code.levels", 0, "at least 1 with optical features", advice)
-        if features.scale is None and not optical:
+        if features.scale is None and not is_optical:
             # The length scale of the features defaults to the typical distance between encoded samples.
             features = dataclasses.replace(features, scale=code.distance)
         for name, value in (("detector", detector), ("features", features), ("code", code)):

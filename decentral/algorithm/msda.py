@@ -148,11 +148,12 @@ class MSDA(Accelerated):
         is_last = state.step + 1 == self.mixings
 
         def leaf(x, y, primal, now, before, ours, mean):
-            # ours - mean is (I - W) now. After the last step, primal - now is P_K(I - W) theta.
-            now = omega * (now - self.c_3 * weight * (ours - mean)) - (omega - 1) * before
-            new_y = x - self.eta * (primal - now)
-            ahead = (1 + self.momentum) * new_y - self.momentum * y
-            return jnp.where(is_last, ahead, x), jnp.where(is_last, new_y, y), now
+            # ours - mean is (I - W) now. After the last step, primal - next_iterate is P_K(I - W) theta.
+            next_iterate = omega * (now - self.c_3 * weight * (ours - mean)) - (omega - 1) * before
+            new_y = x - self.eta * (primal - next_iterate)
+            new_x = (1 + self.momentum) * new_y - self.momentum * y
+            # The dual variables change only at the last mixing step of a round.
+            return jnp.where(is_last, new_x, x), jnp.where(is_last, new_y, y), next_iterate
 
         x, y, now = leafwise(leaf, state.x, state.y, state.primal, state.now, state.before, mine, message)
         # The first step uses omega = 1, but the recursion of omega continues from its initial value.

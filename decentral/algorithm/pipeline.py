@@ -182,17 +182,19 @@ class StageAlgorithm(WithOptimizer):
 
         The stage collects ``self.accumulate`` gradients, and then takes one optimizer step with their weighted mean.
         """
-        if not jax.tree.leaves(state.x):
+        if not jax.tree.leaves(state.x):  # The stage is frozen.
             return state
         if self.accumulate == 1:
             return StageState(*self.optimizer.descend(state.x, gradient, state.optimizer))
-        total = add_weighted(state.total, gradient, stage.weight)
-        weight = state.weight + stage.weight
-        mean = jax.tree.map(lambda leaf: share_of(leaf, weight), total)
-        x, optimizer = self.optimizer.descend(state.x, mean, state.optimizer)
-        stepped = StageState(x, optimizer, *jax.tree.map(jnp.zeros_like, (total, weight)))
+        # stage.weight is the weight of this batch's loss.
+        gradient_sum = add_weighted(state.total, gradient, stage.weight)
+        weight_sum = state.weight + stage.weight
+        mean_gradient = jax.tree.map(lambda leaf: share_of(leaf, weight_sum), gradient_sum)
+        x, optimizer = self.optimizer.descend(state.x, mean_gradient, state.optimizer)
+        stepped = StageState(x, optimizer, *jax.tree.map(jnp.zeros_like, (gradient_sum, weight_sum)))
+        # The batch index stage.count is traced, so the step is always computed, and kept only if it is due.
         is_due = (stage.count + 1) % self.accumulate == 0
-        return choose(is_due, stepped, state._replace(total=total, weight=weight))
+        return choose(is_due, stepped, state._replace(total=gradient_sum, weight=weight_sum))
 
     def message(self, state, local, key) -> tuple[PyTree, PyTree]:
         """Return the parameters as the message to send, together with the unchanged state.

@@ -149,6 +149,7 @@ class Ringleader(WithOptimizer, ServerAlgorithm):
         is_for_this_round = is_gathering | server.left[worker]
 
         def added(table: GradientSums, condition) -> GradientSums:
+            """Add the message to the worker's gradient sum and count if the traced ``condition`` holds."""
             sums = jax.tree.map(
                 lambda s, g: s.at[worker].add(jnp.where(condition, g, 0)), table.sum, gradient
             )
@@ -158,16 +159,19 @@ class Ringleader(WithOptimizer, ServerAlgorithm):
         next_round = added(server.later, ~is_for_this_round)
         takes_step = is_for_this_round & (this_round.number > 0).all()
 
-        def mean(total):
-            counts_of_workers = jnp.maximum(this_round.number, 1).astype(total.dtype)
-            return (total / counts_of_workers.reshape(-1, *(1,) * (total.ndim - 1))).mean(0)
+        def mean_of_worker_means(total):
+            gradients_per_worker = jnp.maximum(this_round.number, 1).astype(total.dtype)
+            return (total / gradients_per_worker.reshape(-1, *(1,) * (total.ndim - 1))).mean(0)
 
-        moved = self.optimizer.descend(server.x, jax.tree.map(mean, this_round.sum), server.optimizer)
-        x, optimizer = choose(takes_step, moved, (server.x, server.optimizer))
+        after_step = self.optimizer.descend(
+            server.x, jax.tree.map(mean_of_worker_means, this_round.sum), server.optimizer
+        )
+        x, optimizer = choose(takes_step, after_step, (server.x, server.optimizer))
         # The step that ends the first phase marks all other workers. Each later step unmarks its worker.
         awaits_step = jnp.where(takes_step, (server.left | is_gathering).at[worker].set(False), server.left)
         ends_round = takes_step & ~awaits_step.any()
         this_round, next_round = choose(
             ends_round, (next_round, jax.tree.map(jnp.zeros_like, next_round)), (this_round, next_round)
         )
+        # The worker adopts the parameters of the reply only if the server has taken a step for it.
         return LeaderState(x, optimizer, this_round, next_round, awaits_step), (x, takes_step)

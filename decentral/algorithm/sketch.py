@@ -108,8 +108,8 @@ class Sketch(Fractional):
                 "times pixels values, the memory that the OPU was meant to save). Set calibrated = true to assume that this "
                 "was done. Norms and distances of sketches need no transpose.",
             )
-        unsupported = {"optical": "round", "hadamard": "region", "count_sketch": "region"}
-        if unsupported.get(self.projector) == self.refresh:
+        unsupported_refresh = {"optical": "round", "hadamard": "region", "count_sketch": "region"}
+        if unsupported_refresh.get(self.projector) == self.refresh:
             raise Conflict(
                 "compressor.refresh",
                 f"The projector {self.projector!r} does not support refresh = {self.refresh!r}. Use refresh = 'signs'.",
@@ -127,21 +127,24 @@ class Sketch(Fractional):
     def map(self, size: int, seed: Any, *, other: bool = False) -> tuple[Projection, jax.Array | int]:
         """Return the projection for a message's seed, and the signs that multiply its input.
 
-        With ``other``, the projection is unrelated to the sender's.
+        ``size`` counts the tensor's entries. With ``other``, the projection is unrelated to the sender's.
         """
         n_projections = self.kept(size)
+        # words_of and fold play the roles of jax.random.key and fold_in for the generator of the projections.
         key = words_of(self.seed + 1 if other else self.seed)
-        sign = 1
-        region = {}
+        input_signs = 1
+        region_arguments = {}
         if self.refresh == "round":
             key = fold(key, seed)
         elif self.refresh == "signs":
+            # The generator hashes the index of each entry to two words, of which one suffices.
             random_bits = threefry(fold(key, seed), jnp.uint32(0), counters(size))[0]
-            sign = signs(random_bits)
+            input_signs = signs(random_bits)
         elif self.refresh == "region":
             # The message's seed selects a group of rows of the large matrix, which is given by its first row.
-            region = {"first": seed % self._n_regions(n_projections) * n_projections}
-        return PROJECTIONS[self.projector](key, size, n_projections, **region), sign
+            region = seed % self._n_regions(n_projections)
+            region_arguments = {"first": region * n_projections}
+        return PROJECTIONS[self.projector](key, size, n_projections, **region_arguments), input_signs
 
     def _n_regions(self, kept: int) -> int:
         """Return the number of disjoint groups of ``kept`` rows in the large matrix."""

@@ -175,19 +175,22 @@ class BlockTopK(Ordered):
         """Return ``(codes, mean, offsets)``, which decode as ``mean + offsets[codes]``, or ``(values,)``."""
         if self.bits is None:
             return (values,)
-        levels = 2**self.bits
+        n_levels = 2**self.bits
         mean = values.mean()
         centered = values.ravel() - mean
-        spacing = 6 / levels * jnp.sqrt(jnp.sum(centered**2) / max(values.size - 1, 1))
-        codes = jnp.round(centered / jnp.where(spacing > 0, spacing, 1) + levels // 2)
-        codes = jnp.clip(codes, 0, levels - 1).astype(jnp.int32)
+        standard_deviation = jnp.sqrt(jnp.sum(centered**2) / max(values.size - 1, 1))
+        # The levels span six standard deviations, and the mean gets the middle code.
+        spacing = 6 / n_levels * standard_deviation
+        codes = jnp.round(centered / jnp.where(spacing > 0, spacing, 1) + n_levels // 2)
+        codes = jnp.clip(codes, 0, n_levels - 1).astype(jnp.int32)
         # Sums in 16 bits would stop growing after a few hundred terms.
-        wide = centered.astype(jnp.promote_types(values.dtype, jnp.float32))
-        level_sums = jnp.bincount(codes, wide, length=levels)
-        level_counts = jnp.bincount(codes, length=levels)
+        widened = centered.astype(jnp.promote_types(values.dtype, jnp.float32))
+        level_sums = jnp.bincount(codes, widened, length=n_levels)
+        level_counts = jnp.bincount(codes, length=n_levels)
         offsets = level_sums / jnp.maximum(level_counts, 1)
         codes = codes.astype(jnp.uint8)
         if self.packed:
+            # Only the lowest `bits` bits of each code are sent, eight to a byte.
             bits_of_codes = (codes[:, None] >> jnp.arange(self.bits, dtype=jnp.uint8)) & 1
             codes = jnp.packbits(bits_of_codes)
         return codes, mean, offsets.astype(values.dtype)

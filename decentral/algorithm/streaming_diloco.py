@@ -183,6 +183,7 @@ class StreamingDiLoCo(LocalOptimizers):
         # A round is H / P steps. The sending round is negative until the first all-reduce is due.
         sending_round = self._sent_in(state)
         fragment = sending_round % self.fragments
+        # The message is the mean pseudo-gradient, and `anchor` has the global parameters theta.
         # While no fragment is due, the message and the momentum are zero, so the outer step changes nothing.
         momentum = self.outer_momentum * state.momentum[fragment] + message
         theta = state.anchor[fragment] - self.outer_learning_rate * (message + self.outer_momentum * momentum)

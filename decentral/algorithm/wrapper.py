@@ -52,6 +52,7 @@ class Wrapper(Algorithm):
         inner = as_algorithm(self.inner, "algorithm.inner")
         object.__setattr__(self, "inner", inner)
         reason = None
+        # An algorithm that does not override `message` sends nothing that the wrapper could act on.
         if self.watches_messages and type(inner).message is Algorithm.message:
             reason = "sends no messages between workers"
         elif isinstance(inner, ServerAlgorithm):
