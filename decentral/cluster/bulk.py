@@ -79,20 +79,20 @@ class Transfers:
         Each message has a send time (ascending), a row of the link table and a serial number.
         """
         messages = np.stack([sent_ns, rows, numbers])
-        ends: list[int] = []
-        first = 0
+        flat_ends: list[int] = []
+        n_sent = 0
         # Pause whenever the monitor has to sample the queues.
         while self.saturation.next_sample_ns <= border_ns:
             sample_ns = self.saturation.next_sample_ns
-            last = np.searchsorted(sent_ns, sample_ns, side="right")
-            ends += self._advance(messages[:, first:last], sample_ns)
-            first = last
+            n_due = np.searchsorted(sent_ns, sample_ns, side="right")
+            flat_ends += self._advance(messages[:, n_sent:n_due], sample_ns)
+            n_sent = n_due
             is_run_over = self.saturation.sample()
             if is_run_over:
                 break
-        ends += self._advance(messages[:, first:], border_ns)
+        flat_ends += self._advance(messages[:, n_sent:], border_ns)
         # The flat list holds the fields of one transfer after another.
-        return TransferEnds(*np.array(ends, np.int64).reshape(-1, len(TransferEnds._fields)).T)
+        return TransferEnds(*np.array(flat_ends, np.int64).reshape(-1, len(TransferEnds._fields)).T)
 
     def _advance(self, messages: np.ndarray, until_ns: int) -> list[int]:
         """Send messages, and return the new ends as one flat list, which NumPy converts fastest."""

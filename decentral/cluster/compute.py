@@ -384,6 +384,7 @@ class Markov(ComputeModel):
             The times in seconds, concatenated worker by worker, shape ``(sum of draws,)``.
         """
         workers, first, draws = _runs(workers, first, draws)
+        # Remember how far each worker's chain has advanced and its state there, to avoid replaying it.
         if (seed, n) not in self._chains:
             self._chains[seed, n] = np.zeros(n, np.int64), np.zeros(n, np.bool_)
         steps_taken, is_slow_now = self._chains[seed, n]
@@ -462,11 +463,14 @@ class RecordedTimes(ComputeModel):
             message = f"The recorded times have shape {log.shape}. Give a nonempty array of shape (rows,) or (rows, workers)."
             raise Conflict(name, message, log.shape)
         log = np.ascontiguousarray(log.reshape(len(log), -1))
-        bad = np.argwhere(~(np.isfinite(log) & (log > 0)))
-        if len(bad):
-            row, column = bad[0]
-            where = f"Row {row}, column {column} is the first of {len(bad)} invalid entries. A missing value is shown as nan."
-            raise InvalidInput(name, float(log[row, column]), "positive, finite times in seconds", where)
+        invalid_cells = np.argwhere(~(np.isfinite(log) & (log > 0)))
+        if len(invalid_cells):
+            row, column = invalid_cells[0]
+            advice = (
+                f"Row {row}, column {column} is the first of {len(invalid_cells)} invalid entries. "
+                "A missing value is shown as nan."
+            )
+            raise InvalidInput(name, float(log[row, column]), "positive, finite times in seconds", advice)
         return log
 
     @property

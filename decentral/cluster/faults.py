@@ -33,9 +33,11 @@ def _crashes(seed: int, worker: int, up_s: float, down_s: float, horizon_ns: int
         exponentials = -np.log1p(-draws)
         waits_s = exponentials.reshape(-1, 2) * (up_s, down_s)
         waits_ns = np.clip(np.rint(waits_s * 1e9), 1, LONGEST_NS).astype(np.int64).ravel()
-        # The sum is exact until it first reaches the limit, and may overflow later.
+        # Crashes and recoveries alternate. Their times may overflow int64 after first reaching LONGEST_NS, so
+        # all times from that point on are set to this limit.
         times_ns = np.cumsum(waits_ns)
-        times_ns[np.maximum.accumulate(times_ns >= LONGEST_NS)] = LONGEST_NS
+        has_reached_limit = np.maximum.accumulate(times_ns >= LONGEST_NS)
+        times_ns[has_reached_limit] = LONGEST_NS
         outages = times_ns.reshape(-1, 2)
         starts_ns = outages[:, 0]
         if starts_ns[-1] >= min(horizon_ns, LONGEST_NS):
@@ -260,18 +262,19 @@ class Faults:
             InvalidInput: A scheduled outage (in the setting ``down``) names a worker that does not exist, or the run would have
                 too many random crashes to generate.
         """
+        # With at_end, one more nanosecond includes the outages that start exactly at the horizon.
         horizon_ns = to_ns("stop", horizon_s) + at_end
         by_worker = self._scheduled_ns(n, horizon_ns)
         if self.crash_every_s != math.inf:
-            expected = n * horizon_s / (self.crash_every_s + self.down_s)
-            check_draws("cluster.faults.crash_every_s", self.crash_every_s, expected)
+            expected_crashes = n * horizon_s / (self.crash_every_s + self.down_s)
+            check_draws("cluster.faults.crash_every_s", self.crash_every_s, expected_crashes)
             for worker in range(n):
                 crashes = _crashes(seed, worker, self.crash_every_s, self.down_s, horizon_ns)
                 if crashes.size:
                     by_worker[worker] = _merged(np.concatenate([by_worker[worker], crashes]))
-        start = np.concatenate([[0], np.cumsum([len(intervals) for intervals in by_worker])])
+        worker_offsets = np.concatenate([[0], np.cumsum([len(intervals) for intervals in by_worker])])
         outages_ns = np.concatenate(by_worker)
-        return start, np.ascontiguousarray(outages_ns[:, 0]), np.ascontiguousarray(outages_ns[:, 1])
+        return worker_offsets, np.ascontiguousarray(outages_ns[:, 0]), np.ascontiguousarray(outages_ns[:, 1])
 
 
 class Partitions:

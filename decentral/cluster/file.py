@@ -140,8 +140,8 @@ def read_cluster(source: Source, **settings: Any) -> ClusterSpec:
     if not isinstance(source, str | os.PathLike | Mapping):
         allowed = "a Cluster, the name or path of a cluster file, or a table of cluster settings"
         raise InvalidInput("cluster", source, allowed)
-    top = source if isinstance(source, Mapping) else {"file": source}
-    merged = with_bases(read_tables(overridden(top, settings)))
+    top_table = source if isinstance(source, Mapping) else {"file": source}
+    merged = with_bases(read_tables(overridden(top_table, settings)))
     check_choice("cluster.kind", merged.tables.pop("kind", "uniform"), CLUSTERS)
 
     problems: list[str] = []
@@ -151,7 +151,7 @@ def read_cluster(source: Source, **settings: Any) -> ClusterSpec:
     if spec is not None and any(key.startswith("graph.") for key in user_keys):
         _try_graph(spec, problems)
     if spec is None or problems:
-        raise InvalidInputs(str(top.get("file", "cluster")), dict.fromkeys(problems))
+        raise InvalidInputs(str(top_table.get("file", "cluster")), dict.fromkeys(problems))
     return spec
 
 
@@ -168,12 +168,17 @@ def _try_graph(spec: ClusterSpec, problems: list[str]) -> None:
 def _spec(
     tables: Table, user_keys: tuple[str, ...], paths: list[str], problems: list[str]
 ) -> ClusterSpec | None:
-    """Convert checked tables to a spec, or return None if there are problems."""
+    """Convert checked tables to a spec, or return None if there are problems.
+
+    ``paths`` lists the user's cluster files from which the tables were read.
+    """
+    # Warnings about the links are stored in the cluster. in_cluster prefixes an error's key with "cluster.".
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         resolved = attempt(lambda: sites_and_links(tables, user_keys), problems, in_cluster)
     # After an error, placeholder links let the remaining checks run.
     site_names, link_table = resolved or (tuple(tables["sites"]), {"kind": "uniform"})
+    # The unnamed site has the hardware and prices of the whole cluster, without any site's overrides.
     default_site = _site("", tables, problems)
     sites = tuple(_site(name, tables, problems) for name in site_names)
     has_hardware = any(site.hardware for site in (default_site, *sites))
@@ -183,23 +188,28 @@ def _spec(
     links = attempt(lambda: _links(link_table, default_site, sites, problems), problems)
     faults = attempt(lambda: _faults(tables.get("faults", {}), problems), problems)
     compute = attempt(lambda: _compute(tables, derives_times), problems)
-    base = attempt(lambda: Cluster(**subtable(tables, *_SPEEDS, *_SERVER)), problems)
+    base_cluster = attempt(lambda: Cluster(**subtable(tables, *_SPEEDS, *_SERVER)), problems)
     job = attempt(lambda: _job(tables, problems), problems, in_cluster)
     if problems:
         return None
 
-    messages = [f"cluster.{warning.message}" for warning in caught]
+    warning_messages = [f"cluster.{warning.message}" for warning in caught]
     if isinstance(link_table, dict):
         if has_hardware or tables["graph"]:
-            messages += _doubtful_rate_limits(link_table, user_keys)
+            warning_messages += _doubtful_rate_limits(link_table, user_keys)
         if "model" in tables:  # A small problem may run on links of any scale.
-            messages += _doubtful_units(link_table)
+            warning_messages += _doubtful_units(link_table)
     prices = Prices(**subtable(tables["prices"], "opu_hour", "kg_co2_per_kwh", "pue", "load_power_w"))
-    base = dataclasses.replace(
-        base, compute=compute, links=links, faults=faults, prices=prices, warnings=tuple(messages)
+    base_cluster = dataclasses.replace(
+        base_cluster,
+        compute=compute,
+        links=links,
+        faults=faults,
+        prices=prices,
+        warnings=tuple(warning_messages),
     )
     return ClusterSpec(
-        base,
+        base_cluster,
         job,
         default_site,
         sites,
@@ -290,11 +300,13 @@ def _links(
         )
         raise Conflict("cluster.links.latency_s", message)
     link_class = LINKS.get(table["kind"], TableLinks)
-    links = links_from(_known_keys("links", table, link_class, problems, "km"))
+    # Report and drop the keys that the class does not take. The format also allows distances, as "km".
+    valid_settings = _known_keys("links", table, link_class, problems, "km")
+    links = links_from(valid_settings)
     if any(site.workers for site in sites):
-        counts = [site.workers or 1 for site in sites]
-        check_integer("cluster.workers", sum(counts), 1, MOST_WORKERS)
-        site_of_worker = np.repeat(np.arange(len(sites)), counts)
+        workers_per_site = [site.workers or 1 for site in sites]
+        check_integer("cluster.workers", sum(workers_per_site), 1, MOST_WORKERS)
+        site_of_worker = np.repeat(np.arange(len(sites)), workers_per_site)
         return links.placed(site_of_worker.tolist())
     hardware = default_site.hardware
     if (
@@ -366,7 +378,11 @@ def _job(tables: Table, problems: list[str]) -> Job:
 
 
 def _with_storage(key: str, table: Table) -> Table:
-    """Replace the name of a storage system in the table ``data`` or ``failures`` by its bandwidth."""
+    """Replace the name of a storage system in the table ``data`` or ``failures`` by its bandwidth.
+
+    Training data is read from the storage, whereas checkpoints against failures are written to it. A
+    bandwidth that the table states itself takes precedence.
+    """
     if "storage" not in table:
         return table
     system = storage(table.pop("storage"), f"cluster.{key}.storage")
@@ -422,22 +438,26 @@ def _check_tables(merged: Table, problems: list[str]) -> Table:
 
 
 def _check_file_tables(tables: Table, problems: list[str]) -> None:
-    """Check the tables that name a data file, in place, and drop what depends on invalid ones."""
-    for parent, key in PATH_KEYS:
-        section = tables.get(parent)
+    """Check the tables that name a data file, in place, and drop what depends on invalid ones.
+
+    An example is ``links.latency_s = {file = "ping.csv", unit = "ms", round_trip = true}``.
+    """
+    for section_name, key in PATH_KEYS:
+        section = tables.get(section_name)
         if not isinstance(section, dict) or not isinstance(section.get(key), dict):
             continue
-        name = f"cluster.{parent}.{key}"
-        earlier_problems = len(problems)
+        name = f"cluster.{section_name}.{key}"
+        n_earlier_problems = len(problems)
         # If the user wrote only a path, the units have defaults. A table must state them.
         if section[key].pop("is_bare_path", False):
             section[key] = _UNITS_OF_BARE_PATH[key] | section[key]
         required = ("file", *_UNITS_OF_BARE_PATH[key])
         problems += [f"{name}.{setting}: missing." for setting in required if setting not in section[key]]
         section[key] = _check(name, section[key], problems, schema=key)
-        if len(problems) > earlier_problems:
-            tables[parent] = {}
-            if parent == "links":
+        if len(problems) > n_earlier_problems:
+            # Keep the file from being read. A file of links also names the sites, so they go with it.
+            tables[section_name] = {}
+            if section_name == "links":
                 tables["sites"] = {}
 
 

@@ -123,7 +123,10 @@ def _stated_peaks(key: str, table: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _base_device(key: str, name: str, peak: float | None) -> Device:
-    """Return the catalog's device of this name, or else a generic one for the 16-bit ``peak``."""
+    """Return the catalog's device of this name, or else a generic one for the 16-bit ``peak``.
+
+    ``peak`` is the FLOP/s that the user stated, if any. ``key`` names the hardware table in errors.
+    """
     try:
         base = device(name)
     except InvalidInput as error:
@@ -136,7 +139,8 @@ def _base_device(key: str, name: str, peak: float | None) -> Device:
                 ) from None
             raise InvalidInput(f"{key}.device", name, error.allowed, advice) from None
         return _generic_device(name, peak)
-    # With its own peak, "L4" is another device than the "L40S" whose name starts like it.
+    # The catalog also matches prefixes, so "A100-SXM4-8" finds the "A100-SXM4-80GB". If the match ends within
+    # a word and the user stated a peak, the name is taken to mean another device.
     next_character = base.name[len(name) : len(name) + 1]
     if peak is not None and next_character.isalnum():
         return _generic_device(name, peak)
@@ -185,8 +189,10 @@ def _with_overrides(key: str, base: Device, table: Mapping[str, Any], peaks: dic
             )
     if "scaleup_bytes_per_s" in changes:  # The catalog's measured rate holds only for its own interconnect.
         changes["ring_bytes_per_s"] = None
+    # The name marks a catalog device (one with a vendor) as changed. The memory model looks up the capacity
+    # that nvidia-smi reports by name, and the longer suffix makes it use the user's value instead.
     suffix = CHANGED
-    if "memory_bytes" in changes:  # The cost model then takes the capacity literally.
+    if "memory_bytes" in changes:
         suffix += " memory"
     return dataclasses.replace(
         base,

@@ -28,6 +28,7 @@ def put(heap, positions, owner, key, order):
     if positions[owner] == 0:
         heap[0].owner += 1  # This field holds the length.
         positions[owner] = length(heap)
+    # Indices, including the constant _ONE, are unsigned so that Numba omits its check for negative ones.
     position = np.uint64(positions[owner])
     last = np.uint64(length(heap))
     # Sift up: move larger parents down. The parent of position p is p >> 1.
@@ -39,7 +40,7 @@ def put(heap, positions, owner, key, order):
     while position << _ONE <= last:
         child = position << _ONE
         if child < last:
-            # Choose the right child if it is the smaller one.
+            # Move on to the right child if it is the smaller one. Adding the Boolean avoids a branch.
             child += np.uint64(_precedes(heap[child + _ONE], heap[child].key, heap[child].order))
         if not _precedes(heap[child], key, order):
             break

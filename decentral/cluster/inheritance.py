@@ -1,4 +1,9 @@
-"""Merge cluster settings with those of the cluster that their key ``file`` names."""
+"""Merge cluster settings with those of the cluster that their key ``file`` names.
+
+That cluster is the *base*, and may have a base of its own. ``MergedSettings`` holds the merged tables, the
+dotted keys that the user wrote, and the paths of the user's files. ``PATH_KEYS`` lists the settings that may
+name a data file, such as a CSV file of latencies.
+"""
 
 from __future__ import annotations
 
@@ -34,18 +39,18 @@ class MergedSettings(NamedTuple):
 
 
 def with_bases(tables: Table, loading: Sequence[str] = ()) -> MergedSettings:
-    """Merge settings with all that they inherit. ``loading`` lists the files that inherit them."""
-    name = tables.pop("file", None)
+    """Merge settings with all that they inherit. The files ``loading`` are tracked to detect cycles."""
+    base_name = tables.pop("file", None)
     for section, key in _sections(tables, PATH_KEYS):
         if isinstance(section.get(key), str | os.PathLike):
             # Give the path of a data file the form of a table. The flag lets its units take their defaults.
             section[key] = {"file": os.fspath(section[key]), "is_bare_path": True}
     user_keys = list(_dotted_keys(tables))
-    if name is None:
+    if base_name is None:
         return MergedSettings(tables, user_keys, [])
-    if not isinstance(name, str | os.PathLike):
-        raise InvalidInput("cluster.file", name, "the name or path of a cluster file")
-    base = _read_base(os.fspath(name), loading)
+    if not isinstance(base_name, str | os.PathLike):
+        raise InvalidInput("cluster.file", base_name, "the name or path of a cluster file")
+    base = _read_base(os.fspath(base_name), loading)
     return MergedSettings(merge_tables(base.tables, tables), base.user_keys + user_keys, base.user_paths)
 
 
@@ -63,7 +68,7 @@ def _read_base(name: str, loading: Sequence[str]) -> MergedSettings:
     else:
         allowed = "the path of an existing TOML file, the name of a built-in cluster, or topohub:GROUP/NAME"
         raise InvalidInput("cluster.file", name, allowed, suggest(name, [*packaged_paths, *KNOWN_CLUSTERS]))
-    return MergedSettings(tables, [], [])
+    return MergedSettings(tables, user_keys=[], user_paths=[])
 
 
 def _read_user_file(path: str, loading: Sequence[str]) -> MergedSettings:

@@ -712,9 +712,9 @@ def link_numbers(name: str, value: Any, *shapes: tuple[int, ...]) -> np.ndarray:
     if shapes and values.shape not in shapes:
         expected = " or ".join(f"shape {shape}" if shape else "a single number" for shape in shapes)
         raise Conflict(name, f"The value has shape {values.shape}. Expected {expected}.", value)
-    square = values.ndim == 2 and len(set(values.shape)) == 1
-    used = values[~np.eye(len(values), dtype=bool)] if square else values
-    extremes = (used.min(), used.max()) if used.size else ()
+    is_square = values.ndim == 2 and len(set(values.shape)) == 1
+    checked_values = values[~np.eye(len(values), dtype=bool)] if is_square else values
+    extremes = (checked_values.min(), checked_values.max()) if checked_values.size else ()
     for extreme in extremes:
         if name.endswith(("latency_s", "km")):
             check_number(name, float(extreme), 0, math.inf)

@@ -58,14 +58,19 @@ class LockstepMonitor:
         # These arrays have one entry per link or NIC.
         busy_s = table.sum_by_resource((sent - queued) * table.message_bytes) / table.capacity_bytes_per_s
         utilizations = busy_s / (end_ns / 1e9)
+        # If the queueing model shows that nearly identical clients would be faster apart, lockstep may cause
+        # all the delay. Otherwise, only the delay of tied messages is attributed to it.
         if self._is_slower_than_spread_clients(utilizations, end_ns) and self._has_little_noise():
             delay_ns = self._delay_ns
         elif self._tied_messages >= fewest_messages:
             delay_ns = self._tied_delay_ns
         else:
             return None
-        # Clients that drift apart can gain neither more than they lose now, nor more than the bottleneck has left.
-        avoidable_share = min(1 - utilizations.max(), delay_ns / (self._n_workers * end_ns))
+        # Clients that drift apart can gain neither more than the bottleneck has left, nor more than they lose
+        # now.
+        bottleneck_idle_share = 1 - utilizations.max()
+        delayed_share = delay_ns / (self._n_workers * end_ns)
+        avoidable_share = min(bottleneck_idle_share, delayed_share)
         if avoidable_share <= _LOCKSTEP_TOLERANCE:
             return None
         return (

@@ -165,22 +165,23 @@ def send(network, link, size_bytes, message, now_ns):
     network.messages[message].successor = NONE
     flow = network.flows[link]
     if flow.message != NONE:
+        # The link is busy, so the message joins the end of its queue, which is a linked list.
         network.messages[flow.last_message].successor = message
         flow.last_message = message
         return False
     flow.message = flow.last_message = message
-    for number in flow.nics:
-        if number == NONE:
+    for nic_number in flow.nics:
+        if nic_number == NONE:
             continue
-        nic = network.nics[number]
+        nic = network.nics[nic_number]
         nic.n_flows += 1
         if nic.lone_flow != NONE:
             # The flow that had this NIC to itself now has a competitor, so it is registered anew.
-            other = network.flows[nic.lone_flow]
+            competitor = network.flows[nic.lone_flow]
             nic.lone_flow = NONE
-            remaining = remaining_bytes(network.nics, other, now_ns)
-            _detach(network, other)
-            _attach(network, other, remaining)
+            remaining = remaining_bytes(network.nics, competitor, now_ns)
+            _detach(network, competitor)
+            _attach(network, competitor, remaining)
     _attach(network, flow, size_bytes)
     return True
 
@@ -200,12 +201,13 @@ def finish(network, now_ns):
     The others follow it in a linked list, through their field ``next_finished``.
     """
     network.status[0].now_ns = now_ns
-    first = last = NONE
+    first_finished = last_finished = NONE
     while heaps.length(network.ends) and network.ends[1].key <= now_ns:
         owner = network.ends[1].owner
         if owner < len(network.flows):
             message = _complete(network, network.flows[owner])
         else:
+            # The entry is a NIC's. Its followers have a heap whose keys are their ends in virtual time.
             nic = network.nics[owner - len(network.flows)]
             _mark_outdated(network.status[0], network.nics, nic)
             followers = network.follower_ends[nic.start :]
@@ -216,12 +218,12 @@ def finish(network, now_ns):
             if nic.n_followers == 0 or followers[1].key > nic.served + nic.level * 0.5:
                 heaps.discard(network.ends, network.positions, owner)
         network.messages[message].next_finished = NONE
-        if first == NONE:
-            first = message
+        if first_finished == NONE:
+            first_finished = message
         else:
-            network.messages[last].next_finished = message
-        last = message
-    return first
+            network.messages[last_finished].next_finished = message
+        last_finished = message
+    return first_finished
 
 
 @subroutine
@@ -242,11 +244,12 @@ def _complete(network, flow):
     message = flow.message
     flow.message = network.messages[message].successor
     if flow.message == NONE:
+        # The link's queue is empty, so the flow leaves its NICs.
         _detach(network, flow)
-        for number in flow.nics:
-            if number != NONE:
-                network.nics[number].n_flows -= 1
-                network.nics[number].lone_flow = NONE
+        for nic_number in flow.nics:
+            if nic_number != NONE:
+                network.nics[nic_number].n_flows -= 1
+                network.nics[nic_number].lone_flow = NONE
     elif flow.follows_level:
         _follow_level(network, flow, network.messages[flow.message].size_bytes)
     else:
@@ -284,21 +287,25 @@ def _follow_level(network, flow, remaining):
 
 @subroutine
 def _attach(network, flow, remaining):
-    """Register a flow at the NICs where it has competitors, or let it run at its limit if there are none."""
-    for number in flow.nics:
-        if number == NONE:
+    """Register a flow at the NICs where it has competitors, or let it run at its limit if there are none.
+
+    ``remaining`` is the number of bytes left to transmit. ``nic.n_flows`` must already count this flow. A NIC
+    that is marked as outdated gets a new level at the next update of the rates.
+    """
+    for nic_number in flow.nics:
+        if nic_number == NONE:
             continue
-        nic = network.nics[number]
+        nic = network.nics[nic_number]
         if nic.n_flows == 1:
             nic.lone_flow = flow.link
         else:
             _mark_outdated(network.status[0], network.nics, nic)
             # The first NIC with competitors makes the flow a member, and a second one makes it coupled.
             flow.is_coupled = flow.member_of != NONE
-            flow.member_of = NONE if flow.is_coupled else number
+            flow.member_of = NONE if flow.is_coupled else nic_number
     if flow.is_coupled:
-        for number in flow.nics:
-            nic = network.nics[number]
+        for nic_number in flow.nics:
+            nic = network.nics[nic_number]
             network.coupled[nic.start + nic.n_coupled] = flow.link
             nic.n_coupled += 1
         # _update_rates sets the rate once both levels are known.
@@ -309,8 +316,10 @@ def _attach(network, flow, remaining):
         nic = network.nics[flow.member_of]
         members = network.members[nic.start :]
         index = _index_among_members(network.flows, members, nic, flow)
-        _insert_first(members[index:], nic.n_limited + nic.n_followers - index, flow.link)
-        # The flow joins the group into which it was sorted. Between the two groups, the level decides.
+        n_later_members = nic.n_limited + nic.n_followers - index
+        _insert_first(members[index:], n_later_members, flow.link)
+        # The flow becomes a follower if it was sorted among the followers, and limited if among the limited
+        # members. At the border between the two groups, the level decides.
         if index > nic.n_limited or (index == nic.n_limited and flow.limit >= nic.level):
             nic.n_followers += 1
             _follow_level(network, flow, remaining)
@@ -326,9 +335,10 @@ def _detach(network, flow):
     if not flow.follows_level:
         heaps.discard(network.ends, network.positions, flow.link)
     if flow.is_coupled:
-        for number in flow.nics:
-            nic = network.nics[number]
+        for nic_number in flow.nics:
+            nic = network.nics[nic_number]
             _mark_outdated(network.status[0], network.nics, nic)
+            # Find the flow in the NIC's list of coupled flows, and shift the later ones over it.
             index = 0
             while network.coupled[nic.start + index] != flow.link:
                 index += 1
@@ -345,6 +355,7 @@ def _detach(network, flow):
             nic.n_followers -= 1
         else:
             nic.n_limited -= 1
+            # Resetting an empty sum to exactly 0 discards its accumulated rounding errors.
             nic.limited_rate = nic.limited_rate - flow.limit if nic.n_limited else 0.0
     flow.member_of = NONE
     flow.is_coupled = flow.follows_level = False
@@ -372,7 +383,11 @@ def _mark_outdated(status, nics, nic):
 
 @subroutine
 def _update_rates(network):
-    """Balance NICs until no level changes, and then give their coupled flows the new rates."""
+    """Balance NICs until no level changes, and then give their coupled flows the new rates.
+
+    To *balance* a NIC is to recompute its level. This can make the levels of other NICs outdated, so a NIC
+    may pass through the queue several times. ``is_balanced`` marks those that have passed at least once.
+    """
     status = network.status[0]
     nics = network.nics
     # Empty the queue of outdated NICs, and collect each of them once in the linked list next_balanced.
@@ -387,7 +402,7 @@ def _update_rates(network):
             nics[last_balanced].next_balanced = nic.number
             nic.next_balanced = NONE
             last_balanced = nic.number
-    # The levels are now final.
+    # The levels are now final. Walk through the list, and clear the marks for the next update.
     while first_balanced != NONE:
         nic = nics[first_balanced]
         first_balanced = nic.next_balanced
@@ -408,24 +423,27 @@ def _balance(network, nic):
         flow = network.flows[network.coupled[nic.start + k]]
         network.limits[k] = min(flow.limit, network.nics[_other_nic(flow, nic)].level)
     _sort(network.limits, nic.n_coupled)
-    level = _divide_members(network, nic)
+    new_level = _divide_members(network, nic)
 
     # Coupled NICs ignore tiny changes, which they could otherwise pass back and forth endlessly.
-    if nic.n_coupled == 0 or not nic.level * (1 - TOLERANCE) <= level <= nic.level * (1 + TOLERANCE):
-        lower_level = min(level, nic.level)
-        nic.level = level
+    if nic.n_coupled == 0 or not nic.level * (1 - TOLERANCE) <= new_level <= nic.level * (1 + TOLERANCE):
+        lower_level = min(new_level, nic.level)
+        nic.level = new_level
         for k in range(nic.n_coupled):
             flow = network.flows[network.coupled[nic.start + k]]
-            other = network.nics[_other_nic(flow, nic)]
+            other_nic = network.nics[_other_nic(flow, nic)]
             # The other NIC is affected only if this one was or becomes the bottleneck of the flow.
-            if lower_level < other.level and lower_level < flow.limit:
-                _mark_outdated(status, network.nics, other)
+            if lower_level < other_nic.level and lower_level < flow.limit:
+                _mark_outdated(status, network.nics, other_nic)
 
+    # Update the NIC's entry in network.ends, which is the time at which its earliest follower ends.
     owner = len(network.flows) + nic.number
     if nic.n_followers:
         status.serial += 1
         earliest_follower = network.follower_ends[nic.start + 1]
-        end_ns = _end_ns(status.now_ns, earliest_follower.key - nic.served, nic.level)
+        bytes_left = earliest_follower.key - nic.served
+        end_ns = _end_ns(status.now_ns, bytes_left, nic.level)
+        # Among simultaneous ends, NICs come after single flows, in the order in which they were scheduled.
         heaps.put(network.ends, network.positions, owner, end_ns, _AFTER_FLOWS + status.serial)
     else:
         heaps.discard(network.ends, network.positions, owner)
@@ -445,6 +463,7 @@ def _divide_members(network, nic):
             break
         nic.n_limited -= 1
         nic.n_followers += 1
+        # Resetting an empty sum to exactly 0 discards its accumulated rounding errors.
         nic.limited_rate = nic.limited_rate - flow.limit if nic.n_limited else 0.0
         heaps.discard(network.ends, network.positions, flow.link)
         _follow_level(network, flow, remaining_bytes(network.nics, flow, network.status[0].now_ns))

@@ -164,25 +164,30 @@ def read_bandwidths(
         InvalidInput: The file cannot be read as such a table, lacks one of ``sites``, or has a bandwidth of zero.
     """
     key = "links.bandwidth_bytes_per_s"
-    factor = BANDWIDTH_UNITS[check_choice(f"{key}.unit", unit, BANDWIDTH_UNITS)]
+    bytes_per_s_per_unit = BANDWIDTH_UNITS[check_choice(f"{key}.unit", unit, BANDWIDTH_UNITS)]
     names, values, header = _read_matrix(key, file, _BANDWIDTH_WORDS, column, source, target, sites)
-    stated = re.findall(r"(?<![A-Za-z])([kKmMgG])([bB])(?:ps|/s)", header)
+    # Find units such as "Mbps" or "KB/s" in the header, and spell them as "Mb/s" or "kB/s".
+    header_units = re.findall(r"(?<![A-Za-z])([kKmMgG])([bB])(?:ps|/s)", header)
     _warn_of_other_unit(
-        key, unit, header, {f"{size.upper().replace('K', 'k')}{bit}/s" for size, bit in stated}
+        key,
+        unit,
+        header,
+        {f"{prefix.upper().replace('K', 'k')}{bit_or_byte}/s" for prefix, bit_or_byte in header_units},
     )
-    values = values * factor
-    between = ~np.eye(len(names), dtype=bool)
-    blocked = (values == 0) & between
-    if blocked.any():
+    values = values * bytes_per_s_per_unit
+    is_off_diagonal = ~np.eye(len(names), dtype=bool)
+    is_zero = (values == 0) & is_off_diagonal
+    if is_zero.any():
         message = (
-            f"{file} has a bandwidth of 0 for {_describe_pairs(names, blocked)}. Bandwidths must be positive. "
-            "Leave the cell empty if a value is unknown."
+            f"{file} has a bandwidth of 0 for {_describe_pairs(names, is_zero)}. Bandwidths must be "
+            "positive. Leave the cell empty if a value is unknown."
         )
         raise Conflict(key, message, str(file))
+    # Only the diagonal can still hold zeros, which mean that nothing was measured within the site.
     values[values == 0] = math.nan
-    missing = np.isnan(values) & between
+    missing = np.isnan(values) & is_off_diagonal
     if missing.any():
-        values[missing] = np.nanmin(values[between])
+        values[missing] = np.nanmin(values[is_off_diagonal])
         warnings.warn(
             f"{key}: {file} has no value for {_describe_pairs(names, missing)}. The lowest measured bandwidth is used.",
             stacklevel=2,
@@ -200,11 +205,11 @@ def _warn_of_other_unit(key: str, unit: str, header: str, stated: set[str]) -> N
 
 def warn_if_implausible(latency_s: np.ndarray, bytes_per_s: np.ndarray) -> None:
     """Warn if the matrices of latencies or bandwidths between sites seem to be in another unit."""
-    between = ~np.eye(len(latency_s), dtype=bool)
-    latency_s = latency_s[between]
-    bytes_per_s = bytes_per_s[between]
+    is_off_diagonal = ~np.eye(len(latency_s), dtype=bool)
+    latency_s = latency_s[is_off_diagonal]
+    bytes_per_s = bytes_per_s[is_off_diagonal]
     shortest_s, longest_s = PLAUSIBLE_LATENCY_S
-    slowest, fastest = PLAUSIBLE_BYTES_PER_S
+    min_bytes_per_s, max_bytes_per_s = PLAUSIBLE_BYTES_PER_S
     messages = []
     if latency_s.max() > longest_s:
         messages.append(
@@ -214,14 +219,14 @@ def warn_if_implausible(latency_s: np.ndarray, bytes_per_s: np.ndarray) -> None:
         messages.append(
             f"latency_s: One-way latencies of at most {latency_s.max():.3g} s are implausible. Check the unit."
         )
-    limit = np.where(latency_s > WIDE_AREA_LATENCY_S, WIDE_AREA_BYTES_PER_S, fastest)
-    is_too_fast = np.isfinite(bytes_per_s) & (bytes_per_s > limit)
+    limit_by_pair = np.where(latency_s > WIDE_AREA_LATENCY_S, WIDE_AREA_BYTES_PER_S, max_bytes_per_s)
+    is_too_fast = np.isfinite(bytes_per_s) & (bytes_per_s > limit_by_pair)
     if is_too_fast.any():
         gigabits = bytes_per_s[is_too_fast].max() * 8e-9
         messages.append(
             f"bandwidth_bytes_per_s: {gigabits:.3g} Gb/s over this distance is implausible. Are these bits, not bytes?"
         )
-    elif bytes_per_s.min() < slowest:
+    elif bytes_per_s.min() < min_bytes_per_s:
         messages.append(
             f"bandwidth_bytes_per_s: {bytes_per_s.min():.3g} bytes/s is implausible. Are these Mb/s or Gb/s?"
         )
@@ -252,13 +257,15 @@ def _read_matrix(
     ``zero_is_missing``, sites that have only zeros are dropped with a warning, unless ``sites`` is given.
     """
     rows = read_rows(file, key)
-    uneven = [row for row in rows[1:] if len(row) != len(rows[-1])]
-    if uneven:
+    # The first row is exempt, because the header of a matrix may lack its corner cell.
+    uneven_rows = [row for row in rows[1:] if len(row) != len(rows[-1])]
+    if uneven_rows:
         message = (
-            f"The row {uneven[0]} in {file} has {len(uneven[0])} cells, but the last row has {len(rows[-1])}. Give all rows the "
-            "same number of cells."
+            f"The row {uneven_rows[0]} in {file} has {len(uneven_rows[0])} cells, but the last row has "
+            f"{len(rows[-1])}. Give all rows the same number of cells."
         )
         raise Conflict(key, message, str(file))
+    # Try to read a matrix, unless a named column shows that the file is a list of pairs.
     entries = None if column or source or target else _matrix_entries(rows, sites)
     header = ""
     if entries is None:
@@ -266,6 +273,7 @@ def _read_matrix(
     names = _site_names(key, file, entries, sites)
     values, is_zero = _median_matrix(key, file, entries, names, zero_is_missing)
 
+    # These masks have one entry per site. A site is unmeasured if it has no value with any other site.
     is_unmeasured = (np.isnan(values) | np.eye(len(names), dtype=bool)).all(axis=0)
     has_only_zeros = is_unmeasured & (is_zero | is_zero.T).any(axis=0)
     if sites is None and has_only_zeros.any():
@@ -307,23 +315,26 @@ def _site_names(
 def _median_matrix(
     key: str, file: str | os.PathLike, entries: list[_Entry], names: Sequence[str], zero_is_missing: bool
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return each pair's median, or that of the opposite direction, and a mask of ignored zeros."""
-    index = {name: k for k, name in enumerate(names)}
+    """Return each pair's median, or that of the opposite direction, and a mask of ignored zeros.
+
+    Both have the shape ``(sites, sites)``, with senders as rows. Pairs without any measurement are NaN.
+    """
+    site_index = {name: k for k, name in enumerate(names)}
     samples: dict[tuple[int, int], list[float]] = {}
-    zeros = np.zeros((len(names), len(names)), bool)
+    is_ignored = np.zeros((len(names), len(names)), bool)
     for sender, receiver, cell in entries:
-        if sender in index and receiver in index:
+        if sender in site_index and receiver in site_index:
             value = number_in(cell)
             if value is None or value < 0 or value > 1e30:
                 advice = f"Correct the value from {sender} to {receiver} in {file}."
                 raise InvalidInput(key, cell, "a finite number of at least 0, or an empty cell", advice)
             if zero_is_missing and value == 0 and sender != receiver:
-                zeros[index[sender], index[receiver]] = True
+                is_ignored[site_index[sender], site_index[receiver]] = True
             elif not math.isnan(value):
-                samples.setdefault((index[sender], index[receiver]), []).append(value)
-    if zeros.any():
+                samples.setdefault((site_index[sender], site_index[receiver]), []).append(value)
+    if is_ignored.any():
         warnings.warn(
-            f"{key}: {file} has 0 for {_describe_pairs(names, zeros)}, which is read as not measured.",
+            f"{key}: {file} has 0 for {_describe_pairs(names, is_ignored)}, which is read as not measured.",
             stacklevel=4,
         )
     if all(i == j for i, j in samples):
@@ -333,9 +344,9 @@ def _median_matrix(
         )
         raise Conflict(key, message, str(file))
     values = np.full((len(names), len(names)), math.nan)
-    for pair, repeated in samples.items():
-        values[pair] = repeated[0] if len(repeated) == 1 else np.median(repeated)
-    return np.where(np.isnan(values), values.T, values), zeros
+    for pair, pair_samples in samples.items():
+        values[pair] = pair_samples[0] if len(pair_samples) == 1 else np.median(pair_samples)
+    return np.where(np.isnan(values), values.T, values), is_ignored
 
 
 def _matrix_entries(rows: list[list[str]], sites: Sequence[str] | None) -> list[_Entry] | None:
@@ -362,7 +373,10 @@ def _matrix_entries(rows: list[list[str]], sites: Sequence[str] | None) -> list[
 
 
 def _has_both_labels(rows: list[list[str]], row_labels: list[str], column_labels: list[str]) -> bool:
-    """Return whether the first column and the first row of a file hold the names of sites."""
+    """Return whether the first column and the first row of a file hold the names of sites.
+
+    The labels are the candidates for these names: the cells of that column and row, without the corner.
+    """
     if not row_labels or len(set(row_labels)) < len(row_labels):
         return False
     if _is_numeric(rows[0]):
@@ -372,6 +386,7 @@ def _has_both_labels(rows: list[list[str]], row_labels: list[str], column_labels
         from_one = [str(index + 1) for index in range(len(row_labels))]
         if corner or row_labels not in (from_zero, from_one):
             return False
+    # A matrix usually names the same sites on both axes, although one axis may lack some.
     if set(column_labels) <= set(row_labels) or set(row_labels) <= set(column_labels):
         return True
     # A list of pairs names sites in its second column, or has a header that names a column of targets.

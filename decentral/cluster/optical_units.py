@@ -103,6 +103,7 @@ def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[Optica
         if isinstance(entry, OpticalUnitNode):
             units.append(entry)
         elif isinstance(entry, Mapping):
+            # This checks the table's keys against the arguments of _units_of_table.
             build = function_of(
                 "cluster.optical_units", {"optical_units": _units_of_table}, "optical_units", entry
             )
@@ -110,9 +111,9 @@ def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[Optica
         else:
             allowed = "an OpticalUnitNode, or a table with the key device and optional keys such as count"
             raise InvalidInput("cluster.optical_units", entry, allowed)
-    names = Counter(unit.name for unit in units)
+    name_counts = Counter(unit.name for unit in units)
     for unit in units:
-        if names[unit.name] > 1:
+        if name_counts[unit.name] > 1:
             raise Conflict(
                 "cluster.optical_units",
                 f"Two optical processing units have the name '{unit.name}'. Give them different names.",
@@ -177,14 +178,15 @@ def _served_workers(device_ends: np.ndarray, count: int | None, devices_per_unit
         count = math.ceil(n_devices / devices_per_unit)
     count = check_integer("cluster.optical_units.count", 1 if count is None else count, 1, MOST_UNITS)
     # OPU k gets the devices from borders[k] up to borders[k + 1], and at least one.
-    units = np.arange(count + 1)
+    unit_indices = np.arange(count + 1)
     if devices_per_unit:
-        borders = units * devices_per_unit
+        borders = unit_indices * devices_per_unit
     elif count <= n_devices:
+        # The first OPUs each get one of the devices that are left over.
         size, remainder = divmod(n_devices, count)
-        borders = units * size + np.minimum(units, remainder)
-    else:  # Consecutive OPUs start at the same device.
-        borders = units * n_devices // count
+        borders = unit_indices * size + np.minimum(unit_indices, remainder)
+    else:  # There are more OPUs than devices, so consecutive OPUs may share one.
+        borders = unit_indices * n_devices // count
     starts = borders[:-1]
     stops = np.clip(borders[1:], starts + 1, n_devices)
     # Find the owners of the devices `starts` and `stops - 1`.

@@ -93,7 +93,7 @@ def read_outages(
             "omit it to use the unit of the header."
         )
         raise Conflict(f"{_KEY}.unit", message, unit)
-    factor = TIME_UNITS[check_choice(f"{_KEY}.unit", unit or header_unit, TIME_UNITS)] * time_scale
+    seconds_per_unit = TIME_UNITS[check_choice(f"{_KEY}.unit", unit or header_unit, TIME_UNITS)] * time_scale
     if events and events[0].kind in _SPOT_EVENTS:
         if machines is not None:
             message = (
@@ -109,8 +109,9 @@ def read_outages(
         by_worker = [by_machine[worker * len(by_machine) // workers] for worker in range(workers)]
     else:
         by_worker = _assign(outages | _fault_intervals(events), workers, machines, sites, file)
+    # Clip the outages to the window from start to end, whose beginning becomes time 0.
     down = sorted(
-        (worker, (max(begin, start) - start) * factor, (min(until, end) - start) * factor)
+        (worker, (max(begin, start) - start) * seconds_per_unit, (min(until, end) - start) * seconds_per_unit)
         for worker, intervals in enumerate(by_worker)
         for begin, until in intervals
         if max(begin, start) < min(until, end)
@@ -237,27 +238,32 @@ def _fault_intervals(events: Iterable[Event]) -> dict[str, Intervals]:
 
 
 def _spot_outages(events: Iterable[Event]) -> list[Intervals]:
-    """Place each spot instance on the longest vacant machine, and return each machine's vacancies."""
+    """Place each spot instance on the longest vacant machine, and return each machine's vacancies.
+
+    A machine is a slot for one instance at a time. It is down while it is vacant, and the end of that outage
+    is infinite until another instance takes the slot.
+    """
     outages: list[Intervals] = []
-    vacant: deque[int] = deque()
+    vacant_machines: deque[int] = deque()
     machine_of: dict[str, int] = {}
-    for time, kind, name in events:
-        is_running = name in machine_of
-        if (kind == "add") == is_running:
+    for time, kind, instance in events:
+        is_running = instance in machine_of
+        is_out_of_turn = is_running if kind == "add" else not is_running
+        if is_out_of_turn:
             raise InvalidInput(
                 _KEY,
-                f"{time:g},{kind},{name}",
+                f"{time:g},{kind},{instance}",
                 "rows in which 'add' and 'remove' alternate for each spot instance, starting with 'add'",
                 "This row of the outage file adds an instance that is already running, or removes one that is not.",
             )
         if kind == "remove":
-            vacant.append(machine_of.pop(name))
-            outages[vacant[-1]].append((time, math.inf))
+            vacant_machines.append(machine_of.pop(instance))
+            outages[vacant_machines[-1]].append((time, math.inf))
             continue
-        if not vacant:  # Add a machine, which has been vacant since the start.
-            vacant.append(len(outages))
+        if not vacant_machines:  # Add a machine, which has been vacant since the start.
+            vacant_machines.append(len(outages))
             outages.append([(0.0, math.inf)])
-        machine = machine_of[name] = vacant.popleft()
+        machine = machine_of[instance] = vacant_machines.popleft()
         vacant_since, _ = outages[machine][-1]
         outages[machine][-1] = (vacant_since, time)
     return outages
@@ -276,6 +282,7 @@ def _assign(
     number of observed machines, including those that never failed, if the user gave it.
     """
     if machines is None and all(name.isdecimal() for name in outages):
+        # The names are indices of workers, possibly with leading zeros.
         numbered = {name.lstrip("0") or "0": intervals for name, intervals in outages.items()}
         by_worker = [numbered.pop(str(worker), []) for worker in range(workers)]
         if numbered:
@@ -284,13 +291,16 @@ def _assign(
             )
         return by_worker
     if machines is None and outages.keys() & set(sites):
-        others = sorted(outages.keys() - set(sites))
-        if others:
+        # The names are sites, and all workers of a site fail together.
+        unused_sites = sorted(outages.keys() - set(sites))
+        if unused_sites:
             _warn(
-                f"No worker is at {', '.join(others[:5])}, so the outages that {file} lists there are not used."
+                f"No worker is at {', '.join(unused_sites[:5])}, so the outages that {file} lists there "
+                "are not used."
             )
         return [outages.get(site, []) for site in sites]
-    # The order of the file would favor the machines that fail first.
+    # The names are arbitrary, so the workers replay a sample of the machines. It is taken in the order of the
+    # names, because the order of the file would favor the machines that fail first.
     names = sorted(outages)
     n_machines = len(names)
     if machines is not None:

@@ -62,8 +62,10 @@ class Prices:
         # All servers share the index n.
         source = np.minimum(routes[0], n)
         target = np.minimum(routes[1], n)
-        at_server = max(self.traffic_gb)
+        server_price = max(self.traffic_gb)
         if server_site in self.sites:
-            at_server = self.traffic_gb[self.sites.index(server_site)]
-        price = np.array([*self.traffic_gb, at_server])[source] * (sites[source] != sites[target])
-        return float(np.average(price, weights=routes[2])) * sent_bytes / 1e9
+            server_price = self.traffic_gb[self.sites.index(server_site)]
+        sender_prices = np.array([*self.traffic_gb, server_price])[source]
+        leaves_site = sites[source] != sites[target]
+        route_prices = sender_prices * leaves_site
+        return float(np.average(route_prices, weights=routes[2])) * sent_bytes / 1e9

@@ -210,35 +210,37 @@ def _ticks(clocks, border_ns, ticks_ns, clock_of_tick):
     ``clocks.drawn`` counts the waiting times drawn so far, and ``clocks.pending_s`` is their sum, the time of
     its next tick. ``clocks.first`` and ``clocks.second`` identify its entity.
     """
-    written = 0
+    n_written = 0
     for clock in range(clocks.drawn.size):
         rate = clocks.rates_per_s[clock]
         if rate <= 0.0:
             continue
         next_tick_s = clocks.pending_s[clock]
-        drawn = clocks.drawn[clock]
+        n_drawn = clocks.drawn[clock]
+        # A block holds four uniform draws. This placeholder only gives Numba its type.
         block = (0.0, 0.0, 0.0, 0.0)
         has_block = False
-        while drawn == 0 or (next_tick_s <= clocks.horizon_s and np.rint(next_tick_s * 1e9) <= border_ns):
-            if drawn:  # Before the first draw, no tick is pending.
-                if written == ticks_ns.size:
+        while n_drawn == 0 or (next_tick_s <= clocks.horizon_s and np.rint(next_tick_s * 1e9) <= border_ns):
+            if n_drawn:  # Before the first draw, no tick is pending.
+                if n_written == ticks_ns.size:
                     clocks.pending_s[clock] = next_tick_s
-                    clocks.drawn[clock] = drawn
-                    return written
-                ticks_ns[written] = np.int64(np.rint(next_tick_s * 1e9))
-                clock_of_tick[written] = clock
-                written += 1
-            if drawn % 4 == 0 or not has_block:
+                    clocks.drawn[clock] = n_drawn
+                    return n_written
+                ticks_ns[n_written] = np.int64(np.rint(next_tick_s * 1e9))
+                clock_of_tick[n_written] = clock
+                n_written += 1
+            # A clock may resume in the middle of a block, which is then generated again.
+            if n_drawn % 4 == 0 or not has_block:
                 block = four_uniforms(
-                    clocks.seed, clocks.purpose, clocks.first[clock], clocks.second[clock], drawn // 4
+                    clocks.seed, clocks.purpose, clocks.first[clock], clocks.second[clock], n_drawn // 4
                 )
                 has_block = True
             # Add an exponential waiting time.
-            next_tick_s += -np.log1p(-block[drawn % 4]) / rate
-            drawn += 1
+            next_tick_s += -np.log1p(-block[n_drawn % 4]) / rate
+            n_drawn += 1
         clocks.pending_s[clock] = next_tick_s
-        clocks.drawn[clock] = drawn
-    return written
+        clocks.drawn[clock] = n_drawn
+    return n_written
 
 
 class PoissonClocks:

@@ -47,11 +47,12 @@ class SaturationMonitor:
         self._n_workers = n_workers
         self._pushes = pushes
         n_resources = len(transport.table.capacity_bytes_per_s)
-        # Uneven intervals keep a periodic backlog from looking like a trend.
-        # Sample k is thus early by up to half an interval. Without resources, only the last one is taken.
+        # Uneven intervals keep a periodic backlog from looking like a trend. Sample k is thus early by up to
+        # half an interval, by an amount that the multiples of the golden ratio make irregular. Without
+        # resources, only the sample at the horizon is taken.
         early_samples = range(1, _SAMPLES) if n_resources else ()
-        fractions = [(k - (k * _GOLDEN_RATIO % 1) / 2) / _SAMPLES for k in early_samples]
-        self._sample_times_ns = [*(int(horizon_ns * fraction) for fraction in fractions), horizon_ns]
+        horizon_shares = [(k - (k * _GOLDEN_RATIO % 1) / 2) / _SAMPLES for k in early_samples]
+        self._sample_times_ns = [*(int(horizon_ns * share) for share in horizon_shares), horizon_ns]
         self._n_samples = 0
         self.next_sample_ns = self._sample_times_ns[0]
         self._backlog = np.zeros(n_resources)
@@ -96,20 +97,20 @@ class SaturationMonitor:
         is_new_high = self._backlog > self._max_backlog
         self._max_backlog = np.maximum(self._max_backlog, self._backlog)
         self._new_highs = self._new_highs + is_new_high
-        grows = is_new_high & (self._new_highs >= _NEW_HIGHS)
-        if not grows.any():
+        keeps_growing = is_new_high & (self._new_highs >= _NEW_HIGHS)
+        if not keeps_growing.any():
             return
         elapsed_s = max(self.next_sample_ns, 1) / 1e9
-        offered = table.sum_by_resource(self._sent * table.message_bytes) / elapsed_s
+        offered_bytes_per_s = table.sum_by_resource(self._sent * table.message_bytes) / elapsed_s
         queued_by_sender = np.bincount(table.source, weights=self._queued)
         sender_has_several = queued_by_sender[table.source] > 1
         saturated = (
-            grows
-            & (offered > table.capacity_bytes_per_s)
+            keeps_growing
+            & (offered_bytes_per_s > table.capacity_bytes_per_s)
             & self._exceeds_threshold()
             & (table.sum_by_resource(self._queued * sender_has_several) > 0)
         )
-        self._peak_offered[saturated] = offered[saturated]
+        self._peak_offered[saturated] = offered_bytes_per_s[saturated]
         self._peak_backlog[saturated] = self._backlog[saturated]
 
     def warning(self) -> str | None:
@@ -117,11 +118,14 @@ class SaturationMonitor:
         if not (self._backlog.any() or self._peak_backlog.any()):
             return None
         table = self._transport.table
-        second_half_s = max(self._sample_times_ns[-1] - self._sample_times_ns[_SAMPLES // 2 - 1], 1) / 1e9
-        offered = (
+        horizon_ns = self._sample_times_ns[-1]
+        half_time_ns = self._sample_times_ns[_SAMPLES // 2 - 1]
+        second_half_s = max(horizon_ns - half_time_ns, 1) / 1e9
+        offered_bytes_per_s = (
             table.sum_by_resource((self._sent - self._sent_at_half) * table.message_bytes) / second_half_s
         )
-        load = offered / table.capacity_bytes_per_s
+        load = offered_bytes_per_s / table.capacity_bytes_per_s
+        # These are the four conditions of the first test, in the order of the class docstring.
         saturated = (
             (load > 1)
             & (self._last_quarter_min_backlog > self._first_half_max_backlog)
@@ -129,7 +133,7 @@ class SaturationMonitor:
             & (table.sum_by_resource(self._queued > 1) > 0)
         )
         if saturated.any():
-            return self._warning_text(saturated, offered, self._backlog)
+            return self._warning_text(saturated, offered_bytes_per_s, self._backlog)
         # The first test found nothing, so report what the second one has marked.
         if self._peak_backlog.any():
             return self._warning_text(self._peak_backlog > 0, self._peak_offered, self._peak_backlog)

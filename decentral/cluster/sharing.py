@@ -45,6 +45,7 @@ def _contended_nics(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> 
     n_links = np.bincount(nic, minlength=n_resources)
     partner = np.full(n_resources, NO_RESOURCE)
     partner[nic] = far_nic
+    # If no link leads elsewhere, all links of the NIC share the partner, whichever link it was taken from.
     n_links_elsewhere = np.bincount(nic, weights=far_nic != partner[nic], minlength=n_resources)
     is_limited_by_partner = (
         (partner != NO_RESOURCE)

@@ -63,8 +63,8 @@ def sites_and_links(tables: Table, user_keys: Sequence[str]) -> tuple[tuple[str,
             bandwidth = np.broadcast_to(links["bandwidth_bytes_per_s"], links["latency_s"].shape)
             warn_if_implausible(links["latency_s"], bandwidth)
     elif links["kind"] == "table":
-        count = len(np.atleast_1d(link_numbers("links.latency_s", links.get("latency_s"))))
-        sites = sites or [str(k) for k in range(count)]
+        n_sites = len(np.atleast_1d(link_numbers("links.latency_s", links.get("latency_s"))))
+        sites = sites or [str(k) for k in range(n_sites)]
         # Check that the matrix has one row and one column per site.
         link_numbers("links.latency_s", links["latency_s"], (len(sites), len(sites)))
     sites = tuple(tables["sites"] if sites is None else sites)
@@ -105,6 +105,7 @@ def _between_sites(
 
     ``described`` names the sites that have their own table in the file.
     """
+    # This replaces CSV files in `links` by matrices. The files may also supply the names of the sites.
     sites = _read_measurements(links, sites)
     if ("km" in links) == ("latency_s" in links):
         message = (
@@ -115,8 +116,8 @@ def _between_sites(
     if sites is None:
         # A matrix gives the number of sites. They are numbered unless all of them are described.
         matrices = [links[key] for key in _READERS if isinstance(links.get(key), list)]
-        count = len(matrices[0]) if matrices else len(described)
-        sites = described if count == len(described) else [str(k) for k in range(count)]
+        n_sites = len(matrices[0]) if matrices else len(described)
+        sites = described if n_sites == len(described) else [str(k) for k in range(n_sites)]
     n = len(sites)
     if not 2 <= n <= MOST_SITES:
         raise InvalidInput("graph.sites", sites, f"the names of 2 to {MOST_SITES} sites")
@@ -135,6 +136,7 @@ def _between_sites(
         )
         raise Conflict("links.latency_s", message, diagonal)
     links["latency_s"] = latency
+    # A bandwidth is a single number, or has one entry per pair of sites (links) or per site (NICs).
     for key, shape in (("bandwidth_bytes_per_s", (n, n)), ("nic_bytes_per_s", (n,))):
         values = link_numbers(f"links.{key}", links.get(key, math.inf), (), shape)
         links[key] = values if values.ndim else float(values)

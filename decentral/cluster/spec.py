@@ -176,6 +176,7 @@ class ClusterSpec:
         )
         if self.derives_times or not (self.has_hardware or self.flops_per_gradient):
             return cluster
+        # The compute time is not derived from a model, but the devices still set the relative speeds.
         flops_per_s = np.array([worker.flops_per_s for worker in self.hardware_of(workers)])
         if self.flops_per_gradient:
             compute = Constant(self.flops_per_gradient / float(flops_per_s.max()))
@@ -243,18 +244,18 @@ class ClusterSpec:
         return ranks
 
     def _ranks_per_worker(self, workers: int) -> int:
-        """Return the size of a worker, which is 1 unless the workers divide a cluster of nodes."""
+        """Return the number of ranks in a worker, which is 1 unless the workers divide a cluster of nodes."""
         if not (self.has_nodes and (self.devices or self.graph_spec.n)):
             return 1
-        even_counts = self.worker_counts()
+        valid_worker_counts = self.worker_counts()
         # With a number of devices or a model, the workers must divide all ranks among them. Otherwise, they
         # do so only if the description itself asks for this number of workers.
         has_fixed_size = self.devices or self.job.model
-        if has_fixed_size and workers not in even_counts:
-            listed = ", ".join(map(str, sorted(even_counts)))
+        if has_fixed_size and workers not in valid_worker_counts:
+            listed = ", ".join(map(str, sorted(valid_worker_counts)))
             allowed = f"a number of workers among which the devices divide evenly: {listed}"
             raise InvalidInput("cluster.workers", workers, allowed, "Change it, or set cluster.devices.")
-        if has_fixed_size or (workers == self.workers and workers in even_counts):
+        if has_fixed_size or (workers == self.workers and workers in valid_worker_counts):
             return self._ranks() // workers
         return 1
 
@@ -316,10 +317,11 @@ class ClusterSpec:
                 key, "No device is given. Set this key to the name of a device in the hardware catalog."
             )
         links = self.base.links
-        # The bandwidth of one device to the others in its node. The links' value, which is per rank, replaces
-        # it unless the user has set the device's own (scaleup_bytes_per_s).
-        intra_node_rate = hardware.port_bytes_per_s
+        # This is the bandwidth of one device to the others in its node.
+        intra_node_bytes_per_s = hardware.port_bytes_per_s
         if self.has_nodes and isinstance(links, NodeLinks):
+            # The links count ranks, whereas the hardware counts devices. A node's traffic is limited both by
+            # its NIC and by the links of all its ranks together.
             hardware = dataclasses.replace(
                 hardware,
                 node_size=self._node_size * self._rank_devices,
@@ -327,13 +329,18 @@ class ClusterSpec:
                 latency_s=links.inter_latency_s,
                 bus_bytes_per_s=links.bus_bytes_per_s,
             )
+            # The links' bandwidth within a node applies unless the user has set the device's own.
             if "hardware.scaleup_bytes_per_s" not in self.given:
-                intra_node_rate = min(links.port_bytes_per_s, links.intra_bytes_per_s) / self._rank_devices
+                intra_node_bytes_per_s = (
+                    min(links.port_bytes_per_s, links.intra_bytes_per_s) / self._rank_devices
+                )
         # The cost model reads the bandwidth within a node from the device, as ring_bytes_per_s.
-        scaled_rate = intra_node_rate * self.bandwidth_factor if intra_node_rate < math.inf else None
+        ring_bytes_per_s = (
+            intra_node_bytes_per_s * self.bandwidth_factor if intra_node_bytes_per_s < math.inf else None
+        )
         return dataclasses.replace(
             hardware,
-            device=dataclasses.replace(hardware.device, ring_bytes_per_s=scaled_rate),
+            device=dataclasses.replace(hardware.device, ring_bytes_per_s=ring_bytes_per_s),
             devices=devices,
             node_bytes_per_s=hardware.node_bytes_per_s * self.bandwidth_factor,
             latency_s=hardware.latency_s * self.latency_factor,
@@ -397,14 +404,17 @@ class ClusterSpec:
 
         Each rule has a condition, the glob patterns of the keys that are then unused, and the reason.
         """
-        hardware = set(self.hardware_of(workers)) if self.has_hardware else set()
+        hardware_kinds = set(self.hardware_of(workers)) if self.has_hardware else set()
         occupied_sites = set(self._sites_of(workers))
         shares_nodes = self._ranks_per_worker(workers) < self._node_size
-        uses_device_speeds = self.flops_per_gradient or len({worker.flops_per_s for worker in hardware}) > 1
+        uses_device_speeds = (
+            self.flops_per_gradient or len({worker.flops_per_s for worker in hardware_kinds}) > 1
+        )
         device_detail_keys = _hardware_keys(
             "memory_*", "node_*", "scaleup_*", "power_w", "ceilings*", "compute_units"
         )
         graph_keys = [f"graph.{key}" for key in ("kind", "coordinates", *self.graph_spec.arguments)]
+        # With distances, the edges determine the latencies even if the run has another topology.
         if "links.km" not in self.given:
             graph_keys.append("graph.edges")
         # These keys matter only if the time of a gradient is derived from a model and the hardware.
@@ -448,23 +458,24 @@ class ClusterSpec:
                 self.derives_times, ["flops_per_gradient"], "cluster.model determines the time of a gradient"
             ),
             _UnusedKeys(
+                # A standard deviation or shift in seconds is relative to the stated mean, which then matters.
                 self.derives_times and not any(key.endswith(("std_s", "shift_s")) for key in self.given),
                 ["compute", "compute.mean_s"],
                 "cluster.model determines the time of a gradient",
             ),
             _UnusedKeys(self.has_nodes, _hardware_keys("node_*"), "cluster.links describes the nodes"),
             _UnusedKeys(
-                not shares_nodes and all(worker.devices == 1 for worker in hardware),
+                not shares_nodes and all(worker.devices == 1 for worker in hardware_kinds),
                 _hardware_keys("node_size", "scaleup_*"),
                 "every worker has one device",
             ),
             _UnusedKeys(
-                all(worker.devices <= worker.node_size for worker in hardware),
+                all(worker.devices <= worker.node_size for worker in hardware_kinds),
                 _hardware_keys("node_bytes_per_s"),
                 "no worker spans several nodes",
             ),
             _UnusedKeys(
-                all(worker.efficiency for worker in hardware),
+                all(worker.efficiency for worker in hardware_kinds),
                 _hardware_keys("memory_bytes_per_s", "ceilings*", "compute_units"),
                 "efficiency determines the speed",
             ),

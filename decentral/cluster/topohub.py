@@ -39,7 +39,10 @@ def topohub_tables(key: str) -> dict[str, Any]:
 
 
 def _from_node_link(name: str, data: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a network from networkx's node-link format, whose edges have ``dist`` in km."""
+    """Convert a network from networkx's node-link format, whose edges have ``dist`` in km.
+
+    The result holds the tables of a cluster file, with one site per node.
+    """
     graph = nx.empty_graph([node["id"] for node in data["nodes"]])
     graph.add_edges_from((edge["source"], edge["target"]) for edge in data["edges"])
     components = list(nx.connected_components(graph))
@@ -51,6 +54,7 @@ def _from_node_link(name: str, data: Mapping[str, Any]) -> dict[str, Any]:
             stacklevel=5,
         )
     names = [str(node.get("name") or node["id"]) for node in data["nodes"]]
+    # Sites need unique names, so repeated names get the node's index.
     occurrences = Counter(names)
     names = [f"{label} ({k})" if occurrences[label] > 1 else label for k, label in enumerate(names)]
     site_of = {node: label for node, label in zip(graph, names, strict=True) if node in largest}

@@ -104,7 +104,7 @@ class LinkTable:
         sizes = np.broadcast_to(np.asarray(message_bytes, np.float64), source.shape)
         links.check_routes(origin[sizes > 0], destination[sizes > 0])
         latency_s, link_rates = links.latency_and_capacity(origin, destination, seed)
-        empty_s = latency_s + links.host_s_per_message
+        empty_latency_s = latency_s + links.host_s_per_message
 
         sender_nic = links.nic_of(source, origin)
         receiver_nic = links.nic_of(target, destination)
@@ -128,8 +128,8 @@ class LinkTable:
             source,
             target,
             message_bytes=sizes,
-            latency_ns=_clipped_ns(empty_s + links.host_s_per_byte * sizes),
-            empty_latency_ns=_clipped_ns(empty_s),
+            latency_ns=_clipped_ns(empty_latency_s + links.host_s_per_byte * sizes),
+            empty_latency_ns=_clipped_ns(empty_latency_s),
             transmission_ns=1e9 / uncontended_bytes_per_s(resources, capacities) * sizes,
             resources=resources,
             capacity_bytes_per_s=capacities,
