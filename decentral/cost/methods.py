@@ -85,6 +85,7 @@ class Methods:
             )
         # The cluster sets a batch but no model, so the model is taken from the spec's problem.
         if job.model is None and (job.batch or job.global_batch):
+            # Only the model is needed, so one worker stands in for a missing topology.
             with precision(spec.dtype == "float64"):
                 model = workload_of(spec.problem_of(spec.seed, 1 if spec.topology is None else None))
             cluster = dataclasses.replace(cluster, job=dataclasses.replace(job, model=model))
@@ -159,15 +160,17 @@ class Methods:
     def best_price(self, name: str) -> Price | TooLarge:
         """Price an algorithm with as many workers as is efficient, or return why it does not fit into memory.
 
-        Workers are merged as long as this is necessary or much faster. An all-reduce computes the same updates
-        with one layout over all devices, and gets that layout if it is faster at all.
+        The candidates start at the preferred number of workers and descend, which *merges* workers. Merging
+        goes on as long as it is needed for memory or is much faster. A single worker is a candidate for
+        methods whose updates it leaves unchanged (all-reduce), and wins if it is faster at all. Numbers above
+        the preferred one come last, and are tried only if all others were invalid.
         """
         best = None
         keeps_merging = True
-        errors: list[InvalidInput] = []
-        too_large: dict[int, TooLarge] = {}
+        other_errors: list[InvalidInput] = []
+        memory_errors: dict[int, TooLarge] = {}
         for workers in self.worker_counts(name):
-            if too_large and workers > min(too_large):
+            if memory_errors and workers > min(memory_errors):
                 break  # Even smaller workers cannot fit either.
             if best is not None:
                 # Once merging has stopped paying off, only a single worker is still worth trying.
@@ -177,18 +180,19 @@ class Methods:
             try:
                 result = self.price_with(name, workers)
             except TooLarge as error:
-                too_large[workers] = error
+                memory_errors[workers] = error
             except InvalidInput as error:  # The batch, a fixed layout or the graph may suit another number.
-                errors.append(error)
+                other_errors.append(error)
             else:
                 keeps_merging = best is None or _is_better(result, best)
                 if keeps_merging:
                     best = result
         if best is not None:
             return best
-        if too_large:
-            return too_large[min(too_large)]
-        raise errors[0]
+        if memory_errors:
+            # Report the error of the fewest workers, which have the most memory.
+            return memory_errors[min(memory_errors)]
+        raise other_errors[0]
 
     def prices(self) -> dict[str, Price | TooLarge]:
         """Price every algorithm, and issue the warnings about the cluster that apply to all of them."""

@@ -56,29 +56,34 @@ def rescale_faults(
     scheduled_span_s = _span_s(faults)
     notes = []
     if scheduled_span_s:
+        # Faults with fixed times are compressed so that the whole schedule fits into the horizon.
         speedup = scheduled_span_s / horizon_s
         notes.append(
             f"The step time is the mean over the {scheduled_span_s:.6g} s that the scheduled faults cover."
         )
     else:
-        # The horizon should be 20 times as long as an outage and, with barriers, contain OUTAGES of them.
+        # The horizon should be 20 times as long as a random outage.
         speedup = 20 * faults.down_s / horizon_s
-        # Without barriers, the workers' phases remember an outage, so more outages would change the result.
+        # With barriers, it should also contain OUTAGES of them. Without barriers, an outage shifts a worker's
+        # timing against the others for good, so more frequent outages would change the result.
         if has_barriers and faults.down_s:
-            speedup = max(OUTAGES * (faults.crash_every_s + faults.down_s) / (n * horizon_s), speedup)
+            crash_cycle_s = faults.crash_every_s + faults.down_s
+            speedup = max(OUTAGES * crash_cycle_s / (n * horizon_s), speedup)
         # An outage must still last ROUNDS_DOWN rounds, and the time between two of them ROUNDS_UP rounds.
         speedup = min(speedup, faults.down_s / (ROUNDS_DOWN * round_s))
     speedup = min(speedup, mean_uptime_s(faults, n) / (ROUNDS_UP * round_s))
     if speedup <= 1:
         return RescaledFaults(faults, 1.0, scheduled_span_s, notes)
-    faster = dataclasses.replace(
+    compressed_faults = dataclasses.replace(
         faults,
         crash_every_s=faults.crash_every_s / speedup,
         down_s=faults.down_s / speedup,
         down=tuple((worker, start / speedup, end / speedup) for worker, start, end in faults.down),
-        partitions=tuple((start / speedup, end / speedup, k) for start, end, k in faults.partitions),
+        partitions=tuple(
+            (start / speedup, end / speedup, boundary) for start, end, boundary in faults.partitions
+        ),
     )
     notes.append(
         f"Outages were simulated {speedup:.3g} times as short and as frequent, which adds at most about 1%."
     )
-    return RescaledFaults(faster, speedup, scheduled_span_s / speedup, notes)
+    return RescaledFaults(compressed_faults, speedup, scheduled_span_s / speedup, notes)

@@ -200,20 +200,23 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
     rates = fault_free
     if cluster.faults != Faults():
         rates = measure(protocol, environment, environment.seed, fault_free)
+    # A gain of about 3% or less is not worth a note.
     if fault_free.gradients < 0.97 * rates.gradients:
         notes.append(
             "Faults shorten the step, because they relieve a bottleneck or stagger the workers' messages. "
             "A short run may not reach this long-run value."
         )
-    # The random compute times of a finite trace can be shorter than their mean.
+    # The random compute times of a finite trace can be shorter than their mean, so that mean bounds the step
+    # from below. Device failures (cluster.failures) are not simulated, and enter as a factor.
     compute_s = _compute_s(environment)
     step_s = max(1 / rates.gradients, compute_s) / _share_without_failures(environment)
     sent_bytes = rates.sent_bytes / rates.gradients
     worker_step = environment.worker_step
-    # A lone worker of a synchronous method still all-reduces among its own devices.
-    reduces_within = rates.updates and any(worker.devices > 1 for worker in cluster.hardware)
+    # Exchanges are reported only if there are replicas to exchange with. A single worker or pipeline has
+    # none, unless a synchronous method all-reduces among a worker's own devices.
+    reduces_within_worker = rates.updates and any(worker.devices > 1 for worker in cluster.hardware)
     is_one_worker_or_pipeline = workers in (1, len(environment.costs.stages))
-    has_no_peers = is_one_worker_or_pipeline and not reduces_within
+    has_no_peers = is_one_worker_or_pipeline and not reduces_within_worker
     requested_exchanges = 0.0
     if isinstance(protocol, ClusterProtocol):
         requested_exchanges = protocol.exchange_rate(requirements)

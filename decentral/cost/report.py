@@ -172,18 +172,19 @@ class CostReport:
 
     def _title(self) -> str:
         """Describe the model and the devices, or only name the cluster if no method fits into memory."""
-        title = self.methods.cluster.name
+        cluster_name = self.methods.cluster.name
         if not self.prices:
-            return title
-        first = next(iter(self.prices.values()))
-        step, _ = on_devices(first)
+            return cluster_name
+        # All methods have the same model and devices, so any price describes them.
+        first_price = next(iter(self.prices.values()))
+        step, _ = on_devices(first_price)
         devices = Counter[str]()
-        for worker in first.environment.cluster_or_default.hardware:
+        for worker in first_price.environment.cluster_or_default.hardware:
             devices[worker.device.name] += worker.devices
         hardware = " and ".join(f"{count:,} x {name}" for name, count in devices.items())
         unit = f"sequences of {step.sequence:,.0f} tokens" if step.sequence else "samples"
         parameters = format_number(float(step.estimate.model.parameters))
-        return f"A model of {parameters} parameters on {hardware} ({title}). The batch counts {unit}."
+        return f"A model of {parameters} parameters on {hardware} ({cluster_name}). The batch counts {unit}."
 
     def _totals(self, result: Price) -> dict[str, float | None]:
         """Return the time, energy and price of ``cluster.tokens`` tokens or samples, or of a billion."""
@@ -239,6 +240,7 @@ class CostReport:
     def _accuracy_notes(self, name: str, result: Price) -> Iterator[str]:
         """Yield how well published measurements support the estimate of one method."""
         communication_patterns = result.environment.requirements.patterns
+        # An algorithm lists its patterns with the preferred one first. These three run as an all-reduce.
         prefers_all_reduce = communication_patterns and communication_patterns[0] in (
             "gradient",
             "batches",
@@ -249,6 +251,8 @@ class CostReport:
             caveat = all_reduce_caveat(cluster.links, len(cluster.hardware))
             if caveat:
                 yield caveat
+        # Measurements are looked up by the kind of algorithm, and all methods with a server count as one
+        # kind.
         if result.environment.has_server:
             kind = "server"
         else:

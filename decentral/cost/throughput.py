@@ -127,18 +127,21 @@ def measure(
     """
     _check_uptime(environment)
     n = environment.topology.n
-    rounds = _target_rounds(protocol, environment, seed)
+    target_rounds = _target_rounds(protocol, environment, seed)
     protocol, environment, steps_per_event = _with_merged_steps(protocol, environment)
     notes = []
     has_scheduled_faults = False
     if fault_free is None:
+        # This first guess ignores communication. A time unit is the mean time of one gradient event.
         horizon_s = FEWEST_ROUNDS * _local_steps(protocol, environment) * environment.time_unit_s
     else:
-        environment, horizon_s, rescaled = _with_rescaled_faults(protocol, environment, fault_free, rounds)
+        environment, horizon_s, rescaled = _with_rescaled_faults(
+            protocol, environment, fault_free, target_rounds
+        )
         has_scheduled_faults = bool(rescaled.span_s)
         notes += rescaled.notes
 
-    simulation = _simulate_enough(protocol, environment, seed, horizon_s, rounds, has_scheduled_faults)
+    simulation = _simulate_enough(protocol, environment, seed, horizon_s, target_rounds, has_scheduled_faults)
     _check_progress(simulation)
     notes += _notes_on(simulation, has_scheduled_faults)
     # The weighted sum of a quantity over the events is its rate per worker and second.
@@ -349,6 +352,7 @@ def _local_steps(protocol: Protocol, environment: Environment) -> int:
 
 def _with_merged_steps(protocol: Protocol, environment: Environment) -> tuple[Protocol, Environment, int]:
     """Merge consecutive local steps into one event, and also return the steps per event."""
+    # Merging needs rounds with a fixed number of steps, which do not overlap with communication.
     if type(protocol) is Rounds:
         has_equal_steps = protocol.round_s is None
     elif type(protocol) is Federated:
@@ -387,18 +391,22 @@ def _with_merged_steps(protocol: Protocol, environment: Environment) -> tuple[Pr
 def _availability_correction(
     trace: Trace, faults: Faults, seed: int, rounds: float, *, windowed: bool
 ) -> float:
-    """Return the factor that corrects a throughput for more or fewer crashes than expected."""
+    """Return the factor that corrects a throughput for more or fewer crashes than expected.
+
+    The trace has ``rounds`` rounds, and ``windowed`` says whether its events are weighted by the Hann window.
+    """
     if faults.crash_every_s == math.inf:
         return 1.0
-    _, starts_ns, ends_ns = dataclasses.replace(faults, down=()).outages(
-        seed, trace.n_workers, trace.horizon_s
-    )
+    # The same seed reproduces the crashes of the trace. Scheduled outages need no correction.
+    random_faults = dataclasses.replace(faults, down=())
+    _, starts_ns, ends_ns = random_faults.outages(seed, trace.n_workers, trace.horizon_s)
     # The starts and ends as fractions of the horizon, and then as fractions of the weight of the window.
     outages = np.minimum(np.array([starts_ns, ends_ns]) / 1e9 / trace.horizon_s, 1.0)
     starts, ends = _hann_integral(outages) if windowed else outages
     observed_uptime = max(1 - float((ends - starts).sum()) / trace.n_workers, 1e-9)
     expected_uptime = faults.crash_every_s / (faults.crash_every_s + faults.down_s)
-    # The throughput is proportional to uptime ** elasticity. Only a long trace can estimate this exponent.
+    # The throughput is proportional to uptime ** elasticity. This exponent is estimated from BATCHES parts of
+    # the trace, provided that each has at least 20 rounds.
     elasticity = 1.0
     if windowed and rounds >= 20 * BATCHES:
         elasticity = _uptime_elasticity(trace, *outages)

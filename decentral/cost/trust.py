@@ -125,29 +125,31 @@ def trust(regime: str) -> Trust:
 def trust_of(kind: str, estimate: Estimate, exposed: float) -> list[Trust]:
     """Return the accuracy of a worker's own step and, if it matters, of the time between workers.
 
-    ``exposed`` is the share of the step that is spent on communication between workers.
+    ``kind`` is the kind of algorithm, and ``exposed`` is the share of the step that is spent on communication
+    between workers. In the results, ``regime`` is the label to print.
     """
     model = estimate.model
     method = estimate.method
+    # Only a learned optimizer has its own cost, and feedback alignment does less work than backpropagation.
     if method.optimizer is not None or method.gradient_share < 1:
-        within = trust("learned optimizer" if method.optimizer else "feedback alignment")
+        step_trust = trust("learned optimizer" if method.optimizer else "feedback alignment")
     elif isinstance(model, Transformer):
-        within = trust(
+        step_trust = trust(
             regime_of(estimate.machine.device.name, estimate.layout.precision, model.moe is not None)
         )
     else:
-        within = trust("not a transformer")
-    within = within._replace(regime=f"A worker's own step ({within.regime})")
+        step_trust = trust("not a transformer")
+    step_trust = step_trust._replace(regime=f"A worker's own step ({step_trust.regime})")
     # The family of measurements that covers this kind of algorithm. "dense" stands for all-reduce SGD, whose
     # communication is covered by the measurements of whole steps as long as its share is small.
     family = MEASURED_BY.get(kind, "")
     if family == "dense" and exposed <= EXPOSED:
-        return [within]
+        return [step_trust]
     if family == "dense":
         # The measurements of gossip include all-reduce (DDP) as their baseline.
-        between = trust(gossip("ddp"))
+        network_trust = trust(gossip("ddp"))
     elif family == "gossip":
-        between = trust(gossip(kind))
+        network_trust = trust(gossip(kind))
     else:
-        between = trust(family)
-    return [within, between._replace(regime="The time between workers")]
+        network_trust = trust(family)
+    return [step_trust, network_trust._replace(regime="The time between workers")]

@@ -90,34 +90,36 @@ def search(report: CostReport) -> Analysis:
     table_rows = {}
     json_values: dict[str, list[dict[str, Any]]] = {name: [] for name in report.results}
     for name in report.results:
-        counts = sorted(methods.worker_counts(name))
-        quick_counts = [count for count in counts if count <= MOST_SEARCHED]
-        for workers in quick_counts or counts[:1]:
+        worker_counts = sorted(methods.worker_counts(name))
+        # Many workers are slow to simulate. If all counts are large, only the smallest is priced.
+        quick_counts = [count for count in worker_counts if count <= MOST_SEARCHED]
+        for workers in quick_counts or worker_counts[:1]:
+            # Leave out the counts that are invalid or do not fit into memory.
             with contextlib.suppress(InvalidInput):
                 result = methods.price_with(name, workers)
-                _, achieved = on_devices(result)
+                _, performance = on_devices(result)
                 table_rows[f"{name} {workers}"] = {
                     "algorithm": name,
                     **row_of(result),
-                    "layout": achieved.layout,
+                    "layout": performance.layout,
                 }
-                json_values[name].append({"workers": workers, **dataclasses.asdict(achieved)})
+                json_values[name].append({"workers": workers, **dataclasses.asdict(performance)})
     return Analysis("The fastest layout that fits, for each number of workers:", table_rows, json_values)
 
 
 def against(report: CostReport, overrides: Sequence[str]) -> Analysis:
     """Compare every method with itself after some keys of the spec have changed."""
     methods = Methods.read(report.methods.tables, overrides)
-    other = CostReport(methods, methods.prices())
-    if len(other.results) != len(report.results):
+    changed_report = CostReport(methods, methods.prices())
+    if len(changed_report.results) != len(report.results):
         raise InvalidInput("--against", " ".join(overrides), "a change that keeps the number of algorithms")
-    rows = {name: row_of(result) for name, result in other.results.items()}
-    values = other.data()["algorithms"]
-    for before, (name, after) in zip(report.results.values(), other.results.items(), strict=True):
+    table_rows = {name: row_of(result) for name, result in changed_report.results.items()}
+    json_values = changed_report.data()["algorithms"]
+    for before, (name, after) in zip(report.results.values(), changed_report.results.items(), strict=True):
         if isinstance(before, Price) and isinstance(after, Price):
-            values[name]["speedup"] = _throughput(after) / _throughput(before)
-            rows[name]["speedup"] = f"{values[name]['speedup']:.2f}"
-    return Analysis(f"With {' '.join(overrides)}:", rows, values)
+            json_values[name]["speedup"] = _throughput(after) / _throughput(before)
+            table_rows[name]["speedup"] = f"{json_values[name]['speedup']:.2f}"
+    return Analysis(f"With {' '.join(overrides)}:", table_rows, json_values)
 
 
 def most(report: CostReport, key: str) -> Analysis:
@@ -180,6 +182,7 @@ def sensitivity(report: CostReport) -> Analysis:
             low = dataclasses.replace(report.methods, cluster=smaller[parameter])
             high_s = high.price_with(name, result.workers).step_s
             low_s = low.price_with(name, result.workers).step_s
+            # This is a central difference. The logarithm's base is the ratio of the two parameter values.
             values[name][parameter] = math.log(high_s / low_s, SENSITIVITY_FACTOR**2)
     rows = {name: {key: f"{slope:+z.2f}" for key, slope in slopes.items()} for name, slopes in values.items()}
     return Analysis("The percent by which the step time changes if a parameter rises by 1%:", rows, values)

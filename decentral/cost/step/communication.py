@@ -122,10 +122,12 @@ def expert_parallel(
     # With tensor parallelism, the devices of a group divide their common tokens among them before sending.
     padded_tokens = tokens / layout.tp * np.maximum(np.asarray(moe.capacity_factor, float), 1.0)
     seconds = intra_node_bytes = inter_node_bytes = np.zeros(())
-    # Of the four all-to-alls, the first sends 8-bit values if the matrix products use 8 bits or fewer.
+    # Each pass dispatches the tokens to the experts and combines the results, which makes four all-to-alls.
+    # They send 2 bytes per value, but the first sends 1 if the matrix products use 8 bits or fewer.
     dispatch_value_bytes = max(layout.payload_bytes or 2.0, 1.0)
     for value_bytes in (dispatch_value_bytes, 2.0, 2.0, 2.0):
         token_bytes = np.asarray(model.hidden, float) * value_bytes
+        # The other dispatchers send a token to a node only once, even if it visits several experts there.
         once_per_node = layout.dispatcher != "alltoall"
         exchange = all_to_all_bytes(
             padded_tokens, token_bytes, moe.top_k, ep, peers_per_node, moe.node_limit, once=once_per_node
@@ -133,13 +135,14 @@ def expert_parallel(
         seconds = seconds + network.all_to_all_s(*exchange, ep, peers_per_node, machine)
         intra_node_bytes = intra_node_bytes + exchange.inside
         inter_node_bytes = inter_node_bytes + exchange.outside
-    # The etp devices of an expert all-reduce 16-bit activations in both passes, each of which sends them
-    # twice.
+    # The etp devices of an expert all-reduce the 16-bit activations of all their tokens, once in each pass.
     gathered_bytes = 2.0 * padded_tokens * etp * moe.top_k * model.hidden
     seconds = seconds + 2 * network.all_reduce_s(
         gathered_bytes, etp, np.minimum(etp, machine.node_size), machine
     )
-    sent_bytes = intra_node_bytes + inter_node_bytes + 4 * (etp - 1) / etp * gathered_bytes
+    # Each of the two ring all-reduces sends 2 (etp - 1) / etp times its size.
+    all_reduce_bytes = 4 * (etp - 1) / etp * gathered_bytes
+    sent_bytes = intra_node_bytes + inter_node_bytes + all_reduce_bytes
     if layout.exchange_overlap:
         seconds = seconds * constants.exchange  # The share that stays exposed.
     inter_node_share = np.where(sent_bytes > 0, inter_node_bytes / np.maximum(sent_bytes, 1.0), 0.0)
@@ -159,26 +162,33 @@ def fully_sharded(
     """Estimate the transfers of FSDP for one micro-batch, given the compute times of a layer.
 
     A layer's parameters are gathered before each pass, and its gradients are reduce-scattered afterward.
+
+    The device holds ``layers`` layers, and ``compute_s`` covers both passes of one. The result has the
+    exposed seconds per layer, the bytes that the device sends in all, and the seconds for the ends.
     """
     if layout.sharding != "zero_3":
         return ShardingTransfers(np.zeros(()), np.zeros(()), np.zeros(()))
-    experts_per_node = np.clip(per_node * held.expert_ranks / held.ranks, 1, held.expert_ranks)
+    expert_ranks_per_node = np.clip(per_node * held.expert_ranks / held.ranks, 1, held.expert_ranks)
     dense_s = network.gather_s(_VALUE_BYTES * held.dense / layers, held.ranks, per_node, machine)
     experts_s = network.gather_s(
-        _VALUE_BYTES * held.experts / layers, held.expert_ranks, experts_per_node, machine
+        _VALUE_BYTES * held.experts / layers, held.expert_ranks, expert_ranks_per_node, machine
     )
     gather_s = dense_s + experts_s
     # Two gathers, and an equally expensive reduce-scatter for the weights that are not frozen.
-    collectives = 2 + held.trainable_share
-    ends_s = collectives * network.gather_s(_VALUE_BYTES * held.ends, held.ranks, per_node, machine)
+    n_collectives = 2 + held.trainable_share
+    ends_s = n_collectives * network.gather_s(_VALUE_BYTES * held.ends, held.ranks, per_node, machine)
     sent_values = (held.dense + held.ends) * (held.ranks - 1) / held.ranks
     sent_values = sent_values + held.experts * (held.expert_ranks - 1) / held.expert_ranks
-    exposed_s = collectives * gather_s
+    exposed_s = n_collectives * gather_s
     if layout.overlap:
-        in_forward_s = overlapped(forward_s, gather_s, constants.sharding)
-        in_backward_s = overlapped(compute_s - forward_s, (collectives - 1) * gather_s, constants.sharding)
-        exposed_s = in_forward_s + in_backward_s
-    return ShardingTransfers(exposed_s, _VALUE_BYTES * collectives * sent_values, ends_s)
+        # The first gather overlaps with the forward pass, and the other collectives with the backward pass.
+        # constants.sharding says how much they slow down that computation.
+        exposed_forward_s = overlapped(forward_s, gather_s, constants.sharding)
+        exposed_backward_s = overlapped(
+            compute_s - forward_s, (n_collectives - 1) * gather_s, constants.sharding
+        )
+        exposed_s = exposed_forward_s + exposed_backward_s
+    return ShardingTransfers(exposed_s, _VALUE_BYTES * n_collectives * sent_values, ends_s)
 
 
 def between_stages(
@@ -202,13 +212,20 @@ def between_stages(
 def data_parallel(
     held: Held, layout: Layout, machine: Machine, constants: Constants, per_node: Numeric, backward_s: Numeric
 ) -> GradientReduction:
-    """Estimate the all-reduce of gradients among the replicas of one worker."""
+    """Estimate the all-reduce of gradients among the replicas of one worker.
+
+    ``backward_s`` is a stage's backward pass for one micro-batch. The result has the exposed seconds per
+    step, the duration of one all-reduce, and the bytes that a device sends per step.
+    """
     if layout.sharding == "zero_3":
+        # fully_sharded already counts the reduction of FSDP's gradients.
         return GradientReduction(np.zeros(()), np.zeros(()), np.zeros(()))
     dense = held.dense + held.ends
     experts = held.experts
-    experts_per_node = np.clip(per_node * held.expert_ranks / held.ranks, 1, held.expert_ranks)
-    experts_s = network.all_reduce_s(_VALUE_BYTES * experts, held.expert_ranks, experts_per_node, machine)
+    expert_ranks_per_node = np.clip(per_node * held.expert_ranks / held.ranks, 1, held.expert_ranks)
+    experts_s = network.all_reduce_s(
+        _VALUE_BYTES * experts, held.expert_ranks, expert_ranks_per_node, machine
+    )
     dense_s = network.all_reduce_s(_VALUE_BYTES * dense, held.ranks, per_node, machine)
     all_reduce_s = dense_s + np.where(experts > 0, experts_s, 0.0)
     # A ring all-reduce sends these values twice, to reduce them and to gather them.
@@ -217,19 +234,19 @@ def data_parallel(
     )
     sent_bytes = 2 * _VALUE_BYTES * sent_values
     # ZeRO-2 keeps only a shard of the gradients, so each earlier micro-batch needs a reduce-scatter: half an all-reduce.
-    scatters = 0
+    n_reduce_scatters = 0
     if layout.sharding == "zero_2" and not layout.defer_reduction:
-        scatters = layout.micro_batches - 1
-    exposed_s = all_reduce_s * (1 + scatters / 2)
+        n_reduce_scatters = layout.micro_batches - 1
+    exposed_s = all_reduce_s * (1 + n_reduce_scatters / 2)
     if layout.overlap:
         # The gradients of one virtual stage are reduced while pp micro-batches run backward through the other virtual stages.
         virtual = np.asarray(layout.virtual, float)
-        window_s = backward_s * np.where(virtual > 1, layout.pp * (1 - 1 / virtual), 1.0)
+        overlap_window_s = backward_s * np.where(virtual > 1, layout.pp * (1 - 1 / virtual), 1.0)
         exposed_all_reduce_s = reduced_behind(
-            window_s, all_reduce_s, _VALUE_BYTES * held.whole, constants.interference
+            overlap_window_s, all_reduce_s, _VALUE_BYTES * held.whole, constants.interference
         )
         exposed_scatter_s = reduced_behind(
             backward_s, all_reduce_s / 2, _VALUE_BYTES * held.whole, constants.interference
         )
-        exposed_s = exposed_all_reduce_s + scatters * exposed_scatter_s
-    return GradientReduction(exposed_s, all_reduce_s, sent_bytes * (1 + scatters / 2))
+        exposed_s = exposed_all_reduce_s + n_reduce_scatters * exposed_scatter_s
+    return GradientReduction(exposed_s, all_reduce_s, sent_bytes * (1 + n_reduce_scatters / 2))

@@ -142,6 +142,7 @@ def estimate(
         constants: The empirical constants of the performance model.
     """
     plain_step = step(model, layout, machine, constants)
+    # The plain step is backpropagation with Adam. The method scales or replaces its parts.
     parts = plain_step.parts | {name: plain_step.parts[name] * method.gradient_share for name in PASSES}
     if method.optimizer is not None:
         steps = method.optimizer_steps / method.state_shards

@@ -226,15 +226,18 @@ def linear(
         weight_gradient = product(
             inputs, expert_rows, outputs, machine, constants, low=is_quantized, count=local_experts
         )
-    backward = (
-        product(expert_rows, outputs, inputs, machine, constants, low=is_quantized, count=local_experts)
-        + weight_gradient
+    input_gradient = product(
+        expert_rows, outputs, inputs, machine, constants, low=is_quantized, count=local_experts
     )
+    backward = input_gradient + weight_gradient
     if payload_bytes is not None:
+        # The forward pass quantizes the inputs and weights, and the backward pass the gradient of the
+        # outputs.
         forward_values = local_experts * (expert_rows * inputs + inputs * outputs)
         backward_values = local_experts * (expert_rows * outputs)
         forward += Work(quantize_s=quantize_s(forward_values, payload_bytes, machine))
         backward += Work(quantize_s=quantize_s(backward_values, payload_bytes, machine))
+    # weight_s adds no time. It records the part that a zero-bubble pipeline can postpone.
     return Passes(forward, backward + Work(weight_s=weight_gradient.products_s))
 
 
@@ -243,6 +246,7 @@ def attention(
 ) -> Passes:
     """Return the times of one layer's attention for one micro-batch on one device."""
     tokens = np.asarray(micro_batch, float) * model.sequence
+    # These are the forward FLOPs of the scores and weighted sums, without the positions that are masked.
     flops = model.core_flops(full=False) / model.layers * tokens / (tp * cp)
     peak_s = flops / machine.peak_flops
     ceiling_s = flops / (machine.ceiling_flops * constants.sustained)
@@ -250,17 +254,19 @@ def attention(
         forward_s = flops / (machine.ceiling_flops * constants.flash)
         backward_s = 2.5 * forward_s
     else:
-        # Each score takes 2 bytes. The products compute all scores, and are limited by memory traffic or by FLOPs. Softmax
-        # and dropout each read and write the scores, and dropout writes a 1-byte mask. The backward pass reads more.
-        scores = micro_batch * model.heads * np.asarray(model.sequence, float) ** 2 / (tp * cp)
+        # The products Q K^T and scores x V cover all scores, even masked ones. Each is limited by its FLOPs
+        # or by moving the scores, which take 2 bytes each.
+        n_scores = micro_batch * model.heads * np.asarray(model.sequence, float) ** 2 / (tp * cp)
         bandwidth = machine.memory_bytes_per_s * MEMORY_FRACTION
         sustained_flops = machine.ceiling_flops * constants.sustained
         products_s = sum(
-            np.maximum(2.0 * scores * dim / sustained_flops, 2 * scores / bandwidth)
+            np.maximum(2.0 * n_scores * dim / sustained_flops, 2 * n_scores / bandwidth)
             for dim in (model.query_dim, model.value_dim)
         )
-        forward_s = products_s + 9 * scores / bandwidth
-        backward_s = 2 * products_s + 11 * scores / bandwidth
+        # Softmax and dropout each read and write a score (8 bytes), and dropout writes a 1-byte mask. The
+        # backward pass also reads the saved output of the softmax (2 bytes).
+        forward_s = products_s + 9 * n_scores / bandwidth
+        backward_s = 2 * products_s + 11 * n_scores / bandwidth
     return Passes(
         Work(peak_s, ceiling_s, products_s=ceiling_s, attention_s=forward_s - ceiling_s),
         Work(2 * peak_s, 2 * ceiling_s, products_s=2 * ceiling_s, attention_s=backward_s - 2 * ceiling_s),
@@ -286,24 +292,28 @@ def elementwise(
     s_per_byte = unfused_factor / (machine.memory_bytes_per_s * MEMORY_FRACTION)
     h = np.asarray(model.hidden, float)
     gated = np.asarray(model.gated, float)
-    width = np.asarray(model.ffn, float)
+    ffn_width = np.asarray(model.ffn, float)
     moe_layer_share = 0.0
     routing_bytes = 0.0
     if model.moe is not None:
         moe = model.moe
         top_k = np.asarray(model.moe.top_k, float)
         moe_layer_share = 1 - moe.dense_layers / np.asarray(model.layers, float)
-        width = (1 - moe_layer_share) * width + moe_layer_share * (top_k * moe.ffn + moe.shared_ffn)
+        ffn_width = (1 - moe_layer_share) * ffn_width + moe_layer_share * (top_k * moe.ffn + moe.shared_ffn)
         ep = np.asarray(layout.ep, float)
         experts = np.asarray(moe.experts, float)
+        # Tokens arrive grouped by sender, which is the wrong order if a device has several experts.
         needs_sorting = (ep > 1) & (experts > ep) & (layout.dispatcher == "alltoall")
         bytes_per_value = 4 * (1 + top_k) + 8 * top_k * needs_sorting
         routing_bytes = moe_layer_share * bytes_per_value * h * layout.etp / tp
     norm_shards = tp if layout.sequence_parallel else 1.0
-    forward_s = rows * (12 * h / norm_shards + routing_bytes + (4 + 2 * gated) * width / tp) * s_per_byte
-    backward_s = rows * (16 * h / norm_shards + routing_bytes + (6 + 4 * gated) * width / tp) * s_per_byte
-    kernels = (KERNELS + SPARSE_KERNELS * moe_layer_share) * unfused_factor
-    launch_s = kernels * constants.launch_s
+    forward_bytes_per_token = 12 * h / norm_shards + routing_bytes + (4 + 2 * gated) * ffn_width / tp
+    forward_s = rows * forward_bytes_per_token * s_per_byte
+    backward_bytes_per_token = 16 * h / norm_shards + routing_bytes + (6 + 4 * gated) * ffn_width / tp
+    backward_s = rows * backward_bytes_per_token * s_per_byte
+    # A layer with experts launches SPARSE_KERNELS more kernels, and the backward pass twice as many in all.
+    n_forward_kernels = (KERNELS + SPARSE_KERNELS * moe_layer_share) * unfused_factor
+    launch_s = n_forward_kernels * constants.launch_s
     return Passes(Work(moved_s=forward_s, launch_s=launch_s), Work(moved_s=backward_s, launch_s=2 * launch_s))
 
 
@@ -330,13 +340,15 @@ def passes(model: ResNet | Measured, batch: Numeric, machine: Machine, constants
     # First the FLOPs outside the listed products, which include those of attention.
     other_flops = batch * np.maximum(model.forward_flops - sum(shape.flops for shape in model.products), 0.0)
     other_s = other_flops / (machine.ceiling_flops * constants.sustained)
-    attention_s = batch * model.attention_flops / machine.ceiling_flops
-    flash_s = attention_s / constants.flash
+    # Flash attention reaches the share constants.flash of the ceiling. other_s already counts it at the
+    # sustained rate, so only the difference is added.
+    attention_at_ceiling_s = batch * model.attention_flops / machine.ceiling_flops
+    flash_s = attention_at_ceiling_s / constants.flash
     forward = Work(
         peak_s=other_flops / machine.peak_flops,
         ceiling_s=other_s,
         products_s=other_s,
-        attention_s=flash_s - attention_s / constants.sustained,
+        attention_s=flash_s - attention_at_ceiling_s / constants.sustained,
     )
     backward = forward * 2 + Work(attention_s=flash_s / 2)  # Flash attention computes the scores again.
     for shape in model.products:
@@ -348,7 +360,8 @@ def passes(model: ResNet | Measured, batch: Numeric, machine: Machine, constants
         backward += matrix_backward * shape.calls
     # Frozen weights and the model's inputs need no gradient, so the model's own ratio of backward to
     # forward FLOPs replaces the ratio of 2 that was assumed so far.
-    backward *= (model.gradient_flops / model.forward_flops - 1) / 2
+    backward_to_forward = model.gradient_flops / model.forward_flops - 1
+    backward *= backward_to_forward / 2
     # Each product is followed by one fused elementwise kernel.
     activation = Work(
         moved_s=batch * model.forward_bytes / (machine.memory_bytes_per_s * MEMORY_FRACTION),

@@ -135,6 +135,7 @@ def memory(
     zero_stage = SHARDINGS.index(layout.sharding)
     # With DualPipe a device holds two stages, one for each direction. Both copies of a stage share its sharded state.
     unsharded = parameters.whole * (2 if layout.schedule == "dualpipe" else 1)
+    # ZeRO shards the optimizer from stage 1 on, the gradients from stage 2, and the weights at stage 3.
     optimizer_values = parameters.shard if zero_stage >= 1 else unsharded
     weights = parameters.shard if zero_stage >= 3 else unsharded
     state_values = weights
@@ -168,6 +169,8 @@ def _capacity(cluster: Machine) -> Numeric:
 def _unsharded_bytes(model: Workload, layout: Layout) -> Numeric:
     """Return the bytes of the temporary copies that ZeRO-2 or FSDP holds beside a device's shard."""
     parameters = held(model, layout)
+    # Parameters count as sharded only if several devices divide them. The conditions are factors of 0 or 1,
+    # because a layout's fields may be arrays.
     sharded_ends = parameters.ends * (parameters.ranks > 1)
     sharded_dense = parameters.dense * (parameters.ranks > 1)
     sharded_experts = parameters.experts * (parameters.expert_ranks > 1)
@@ -175,14 +178,18 @@ def _unsharded_bytes(model: Workload, layout: Layout) -> Numeric:
     keeps_full_gradients = (layout.micro_batches > 1) & layout.defer_reduction
     gathered_bytes = 0.0
     if layout.sharding == "zero_3" and isinstance(model, Transformer):
-        # A pipeline stage keeps its parameters and gradients unsharded across micro-batches, as in torchtitan. Otherwise
-        # FSDP holds the embeddings and two layers in 16 bits, and the gradient of one layer in 16 and in 32 bits.
+        # A pipeline stage keeps its parameters and gradients unsharded across micro-batches, as in
+        # torchtitan.
         pipelined = np.asarray(layout.pp) > 1
         keeps_full_gradients = keeps_full_gradients | pipelined
+        # Otherwise FSDP holds two layers in 16 bits, and the gradient of one layer in 16 and in 32 bits.
+        # Dividing by the number of layers spreads these bytes over all parameters. The ends always stay
+        # gathered.
         resident_bytes = 2 * 2 + 2 + 4
         bytes_per_parameter = np.where(pipelined, 2, resident_bytes / np.asarray(model.layers, float))
         gathered_bytes = 2 * sharded_ends + sharded_in_layers * bytes_per_parameter
-    # The sharded gradients are allocated only while the unsharded ones, of 4 bytes each, are freed.
+    # Full gradients take 4 bytes each. They replace the sharded ones, which the caller counts and which are
+    # allocated only as the full ones are freed, so only the difference is extra.
     extra_gradient_bytes = np.maximum(
         4 * (sharded_in_layers + sharded_ends) - layout.gradient_bytes * parameters.shard, 0.0
     )
@@ -190,17 +197,20 @@ def _unsharded_bytes(model: Workload, layout: Layout) -> Numeric:
 
 
 def _saved_bytes(model: Transformer, layout: Layout) -> tuple[Numeric, Numeric, Numeric]:
-    """Return an average layer's saved bytes per token with no, selective and full recomputation."""
+    """Return an average layer's saved bytes per token with no, selective and full recomputation.
+
+    These are the activations that one device keeps for the backward pass. A *width* counts values per token.
+    """
     tp, hidden, gated = (np.asarray(x, float) for x in (layout.tp, model.hidden, model.gated))
     residual_width = hidden / (tp if layout.sequence_parallel else 1.0)
     # The inputs of matrix products are saved in the precision of the product.
     operand_bytes = layout.payload_bytes or 2.0
-    queries = model.heads * model.query_dim
-    keys = model.kv * model.query_dim
-    values = model.kv * model.value_dim
-    outputs = model.heads * model.value_dim
+    query_width = model.heads * model.query_dim
+    key_width = model.kv * model.query_dim
+    value_width = model.kv * model.value_dim
+    output_width = model.heads * model.value_dim
     ffn_width = np.asarray(model.ffn, float)
-    routed_values = 0.0
+    routed_width = 0.0
     if model.moe is not None:
         moe_layer_share = 1 - model.moe.dense_layers / np.asarray(model.layers, float)
         copies_per_token = model.moe.top_k * np.maximum(np.asarray(model.moe.capacity_factor, float), 1.0)
@@ -208,13 +218,14 @@ def _saved_bytes(model: Transformer, layout: Layout) -> tuple[Numeric, Numeric, 
             copies_per_token * model.moe.ffn + model.moe.shared_ffn
         )
         # Devices that share an expert's matrices all hold its tokens.
-        routed_values = moe_layer_share * copies_per_token * hidden * layout.etp
+        routed_width = moe_layer_share * copies_per_token * hidden * layout.etp
     # A gated network saves both branches and, unless the kernels are fused, the activated gate.
     gate_bytes = gated * (2 if layout.fused else 4)
-    ffn_bytes = (2 + operand_bytes + gate_bytes) * ffn_width + operand_bytes * routed_values
+    # The activation function saves its input, and its output as an operand. Experts also save their inputs.
+    ffn_bytes = (2 + operand_bytes + gate_bytes) * ffn_width + operand_bytes * routed_width
     # Each of the two norms saves its input, and its output as the operand of a product.
     norm_bytes = (4 + 2 * operand_bytes) * residual_width
-    attention_bytes = 2 * (queries + keys + values + outputs)
+    attention_bytes = 2 * (query_width + key_width + value_width + output_width)
     layer_bytes = norm_bytes + (attention_bytes + ffn_bytes) / tp
     if not model.flash:  # Models of that generation also have dropout, whose masks take one byte per value.
         layer_bytes = layer_bytes + 2 * residual_width
@@ -222,8 +233,13 @@ def _saved_bytes(model: Transformer, layout: Layout) -> tuple[Numeric, Numeric, 
             scores = model.heads * np.asarray(model.sequence, float)
             # A score is saved after the softmax and after dropout, along with its mask.
             layer_bytes = layer_bytes + 5 * scores / tp
-    # torchtitan saves the input, the output of attention, and that of every second product: queries, values, gate and down.
-    selective_bytes = 4 * residual_width + 2 * (queries + values + outputs + ffn_width + routed_values) / tp
+    # Selective recomputation follows torchtitan. It saves the layer's input, the output of attention, and
+    # that of every second product: the query, value, gate and down projections. The input and the down
+    # projection both have the residual width.
+    selective_bytes = (
+        4 * residual_width + 2 * (query_width + value_width + output_width + ffn_width + routed_width) / tp
+    )
+    # Full recomputation saves only the layer's input.
     input_bytes = 2 * residual_width
     return layer_bytes, selective_bytes, input_bytes
 
@@ -245,15 +261,16 @@ def _transformer_activation_bytes(model: Transformer, layout: Layout, method: Me
     # What one layer saves for a micro-batch with no, selective and full recomputation.
     layer_bytes, selective_bytes, input_bytes = (tokens * size for size in _saved_bytes(model, layout))
     if method.is_reversible:  # The activations are reconstructed one layer at a time.
+        # Beside that layer, the estimate allows for four tensors of the size of a layer's input.
         return layer_bytes + 4 * input_bytes
     # Every layer keeps saved_bytes. The layer whose backward pass is running also needs restored_bytes.
     if layout.offload_activations:
         saved_bytes = 0.0
         restored_bytes = layer_bytes
     elif layout.recompute in ("selective", "full"):
-        share = np.asarray(layout.recompute_share, float)
+        recomputed_share = np.asarray(layout.recompute_share, float)
         checkpoint_bytes = input_bytes if layout.recompute == "full" else selective_bytes
-        saved_bytes = share * checkpoint_bytes + (1 - share) * layer_bytes
+        saved_bytes = recomputed_share * checkpoint_bytes + (1 - recomputed_share) * layer_bytes
         restored_bytes = layer_bytes
     else:
         saved_bytes = layer_bytes
@@ -264,8 +281,10 @@ def _transformer_activation_bytes(model: Transformer, layout: Layout, method: Me
     logit_bytes = bytes_per_logit * tokens * np.asarray(model.vocab, float) / logit_shards
     # The first stage has the most micro-batches in flight, and the last stage also holds the logits.
     # The logits are freed before the first layer is recomputed.
-    at_first, at_last = _micro_batches_in_flight(layout, method)
-    return np.maximum(at_first * stage_bytes + restored_bytes, at_last * stage_bytes + logit_bytes)
+    in_flight_at_first, in_flight_at_last = _micro_batches_in_flight(layout, method)
+    return np.maximum(
+        in_flight_at_first * stage_bytes + restored_bytes, in_flight_at_last * stage_bytes + logit_bytes
+    )
 
 
 def _layers_of_end_stage(model: Transformer, layout: Layout) -> Numeric:
@@ -278,20 +297,25 @@ def _layers_of_end_stage(model: Transformer, layout: Layout) -> Numeric:
 
 
 def _micro_batches_in_flight(layout: Layout, method: MethodCosts) -> tuple[Numeric, Numeric]:
-    """Return how many micro-batches the first and the last stage store at once."""
+    """Return how many micro-batches the first and the last stage store at once.
+
+    The unit is one micro-batch's activations in all layers of a stage, so the counts may be fractional.
+    """
     pp = np.asarray(layout.pp, float)
     micro_batches = layout.micro_batches
     if method.stashed_batches:  # The worker is itself a stage of a pipeline of workers.
-        first = last = method.stashed_batches * micro_batches * method.stage_flops_share
+        # Its layout describes the whole model, of which it holds only the share stage_flops_share.
+        at_first_stage = at_last_stage = method.stashed_batches * micro_batches * method.stage_flops_share
     elif layout.schedule == "gpipe":
-        first = last = np.where(pp > 1, micro_batches, 1.0)
+        # A GPipe pipeline runs all forward passes before the first backward pass.
+        at_first_stage = at_last_stage = np.where(pp > 1, micro_batches, 1.0)
     elif layout.schedule == "dualpipe":
         # The first device holds the last stage too (https://github.com/deepseek-ai/DualPipe).
-        first = last = np.minimum(micro_batches, pp + 1)
+        at_first_stage = at_last_stage = np.minimum(micro_batches, pp + 1)
     else:
         virtual = np.asarray(layout.virtual, float)
         # In 1F1B, a stage stores the micro-batches that it starts before its first backward pass: pp at the
         # first stage and 1 at the last. Interleaving lengthens this warm-up.
-        first = np.minimum(micro_batches, np.where(virtual > 1, pp + (pp - 1) / virtual, pp))
-        last = np.minimum(micro_batches, pp - (pp - 1) / virtual)
-    return first, last
+        at_first_stage = np.minimum(micro_batches, np.where(virtual > 1, pp + (pp - 1) / virtual, pp))
+        at_last_stage = np.minimum(micro_batches, pp - (pp - 1) / virtual)
+    return at_first_stage, at_last_stage

@@ -104,6 +104,7 @@ def flops_per_token(
         return linear_flops
     attention = model.core_flops(full=counted.attention != "causal")
     if counted.attention == "window" and model.window is not None:
+        # The share model.windowed of the layers attends to only a window of the sequence.
         attention = attention * (1 - model.windowed * (1 - np.minimum(model.window / s, 1.0)))
     return linear_flops + 3 * attention
 

@@ -127,14 +127,20 @@ def step(model: Workload, layout: Layout, machine: Machine, constants: Constants
     predicted = _predicted_step(model, layout, machine, constants)
     if machine.efficiency is None:
         return predicted
-    computing = [name for name in (*_compute_parts(Work()), "optimizer") if name in predicted.parts]
+    # An empty Work serves only to list the names of the parts.
+    compute_part_names = [name for name in (*_compute_parts(Work()), "optimizer") if name in predicted.parts]
     peak_s = predicted.model_flops / machine.peak_flops
-    speedup = sum(predicted.parts[name] for name in computing) * machine.efficiency / peak_s
+    # Computing must take peak_s / efficiency. The speedup is the predicted time divided by that target.
+    speedup = sum(predicted.parts[name] for name in compute_part_names) * machine.efficiency / peak_s
     # Communication overlaps with computing, so it is predicted again for a device of the given speed.
-    rates = ("peak_flops", "ceiling_flops", "low_peak_flops", "low_ceiling_flops", "memory_bytes_per_s")
-    scaled = {name: getattr(machine, name) * speedup for name in rates if getattr(machine, name) is not None}
-    rescaled = _predicted_step(model, layout, replace(machine, **scaled), constants)
-    fixed_parts = dict.fromkeys(computing, 0 * peak_s) | {
+    rate_names = ("peak_flops", "ceiling_flops", "low_peak_flops", "low_ceiling_flops", "memory_bytes_per_s")
+    scaled_rates = {
+        name: getattr(machine, name) * speedup for name in rate_names if getattr(machine, name) is not None
+    }
+    rescaled = _predicted_step(model, layout, replace(machine, **scaled_rates), constants)
+    # The target replaces the predicted compute parts, with all time beyond peak_s booked under "ceiling". The
+    # other compute parts become zeros of the same shape.
+    fixed_parts = dict.fromkeys(compute_part_names, 0 * peak_s) | {
         "peak": peak_s,
         "ceiling": peak_s * (1 / machine.efficiency - 1),
     }
@@ -166,12 +172,18 @@ def _transformer_step(model: Transformer, layout: Layout, machine: Machine, cons
 
     # One micro-batch in one layer.
     layer = _layer(model, layout, machine, constants, tokens)
-    context = context_parallel(model, layout, machine, constants, tokens, layer.attention_s)
-    experts = expert_parallel(model, layout, machine, constants, tokens)
+    context_transfers = context_parallel(model, layout, machine, constants, tokens, layer.attention_s)
+    expert_transfers = expert_parallel(model, layout, machine, constants, tokens)
     sharding = fully_sharded(
         parameters, layout, machine, constants, stage_layers, layer.forward_s, layer.compute_s, peers_per_node
     )
-    layer_s = layer.compute_s + context.exposed_s + experts.exposed_s + layer.routing_s + sharding.layer_s
+    layer_s = (
+        layer.compute_s
+        + context_transfers.exposed_s
+        + expert_transfers.exposed_s
+        + layer.routing_s
+        + sharding.layer_s
+    )
 
     # One micro-batch in one stage.
     stage_s = stage_layers * layer_s
@@ -183,14 +195,15 @@ def _transformer_step(model: Transformer, layout: Layout, machine: Machine, cons
     sends = between_stages(layout, machine, constants, activation_bytes / tp, micro_batches * stage_s)
     reduction = data_parallel(parameters.trainable, layout, machine, constants, peers_per_node, backward_s)
     layer_runs = micro_batches * stage_layers
+    # Only the last stage has the output layer, so its work is averaged over the pp stages.
     work = (layer.forward + layer.backward) * layer_runs + output_layer * (micro_batches / pp)
     parts = _compute_parts(work) | {
         "recompute": layer_runs * layer.recompute_s,
         "routing": layer_runs * layer.routing_s,
         "bubble": _pipeline_idle_s(model, layout, layer, stage_s, output_layer.total_s + sharding.ends_s),
         "tensor parallel": layer_runs * layer.tensor_s,
-        "context parallel": layer_runs * context.exposed_s,
-        "expert parallel": layer_runs * experts.exposed_s,
+        "context parallel": layer_runs * context_transfers.exposed_s,
+        "expert parallel": layer_runs * expert_transfers.exposed_s,
         "sends": sends.exposed_s,
         "sharding": micro_batches * (stage_layers * sharding.layer_s + sharding.ends_s / pp),
         "data parallel": reduction.exposed_s,
@@ -202,17 +215,18 @@ def _transformer_step(model: Transformer, layout: Layout, machine: Machine, cons
         forward_s=forward_s,
         window_s=_window_s(layout, backward_s, reduction.busy_s),
         sent_bytes={
+            # A ring all-reduce sends 2 (tp - 1) / tp times its size.
             "tensor parallel": layer_runs * layer.all_reduces * 2 * (tp - 1) / tp * activation_bytes,
-            "context parallel": layer_runs * context.sent_bytes,
-            "expert parallel": layer_runs * experts.sent_bytes,
+            "context parallel": layer_runs * context_transfers.sent_bytes,
+            "expert parallel": layer_runs * expert_transfers.sent_bytes,
             "sends": sends.sent_bytes,
             "sharding": micro_batches * sharding.sent_bytes,
             "data parallel": reduction.sent_bytes,
         },
         leaving={
             "tensor parallel": _leaving_share(tp, machine.node_size),
-            "context parallel": context.leaving,
-            "expert parallel": experts.leaving,
+            "context parallel": context_transfers.leaving,
+            "expert parallel": expert_transfers.leaving,
             "sends": sends.leaving,
             "sharding": _leaving_share(parameters.ranks, peers_per_node),
             "data parallel": _leaving_share(parameters.ranks, peers_per_node),
@@ -232,6 +246,7 @@ def _layer(
     elementwise = kernels.elementwise(model, tokens, layout, machine, constants)
     forward = linears.forward + attention.forward + elementwise.forward
     backward = linears.backward + attention.backward + elementwise.backward
+    # A mixture of experts waits for its busiest experts, and for the host to read their token counts.
     routing_s = imbalance_s + _launches_s(model, layout, constants)
 
     recomputed_share = _recomputed_share(layout)
@@ -246,18 +261,27 @@ def _layer(
     activation_bytes = 2.0 * tokens * model.hidden
     all_reduce_s = network.all_reduce_s(activation_bytes, layout.tp, machine.node_size, machine)
     exposed_share = constants.async_tensor if layout.async_tensor else 1.0
-    tensor_s = all_reduces * all_reduce_s * exposed_share
+    tensor_parallel_s = all_reduces * all_reduce_s * exposed_share
 
     # The host launches kernels in advance, so the device waits only if a layer is faster than its launch.
-    device_s = forward.total_s + backward.total_s + recompute_s + tensor_s + routing_s
-    # The backward pass launches twice as many kernels as the forward pass, hence the thirds.
+    device_s = forward.total_s + backward.total_s + recompute_s + tensor_parallel_s + routing_s
+    # In units of a forward pass, the host launches 1 forward, 2 backward, and the recomputed share. The wait
+    # is split between the two passes in the same ratio of 1 to 2.
     host_s = (3 + recomputed_share) * kernels.host_s(layout, machine, constants)
-    starved_s = np.maximum(host_s - device_s, 0.0)
-    forward += Work(launch_s=starved_s / 3)
-    backward += Work(launch_s=2 * starved_s / 3)
-    forward_s = forward.total_s + tensor_s / all_reduces * all_reduces_per_pass
+    host_wait_s = np.maximum(host_s - device_s, 0.0)
+    forward += Work(launch_s=host_wait_s / 3)
+    backward += Work(launch_s=2 * host_wait_s / 3)
+    forward_all_reduces_s = tensor_parallel_s / all_reduces * all_reduces_per_pass
+    forward_s = forward.total_s + forward_all_reduces_s
     return _Layer(
-        forward, backward, attention.total_s, recompute_s, routing_s, all_reduces, tensor_s, forward_s
+        forward,
+        backward,
+        attention.total_s,
+        recompute_s,
+        routing_s,
+        all_reduces,
+        tensor_parallel_s,
+        forward_s,
     )
 
 

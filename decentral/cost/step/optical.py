@@ -389,22 +389,22 @@ def dense_cost(task: RandomProjection, hardware: ProjectionHardware) -> Projecto
     vector_bytes = NUMBER_BYTES * (inputs + rows)
     free_bytes = cluster.memory_bytes - vector_bytes
     shards = 1.0
-    draws_s = 0.0
+    generation_s = 0.0
     possible = matrix_bytes <= free_bytes
     if hardware.matrix == "sharded":
         possible = free_bytes > 0
         shards = np.maximum(np.ceil(matrix_bytes / np.where(possible, free_bytes, np.inf)), 1.0)
     elif hardware.matrix == "generated":
         possible = free_bytes > 0
-        pieces = np.ceil(vectors * vector_bytes / cluster.memory_bytes)
-        draws_s = pieces * inputs * rows / GENERATED_PER_S
+        batch_parts = np.ceil(vectors * vector_bytes / cluster.memory_bytes)
+        generation_s = batch_parts * inputs * rows / GENERATED_PER_S
         matrix_bytes = 0.0 * matrix_bytes
     shard_rows = rows / shards
     tiled_s = product(vectors, inputs, shard_rows, cluster, constants).products_s
     moved_bytes = NUMBER_BYTES * (inputs * shard_rows + vectors * (inputs + shard_rows))
     flops = 2.0 * vectors * inputs * shard_rows
     streamed_s = np.maximum(moved_bytes / _bandwidth(cluster), flops / cluster.device.peak_flops("fp32"))
-    kernels_s = np.minimum(tiled_s, streamed_s) + draws_s
+    kernels_s = np.minimum(tiled_s, streamed_s) + generation_s
     work_s = kernels_s + constants.launch_s
     return _on_gpus(
         "dense", task, hardware, vectors, work_s, matrix_bytes, shards, possible, kernels_s / work_s
@@ -442,31 +442,42 @@ def hadamard_cost(task: RandomProjection, hardware: ProjectionHardware) -> Proje
     vectors = np.ceil(np.asarray(task.batch, float) / hardware.devices)
     inputs = np.asarray(task.inputs, float)
     rows = task.real_rows
-    stages = np.ceil(np.log2(inputs))
-    padded = 2.0**stages
-    blocks = np.ceil(rows / padded)
-    additions = vectors * blocks * padded * stages
+    butterfly_stages = np.ceil(np.log2(inputs))
+    padded_length = 2.0**butterfly_stages
+    repetitions = np.ceil(rows / padded_length)
+    additions = vectors * repetitions * padded_length * butterfly_stages
 
     def timed(passes: Numeric) -> tuple[Numeric, Numeric]:
         """Return the seconds on a fully occupied GPU, and those with idle compute units and launches."""
-        stages_per_pass = stages / passes
+        stages_per_pass = butterfly_stages / passes
+        # OVER_COPY lists the time of a pass relative to a memory copy, by the most stages that it covers.
         slowdown = np.select(
-            [stages_per_pass <= most for most, _ in OVER_COPY], [factor for _, factor in OVER_COPY]
+            [stages_per_pass <= max_stages for max_stages, _ in OVER_COPY],
+            [factor for _, factor in OVER_COPY],
         )
-        moved_bytes = NUMBER_BYTES * vectors * (blocks * (inputs + 2 * padded * (passes - 1)) + rows)
+        moved_bytes = (
+            NUMBER_BYTES * vectors * (repetitions * (inputs + 2 * padded_length * (passes - 1)) + rows)
+        )
         # The peak counts multiply-adds as two FLOPs, but the transform has only additions.
-        sums_s = additions / (cluster.device.peak_flops("fp32") / 2)
-        kernels_s = np.maximum(slowdown * moved_bytes / _bandwidth(cluster), sums_s)
-        occupancy = np.minimum(vectors * blocks * padded / 2.0**stages_per_pass / cluster.compute_units, 1.0)
+        additions_s = additions / (cluster.device.peak_flops("fp32") / 2)
+        kernels_s = np.maximum(slowdown * moved_bytes / _bandwidth(cluster), additions_s)
+        occupancy = np.minimum(
+            vectors * repetitions * padded_length / 2.0**stages_per_pass / cluster.compute_units, 1.0
+        )
         return kernels_s, kernels_s / occupancy + passes * hardware.constants.launch_s
 
-    fewest_passes = np.maximum(np.ceil(stages / OVER_COPY[-1][0]), 1.0)
+    max_stages_per_pass = OVER_COPY[-1][0]
+    fewest_passes = np.maximum(np.ceil(butterfly_stages / max_stages_per_pass), 1.0)
     kernels_s, work_s = timed(fewest_passes)
     more_kernels_s, more_work_s = timed(fewest_passes + 1)
     kernels_s = np.where(work_s <= more_work_s, kernels_s, more_kernels_s)
     work_s = np.minimum(work_s, more_work_s)
-    stored_bytes = blocks * padded / 8 + 4 * rows  # One bit per sign and 4 bytes per output index.
-    possible = stored_bytes + NUMBER_BYTES * (inputs + blocks * padded + rows) <= cluster.memory_bytes
+    stored_bytes = (
+        repetitions * padded_length / 8 + 4 * rows
+    )  # One bit per sign and 4 bytes per output index.
+    possible = (
+        stored_bytes + NUMBER_BYTES * (inputs + repetitions * padded_length + rows) <= cluster.memory_bytes
+    )
     return _on_gpus(
         "hadamard", task, hardware, vectors, work_s, stored_bytes, 1.0, possible, kernels_s / work_s
     )
@@ -606,6 +617,7 @@ def crossover(
         opu_wins = getattr(optical, measure) < getattr(baseline, measure)
         return opu_wins, np.broadcast_to(baseline.possible, sizes.shape)
 
+    # Evaluate a coarse grid, and then every size between two grid points whose outcomes differ.
     sizes = _size_grid(unit, pixels_per_output, largest)
     opu_wins, gpu_fits = evaluate(sizes)
     changes = np.flatnonzero(np.diff(opu_wins) | np.diff(gpu_fits))

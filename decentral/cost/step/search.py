@@ -66,6 +66,7 @@ def search(
         InvalidInputs: No layout is valid with this batch and these fixed values.
     """
     fixed = fixed or {}
+    # Each group of candidates contributes its fastest layout that fits, and its smallest one as a fallback.
     fastest: list[tuple[float, Layout]] = []
     smallest: list[tuple[float, Layout]] = []
     for layouts in _candidates(model, machine, batch, fixed):
@@ -76,6 +77,7 @@ def search(
             fastest.append((steps_s.min(), _take(layouts, steps_s.argmin())))
     _, layout = min(fastest or smallest, key=lambda candidate: candidate[0])
     if layout.dp * layout.cp == 1 and getattr(model, "moe", None) is None:
+        # No two devices have the same parameters, so there is nothing to shard.
         layout = replace(layout, sharding="none")
     best = estimate(model, replace(_simplified(layout), **fixed), machine, method)
     if best.memory.too_large:
@@ -112,8 +114,9 @@ def _candidates(model: Workload, machine: Machine, batch: int, fixed: Mapping[st
     if isinstance(model, Transformer):
         recomputes.insert(1, "selective" if model.flash else "attention")
         # Sequence parallelism costs nothing, and changes nothing without tensor parallelism.
-        divides = bool(np.all(model.sequence % (grid.tp * grid.cp) == 0))
-        grid = replace(grid, sequence_parallel=fixed.get("sequence_parallel", divides))
+        splits_sequence_evenly = bool(np.all(model.sequence % (grid.tp * grid.cp) == 0))
+        grid = replace(grid, sequence_parallel=fixed.get("sequence_parallel", splits_sequence_evenly))
+    # Pipelines without interleaving are also tried with the zero-bubble schedule.
     grids = [grid]
     is_plain_pipeline = (grid.pp > 1) & (grid.virtual == 1)
     if "schedule" not in fixed and is_plain_pipeline.any():
@@ -127,16 +130,19 @@ def _candidates(model: Workload, machine: Machine, batch: int, fixed: Mapping[st
 
 def _grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> dict[str, Any]:
     """Return an array for each numeric field of a layout, with one element per way of using all devices."""
-    tried: dict[str, list[int]] = {name: [1] for name in ("tp", "pp", "cp", "ep", "virtual")}
+    candidate_degrees: dict[str, list[int]] = {name: [1] for name in ("tp", "pp", "cp", "ep", "virtual")}
     if isinstance(model, Transformer):
         layers = int(model.layers)
-        tried["tp"] = _powers_of_two(machine.node_size)
+        candidate_degrees["tp"] = _powers_of_two(machine.node_size)
         # The embedding and the output may count as two more layers.
-        tried["pp"] = [pp for pp in range(1, layers + 3) if layers % pp == 0 or (layers + 2) % pp == 0]
-        tried["cp"] = _powers_of_two(64 if model.sequence >= LONG else 1)
-        tried["ep"] = _powers_of_two(model.moe.experts if model.moe else 1)
-        tried["virtual"] = _powers_of_two(8)
-    choices = [_choices(fixed, name, values) for name, values in tried.items()]
+        candidate_degrees["pp"] = [
+            pp for pp in range(1, layers + 3) if layers % pp == 0 or (layers + 2) % pp == 0
+        ]
+        # Context parallelism is tried only for long sequences.
+        candidate_degrees["cp"] = _powers_of_two(64 if model.sequence >= LONG else 1)
+        candidate_degrees["ep"] = _powers_of_two(model.moe.experts if model.moe else 1)
+        candidate_degrees["virtual"] = _powers_of_two(8)
+    choices = [_choices(fixed, name, values) for name, values in candidate_degrees.items()]
     combinations = []
     for tp, pp, cp, ep, virtual in itertools.product(*choices):
         dp = fixed.get("dp", machine.devices // max(tp * pp * cp, 1))

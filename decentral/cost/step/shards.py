@@ -74,13 +74,15 @@ def held(model: Workload, layout: Layout) -> Held:
     tp = np.asarray(layout.tp, float)
     pp = np.asarray(layout.pp, float)
     expert_devices = np.asarray(layout.ep, float) * layout.etp
+    # The output matrix counts only if it is on the embedding's stage and does not share its weights.
     has_both_ends = (pp == 1) & ~np.asarray(model.tied, bool)
-    output = np.where(has_both_ends, np.asarray(model.vocab, float) * model.hidden, 0.0)
+    output_parameters = np.where(has_both_ends, np.asarray(model.vocab, float) * model.hidden, 0.0)
     return Held(
         dense=(model.layer_parameters - model.expert_parameters) / (tp * pp),
         experts=model.expert_parameters / (pp * expert_devices),
-        ends=(model.embedding_parameters + output) / tp,
+        ends=(model.embedding_parameters + output_parameters) / tp,
         ranks=copies,
+        # A stage has copies * tp devices, and each set of expert_devices holds one copy of the experts.
         expert_ranks=copies * tp / expert_devices,
         trainable_share=trainable_share,
     )

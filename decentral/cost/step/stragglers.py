@@ -27,25 +27,27 @@ def k_of_n(compute: IndependentTimes | Constant, k: ArrayLike, n: ArrayLike) -> 
     k, n = np.broadcast_arrays(check_numbers("k", k, 1), check_numbers("n", n, 1))
     if (k > n).any():
         raise InvalidInput("k", k[k > n].max(), "at most n, the number of workers")
-    slower = n - k
+    n_slower = n - k
     if isinstance(compute, Constant):
         return np.full(n.shape, compute.mean_s)
     if isinstance(compute, Pareto):  # Its tail matters beyond the probabilities that float64 can tell from 1.
         # The closed form is a ratio of gamma functions, with poch(x, m) = Gamma(x + m) / Gamma(x).
         power = 1 / compute.alpha
-        ratio = scipy.special.poch(n + 1 - power, power) / scipy.special.poch(slower + 1 - power, power)
+        ratio = scipy.special.poch(n + 1 - power, power) / scipy.special.poch(n_slower + 1 - power, power)
         return compute.mean_s * (1 - power) * ratio
     # The grid covers logit(u) around its mode, in units of about its standard deviation.
-    grid = np.arange(-_REACH, _REACH + _STEP / 2, _STEP)
+    z_scores = np.arange(-_REACH, _REACH + _STEP / 2, _STEP)
     k = k[..., None]
-    slower = slower[..., None]
-    width = np.sqrt(1 / k + 1 / (slower + 1))
-    logit = np.log(k / (slower + 1)) + width * grid
+    n_slower = n_slower[..., None]
+    logit_std = np.sqrt(1 / k + 1 / (n_slower + 1))
+    logit_mode = np.log(k / (n_slower + 1))
+    logit = logit_mode + logit_std * z_scores
+    # These are log(u) and log(1 - u), in a form that is accurate in both tails.
     log_u = -np.logaddexp(0, -logit)
     log_complement = -np.logaddexp(0, logit)
     # u follows Beta(k, slower + 1). The change of variable to logit(u) adds the factor u (1 - u).
-    log_density = k * log_u + (slower + 1) * log_complement - scipy.special.betaln(k, slower + 1)
-    weight = np.exp(log_density) * width * _STEP
+    log_density = k * log_u + (n_slower + 1) * log_complement - scipy.special.betaln(k, n_slower + 1)
+    weight = np.exp(log_density) * logit_std * _STEP
     u = np.minimum(np.exp(log_u), np.nextafter(1, 0))  # The quantile at 1 may be infinite.
     return (compute.quantile(u) * weight).sum(-1)
 

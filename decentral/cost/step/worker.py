@@ -194,20 +194,22 @@ class Performance:
 def performance(step: WorkerStep, cluster: Cluster, gradients_per_s: float) -> Performance:
     """Convert the gradient rate of all workers together to throughput, MFU, power and price.
 
-    A batch that passes through a pipeline counts once.
+    A batch that passes through a pipeline counts once. A result is None if one of its factors is unknown.
     """
     prices = cluster.prices
     workers = len(cluster.hardware)
-    # The sum of the workers' relative speeds gives the gradient rate that they would reach without waiting.
-    # The achieved fraction of that rate is the share of the time in which they work.
+    # The workers work for the share of the time that is the achieved gradient rate divided by their rate
+    # without waiting. total_speed is the sum of their relative speeds.
     total_speed = workers * cluster.gradient_rate(workers) * cluster.compute.mean_s
-    working_share = min(
-        gradients_per_s * step.step_s / (step.estimate.method.stage_flops_share * total_speed), 1.0
-    )
+    # In step_s, a pipeline stage computes only its share of a gradient. Outside a pipeline, that share is 1.
+    ideal_gradients_per_step = step.estimate.method.stage_flops_share * total_speed
+    working_share = min(gradients_per_s * step.step_s / ideal_gradients_per_step, 1.0)
     optical_units = cluster.optical_units if step.uses_opus else ()
     load_w = _load_w(cluster)
     watts = None
     if load_w is not None:
+        # Even a working device computes only for the share `busy` of its step. The power usage effectiveness
+        # (PUE) adds the overhead of the facility.
         devices_w = float(power_w(load_w, min(working_share * step.estimate.busy, 1.0)))
         watts = prices.pue * (devices_w + sum(unit.hardware.power_w for unit in optical_units))
     money_per_hour = prices.of_devices(3600.0)

@@ -114,14 +114,14 @@ def _of_size(name: str) -> dict[str, Any]:
     vocab = 32768
     # The width is rounded so that the heads can be divided among tensor-parallel devices.
     if parameters < 3e8:
-        unit = 128
+        width_multiple = 128
     elif parameters < 5e9:
-        unit = 512
+        width_multiple = 512
     else:
-        unit = 1024
+        width_multiple = 1024
     # A layer has 12 hidden^2 parameters, and there are about hidden / 100 layers. Using 14 instead of 12
     # leaves room for the embedding.
-    hidden = unit * max(round((parameters * 100 / 14) ** (1 / 3) / unit), 1)
+    hidden = width_multiple * max(round((parameters * 100 / 14) ** (1 / 3) / width_multiple), 1)
     layers = max(round((parameters - vocab * hidden) / (12 * hidden**2)), 1)
     shape = {
         "layers": layers,

@@ -357,14 +357,18 @@ def _experts(config: _Config, layers: int) -> dict[str, int]:
 
 
 def _vector_parameters(config: _Config, table: Mapping[str, Any]) -> float:
-    """Count the parameters outside weight matrices, such as norms and biases, per layer."""
+    """Count the parameters outside weight matrices, such as norms and biases, per layer.
+
+    ``table`` holds the dimensions translated so far. Flags serve as factors of 0 or 1.
+    """
     kind = config.kind
     hidden = table["hidden"]
     heads = table["heads"]
     ffn = table["ffn"]
     norms_per_layer = config.count("norms", 0)
     norm_size = hidden * (1 + config.flag("norm_bias")) if norms_per_layer else 0
-    # A Transformer already counts the scale of a final norm.
+    # The final norm and the bias of the logits are spread over the layers. The class Transformer already
+    # counts `hidden` parameters for the scale of a final norm, so they are subtracted here.
     after_last_layer = norm_size - hidden + table["vocab"] * config.flag("logit_bias")
     total = max(norms_per_layer * norm_size + after_last_layer / table["layers"], 0)
     latent = table.get("latent")
@@ -377,10 +381,12 @@ def _vector_parameters(config: _Config, table: Mapping[str, Any]) -> float:
     if query_norm:
         # Queries and keys each have a norm, whose scale covers one head or all heads.
         total += head_dim * (2 if query_norm == "head" else heads + kv_heads)
+    # Add the biases of the query, key and value projections, of the output projection, and of the MLP.
     if config.flag("qkv_bias" if "qkv_bias" in config.values else "attention_bias"):
         total += (heads + 2 * kv_heads) * head_dim
     total += hidden * config.flag("attention_bias")
-    total += ((1 + table["gated"]) * ffn + hidden) * config.flag("mlp_bias")
+    mlp_outputs = (1 + table["gated"]) * ffn + hidden
+    total += mlp_outputs * config.flag("mlp_bias")
     moe = table.get("moe")
     if moe and kind == "qwen2_moe":  # The shared expert has a gate.
         total += hidden * (1 - moe["dense_layers"] / table["layers"])

@@ -532,16 +532,17 @@ class ResNet(_Network):
 
     def convolutions(self) -> list[tuple[int, int, int, int]]:
         """Return ``(input channels, output channels, kernel size, output height)`` for every convolution."""
-        kind, groups = RESNETS[self.depth]
+        kind, blocks_per_stage = RESNETS[self.depth]
         side = self.side // 4
         shapes = [(3, 64, 7, self.side // 2)]  # The stem, after which pooling halves the side again.
         channels = 64
-        for group, blocks in enumerate(groups):
-            width = 64 << group
+        for stage, blocks in enumerate(blocks_per_stage):
+            width = 64 << stage  # The width doubles from stage to stage.
             outputs = 4 * width if kind == "bottleneck" else width
             for block in range(blocks):
                 input_side = side
-                if group and block == 0:
+                # Every stage but the first begins with a stride of 2.
+                if stage and block == 0:
                     side //= 2
                 if kind == "bottleneck":
                     shapes += [
