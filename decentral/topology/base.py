@@ -175,16 +175,17 @@ class Topology(Workers):
         n = len(nodes)
         total_rate = _total_rate(n, rate)
         # Encoding each edge i < j as i * n + j sorts the edges and merges parallel ones.
-        keys, edge_index = np.unique(ends.min(axis=1) * n + ends.max(axis=1), return_inverse=True)
-        edges = np.stack([keys // n, keys % n], axis=1)
-        counts = edge_values(graph, "rate") if rates is None else None
-        if counts is None:
-            counts = [count for *_, count in graph.edges(data="multiplicity", default=1)]
-            for count in set(counts):
+        edge_keys, edge_index = np.unique(ends.min(axis=1) * n + ends.max(axis=1), return_inverse=True)
+        edges = np.stack([edge_keys // n, edge_keys % n], axis=1)
+        # Unless a rule is named, the edges' attribute "rate" takes precedence over their multiplicities.
+        edge_weights = edge_values(graph, "rate") if rates is None else None
+        if edge_weights is None:
+            edge_weights = [count for *_, count in graph.edges(data="multiplicity", default=1)]
+            for count in set(edge_weights):
                 check_number("multiplicity", count, 0, math.inf, above=True)
         elif rate is None:
-            total_rate = counts.sum()
-        shares = np.bincount(edge_index, counts, len(keys))
+            total_rate = edge_weights.sum()
+        shares = np.bincount(edge_index, edge_weights, len(edge_keys))
         advice = "Add edges. For a random graph, raise the degree, the probability or the radius, or use another seed."
         require_connected("graph", n, edges[shares > 0], advice, nodes)
         shares = edge_shares(rates or "uniform", n, edges, shares)
@@ -400,9 +401,12 @@ class Topology(Workers):
         mixing = self.metropolis()
         if self.n <= spectra.DENSE_EIGENVALUES_MAX_N:
             return float(1 - np.abs(np.linalg.eigvalsh(mixing.toarray())[:-1]).max())
+        # I - W has the eigenvalues 1 - lambda_k, and the result is the smaller of 1 - lambda_2 and 1 +
+        # lambda_n.
         laplacian = sp.csr_matrix(sp.identity(self.n) - mixing)
         gap = spectra.second_eigenvalue(laplacian)
-        if gap <= 2 * mixing.diagonal().min():  # Gershgorin: no eigenvalue of W is below 2 min_i W_ii - 1
+        # By Gershgorin's theorem, 1 + lambda_n >= 2 min_i W_ii, which often saves computing lambda_n.
+        if gap <= 2 * mixing.diagonal().min():
             return gap
         return min(gap, 2 - spectra.largest_eigenvalue(laplacian))
 
@@ -417,14 +421,15 @@ class Topology(Workers):
         graph = nx.Graph(name=self.name)
         nodes = self.labels or range(self.n)
         graph.add_nodes_from(nodes)
-        columns = {"rate": self.edge_rates.tolist()}
+        edge_attributes = {"rate": self.edge_rates.tolist()}
         if self.links is not None and self.links["kind"] == "sites":
+            # The latencies and bandwidths cover all pairs of workers, so pick the entries of the edges.
             for key in LINK:
                 values = np.broadcast_to(self.links[key], (self.n, self.n))[tuple(self.edges.T)]
                 if values.any() and np.isfinite(values).all():  # Otherwise the attribute was not given.
-                    columns[key] = values.tolist()
-        for (i, j), *values in zip(self.edges.tolist(), *columns.values(), strict=True):
-            graph.add_edge(nodes[i], nodes[j], **dict(zip(columns, values, strict=True)))
+                    edge_attributes[key] = values.tolist()
+        for (i, j), *values in zip(self.edges.tolist(), *edge_attributes.values(), strict=True):
+            graph.add_edge(nodes[i], nodes[j], **dict(zip(edge_attributes, values, strict=True)))
         return graph
 
     def summary(self) -> dict[str, Any]:

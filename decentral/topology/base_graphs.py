@@ -67,8 +67,8 @@ def _simple_base(nodes: Sequence[int], k: int) -> list[list[Link]]:
     if _smooth_part(n, k) == n:  # No prime factor exceeds k + 1, so one cube averages all nodes.
         return _hyper_hypercube(nodes, k)
     parts = _digit_parts(nodes, base)
-    members = [list(itertools.chain.from_iterable(blocks)) for blocks in parts]
-    part_cubes = [_hyper_hypercube(part, k) for part in members]
+    nodes_by_part = [list(itertools.chain.from_iterable(blocks)) for blocks in parts]
+    part_cubes = [_hyper_hypercube(part, k) for part in nodes_by_part]
     block_cubes = [[_hyper_hypercube(block, k) for block in blocks] for blocks in parts]
     # 1. Every part reaches consensus. The first part takes longest, and repeating the rounds of the others changes nothing.
     steps = range(len(part_cubes[0]))
@@ -76,12 +76,14 @@ def _simple_base(nodes: Sequence[int], k: int) -> list[list[Link]]:
     # 2. Each part in turn exchanges with all later parts. Afterwards, the mean of the later parts and the mean of each of its own
     #    blocks both equal the mean over this part and the later ones.
     # 3. Every block then reaches consensus.
+    # Phases 2 and 3 overlap. Part number `step` exchanges while the blocks of earlier parts run their cubes.
+    # The parts shrink, so the first one sets the length: one exchange, and the cube of one block.
     largest_block_cube = block_cubes[0][0]
     for step in range(len(largest_block_cube) + 1):
         links: list[Link] = []
         if step < len(parts) - 1:
-            later = list(itertools.chain.from_iterable(members[step + 1 :]))
-            links += _links_to_later(parts[step], later, base)
+            later_nodes = list(itertools.chain.from_iterable(nodes_by_part[step + 1 :]))
+            links += _links_to_later(parts[step], later_nodes, base)
         for part, cubes in enumerate(block_cubes[:step]):
             rounds_since_exchange = step - 1 - part
             for cube in cubes:

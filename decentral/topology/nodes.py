@@ -134,21 +134,26 @@ def require_connected(
         edges_of_worker_0 = pairs[np.flatnonzero(pairs == 0) // 2]
         if n == 1 or len(np.unique(edges_of_worker_0)) == n:
             return
-    links = sp.coo_matrix((np.ones(len(pairs), np.int8), tuple(pairs.T)), shape=(n, n))
-    count, component = connected_components(links, connection="strong" if directed else "weak")
-    if count == 1:
+    adjacency = sp.coo_matrix((np.ones(len(pairs), np.int8), tuple(pairs.T)), shape=(n, n))
+    n_components, component_of_worker = connected_components(
+        adjacency, connection="strong" if directed else "weak"
+    )
+    if n_components == 1:
         return
-    sizes = np.bincount(component)
-    parts = []
-    for smallest in np.argsort(sizes, kind="stable")[:3]:
-        nodes = [str(labels[node] if labels else node) for node in np.flatnonzero(component == smallest)[:5]]
-        if sizes[smallest] > 5:
+    sizes = np.bincount(component_of_worker)
+    descriptions = []
+    for component_index in np.argsort(sizes, kind="stable")[:3]:
+        nodes = [
+            str(labels[node] if labels else node)
+            for node in np.flatnonzero(component_of_worker == component_index)[:5]
+        ]
+        if sizes[component_index] > 5:
             nodes.append("...")
-        parts.append(f"{{{', '.join(nodes)}}} ({sizes[smallest]} of {n})")
+        descriptions.append(f"{{{', '.join(nodes)}}} ({sizes[component_index]} of {n})")
     requirement = "strongly connected" if directed else "connected"
     message = (
-        f"The graph must be {requirement}, but it has {count} components. The smallest are "
-        f"{'; '.join(parts)}. {advice}"
+        f"The graph must be {requirement}, but it has {n_components} components. The smallest are "
+        f"{'; '.join(descriptions)}. {advice}"
     )
     raise Conflict(name, message)
 
@@ -172,16 +177,18 @@ def read_graph(graph: nx.Graph) -> tuple[list, tuple, np.ndarray]:
         raise Conflict("graph", message)
     nodes = list(graph)
     indices = list(range(len(graph)))
-    worker = dict(zip(nodes, indices, strict=True))
-    ends = np.array([(worker[u], worker[v]) for u, v in graph.edges()], np.int64).reshape(-1, 2)
+    worker_of_node = dict(zip(nodes, indices, strict=True))
+    ends = np.array([(worker_of_node[u], worker_of_node[v]) for u, v in graph.edges()], np.int64).reshape(
+        -1, 2
+    )
     if nodes == indices:
         return nodes, (), ends
     if set(nodes) == set(indices):
-        first = next(k for k in indices if nodes[k] != k)
+        mismatch = next(k for k in indices if nodes[k] != k)
         warnings.warn(
             f"The graph has its nodes in the order {', '.join(map(str, nodes[:8]))}{', ...' * (len(nodes) > 8)}. Workers are "
-            f"numbered in this order, so worker {first} is node {nodes[first]}. To make worker k node k, pass "
-            f"networkx.compose(networkx.empty_graph({len(nodes)}), graph).",
+            f"numbered in this order, so worker {mismatch} is node {nodes[mismatch]}. To make worker k "
+            f"node k, pass networkx.compose(networkx.empty_graph({len(nodes)}), graph).",
             stacklevel=3,
         )
     return nodes, tuple(nodes), ends
@@ -224,6 +231,7 @@ def links_of(graph: nx.Graph, ends: np.ndarray) -> dict[str, Any] | None:
     if bandwidth is None:
         bandwidth = np.full(len(ends), math.inf)
 
+    # These matrices have the shape (n, n). The latency is infinite where there is no edge.
     edge_latency, edge_bandwidth = _edge_matrices(graph, ends, latency, bandwidth)
     i, j = np.nonzero(edge_latency < math.inf)
     lengths = edge_latency[i, j] if latency.any() else np.ones(len(i))
@@ -231,6 +239,7 @@ def links_of(graph: nx.Graph, ends: np.ndarray) -> dict[str, Any] | None:
     distances, predecessors = shortest_path(adjacency, method="D", return_predecessors=True)
     path_latency = distances if latency.any() else np.zeros((n, n))
     path_bandwidth = _bottlenecks(edge_bandwidth, predecessors)
+    # Adjacent workers use their edge even if a detour is faster.
     path_latency[i, j] = edge_latency[i, j]
     path_bandwidth[i, j] = edge_bandwidth[i, j]
     return {"kind": "sites", "latency_s": path_latency, "bandwidth_bytes_per_s": path_bandwidth}

@@ -46,6 +46,7 @@ def edge_shares(rates: str, n: int, edges: np.ndarray, multiplicities: np.ndarra
     if rates == "uniform" or not len(edges):
         return multiplicities
     if rates == "degree":
+        # Every worker spreads the same rate over its edges, so edge (i, j) gets 1 / d_i + 1 / d_j.
         degrees = np.bincount(edges.ravel(), np.repeat(multiplicities, 2), n)
         return multiplicities * (1 / degrees[edges]).sum(axis=1)
     if is_edge_transitive(n, edges):
@@ -57,6 +58,7 @@ def edge_shares(rates: str, n: int, edges: np.ndarray, multiplicities: np.ndarra
             f"{n:,} workers and {len(edges):,} edges. Use rates = 'degree', or set the rates with Topology.with_edge_rates."
         )
         raise Conflict("topology.rates", message, rates)
+    # The edges are passed as bytes because the result is cached, and arrays are not hashable.
     shares, excess = optimal_shares(n, np.ascontiguousarray(edges, np.int64).tobytes())
     if excess > WARN_ABOVE:
         warnings.warn(
@@ -144,33 +146,40 @@ def optimal_shares(n: int, edges: bytes, budget: _Budget = _TOTAL) -> tuple[np.n
     def objective(log_rates: np.ndarray, exponent: float) -> tuple[float, np.ndarray]:
         """Return the smoothed loss with a barrier against vanishing rates, and its gradient."""
         rates = np.exp(log_rates)
+        # The barrier is log(budget used) - mean(log_rates). It fades as the power means approach the maxima.
         barrier_weight = 4 / exponent
         chi_1, resistance = _smooth_maxima(n, pairs, rates, exponent)
+        # Up to a constant, this is log(chi_1 chi_2). log_decrease is the negative gradient in the rates.
         value = chi_1.log_value + resistance.log_value
         gradient = -chi_1.log_decrease - resistance.log_decrease
         log_budget_used, budget_gradient, _ = budget.smoothed(rates, exponent)
         # The term 2 * log_budget_used evaluates log(chi_1 chi_2) as if the rates were scaled to use the entire budget.
         value = value + (2 + barrier_weight) * log_budget_used - barrier_weight * log_rates.mean()
-        return value, rates * (gradient + (2 + barrier_weight) * budget_gradient) - barrier_weight / n_edges
+        rate_gradient = gradient + (2 + barrier_weight) * budget_gradient
+        # By the chain rule, the factor `rates` gives the gradient with respect to log_rates.
+        return value, rates * rate_gradient - barrier_weight / n_edges
 
+    # The loss does not depend on the scale of the rates. Each search starts from rates with a mean of 1, so
+    # none of them exceeds n_edges.
     log_rate_bounds = [(-15.0, math.log(n_edges) + 1)] * n_edges
     options = {"maxiter": 500, "maxcor": 30, "ftol": 1e-11, "gtol": 1e-6}
     # On a busy machine two threads took 120 s for the many small eigenvalue problems where one took 0.4 s (n = 32).
     with threadpool_limits(1, "blas"):
-        best = np.ones(n_edges)
+        # Uniform rates and rates by degree are the first two candidates.
+        best_rates = np.ones(n_edges)
         best_score = _score(n, pairs, np.ones(n_edges), budget)
-        score_bound = math.inf
-        candidate = edge_shares("degree", n, pairs, best)
+        score_upper_bound = math.inf
+        candidate_rates = edge_shares("degree", n, pairs, best_rates)
         log_rates = np.zeros(n_edges)
         exponent = 8.0
         while True:
-            score = _score(n, pairs, candidate, budget)
+            score = _score(n, pairs, candidate_rates, budget)
             if score > best_score * (1 + 1e-9):  # Rounding errors must not decide.
-                best = candidate
+                best_rates = candidate_rates
                 best_score = score
-            if score_bound <= best_score * (1 + TOLERANCE) or exponent > 8192:
-                best.setflags(write=False)
-                return best, max(score_bound / best_score - 1, 0.0)
+            if score_upper_bound <= best_score * (1 + TOLERANCE) or exponent > 8192:
+                best_rates.setflags(write=False)
+                return best_rates, max(score_upper_bound / best_score - 1, 0.0)
             log_rates = minimize(
                 objective,
                 log_rates,
@@ -181,13 +190,13 @@ def optimal_shares(n: int, edges: bytes, budget: _Budget = _TOTAL) -> tuple[np.n
                 options=options,
             ).x
             log_rates -= math.log(np.exp(log_rates).mean())
-            candidate = np.exp(log_rates)
+            candidate_rates = np.exp(log_rates)
             # Any rates r reach an objective of at most gains @ r, and use at least prices @ r of the budget.
             # The best ratio of gain to price among the edges therefore bounds the score.
-            chi_1, resistance = _smooth_maxima(n, pairs, candidate, exponent)
-            gains = _linear_upper_bound(chi_1, resistance, candidate)
-            _, _, prices = budget.smoothed(candidate, exponent)
-            score_bound = min(score_bound, float((gains / np.maximum(prices, 1e-200)).max()))
+            chi_1, resistance = _smooth_maxima(n, pairs, candidate_rates, exponent)
+            gains = _linear_upper_bound(chi_1, resistance, candidate_rates)
+            _, _, prices = budget.smoothed(candidate_rates, exponent)
+            score_upper_bound = min(score_upper_bound, float((gains / np.maximum(prices, 1e-200)).max()))
             exponent *= 2
 
 

@@ -481,9 +481,10 @@ def one_peer_exponential(topology: Topology | DirectedTopology | int, directed: 
         advice = "For other numbers of workers, set directed = true or use the schedule base_k."
         raise InvalidInput("topology.n", n, "a power of two for one_peer_exponential", advice)
     peers = [(nodes - hop) % n if directed else nodes ^ hop for hop in hops]
-    half = np.full(2 * n, 0.5)
+    # Each row has two entries of 1/2, for the worker itself and for its peer.
+    weights = np.full(2 * n, 0.5)
     rows = np.tile(nodes, 2)
-    rounds = [sp.csr_matrix((half, (rows, np.concatenate([nodes, peer]))), (n, n)) for peer in peers]
+    rounds = [sp.csr_matrix((weights, (rows, np.concatenate([nodes, peer]))), (n, n)) for peer in peers]
     return Schedule("one_peer_exponential", n, tuple(rounds))
 
 
@@ -572,16 +573,16 @@ def from_graphs(
     """
     n = _workers(topology)
     rounds = []
-    directed = set()
+    seen_directedness = set()
     worker_of_label: dict[Any, int] = {label: k for k, label in enumerate(getattr(topology, "labels", ()))}
     for k, graph in enumerate(graphs):
         edges = _round_edges(f"schedule.graphs[{k}]", graph, n, worker_of_label)
-        directed.add(isinstance(graph, nx.DiGraph))
-        if True in directed:
+        seen_directedness.add(isinstance(graph, nx.DiGraph))
+        if True in seen_directedness:
             rounds.append(push_sum_weights(n, np.unique(edges, axis=0)))
         else:
             rounds.append(spectra.metropolis(n, np.unique(np.sort(edges, axis=1), axis=0)))
-    if len(directed) > 1:
+    if len(seen_directedness) > 1:
         message = "The list has both directed and undirected graphs. Make all of them directed, or all of them undirected."
         raise Conflict("schedule.graphs", message)
     return Schedule("list", n, tuple(rounds))

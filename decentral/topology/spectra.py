@@ -192,8 +192,9 @@ def exact_resistances(laplacian: sp.csr_matrix, edges: np.ndarray) -> np.ndarray
     diagonal = inverse.diagonal()
     resistances = diagonal[i] + diagonal[j] - 2 * inverse[i, j]
     # Foster's identity sum_e w_e R_e = n - 1 detects large rounding errors.
-    foster = float(-np.asarray(laplacian[i, j]).ravel() @ resistances)
-    if not math.isclose(foster, n - 1, rel_tol=1e-6):
+    edge_weights = -np.asarray(laplacian[i, j]).ravel()
+    foster_sum = float(edge_weights @ resistances)
+    if not math.isclose(foster_sum, n - 1, rel_tol=1e-6):
         raise nearly_disconnected(laplacian)
     return resistances
 
@@ -244,11 +245,13 @@ def estimated_resistances(
     i, j = edges.T
     degree = laplacian.diagonal()
     rng = np.random.default_rng(_SEED)
+    # solve(b, tolerance) applies Lambda^+ to the columns of b.
     solve = _solver(laplacian)
 
     weighted_incidence = (sp.diags_array(np.sqrt(weights)) @ _incidence(n, edges)).T
     walk_transposed = sp.identity(n, format="csr") - sp.diags_array(1 / degree) @ laplacian  # D^{-1} A
-    projections = int(np.clip(5e7 / n_edges, 16, 1_000))  # Denser graphs have a smaller remainder.
+    # The remainder is the last term of R_e. It is smaller in denser graphs, which need fewer projections q.
+    projections = int(np.clip(5e7 / n_edges, 16, 1_000))
     batch_size = int(np.clip(2e7 / n_edges, 1, 64))  # This bounds the memory of G.
     remainder = np.zeros(n_edges)
     for start in range(0, projections, batch_size):
@@ -259,17 +262,18 @@ def estimated_resistances(
     # By a union bound over the edges, every true remainder is below its estimate divided by this quantile.
     # The p-quantile of chi^2_q is 2 gammaincinv(q/2, p).
     quantile = 2 / projections * gammaincinv(projections / 2, (1 - ESTIMATE_CONFIDENCE) / n_edges)
-    values = exact_terms + remainder
+    resistances = exact_terms + remainder
     upper_bounds = np.where(weights > 0, exact_terms + remainder / quantile, 0.0)
     order = np.argsort(upper_bounds)[::-1]
-    chosen = order[: min(candidates, np.count_nonzero(weights))]
+    exact_edges = order[: min(candidates, np.count_nonzero(weights))]
     # Compute R_e = b_e . Lambda^+ b_e for the chosen edges.
-    edge_vectors = _incidence(n, edges[chosen]).T.toarray()
-    values[chosen] = (edge_vectors * solve(edge_vectors, 1e-7)).sum(axis=0)
-    largest = float(values[chosen].max())
-    bound_of_others = upper_bounds[order[len(chosen)]] if len(chosen) < n_edges else 0.0
+    edge_vectors = _incidence(n, edges[exact_edges]).T.toarray()
+    resistances[exact_edges] = (edge_vectors * solve(edge_vectors, 1e-7)).sum(axis=0)
+    largest = float(resistances[exact_edges].max())
+    # The true maximum can exceed `largest` only at an estimated edge, and only up to its confidence bound.
+    bound_of_others = upper_bounds[order[len(exact_edges)]] if len(exact_edges) < n_edges else 0.0
     relative_error = max(float(bound_of_others) / largest - 1, 1e-6)
-    return Resistances(values, largest, relative_error)
+    return Resistances(resistances, largest, relative_error)
 
 
 def _incidence(n: int, edges: np.ndarray) -> sp.csr_matrix:
@@ -302,6 +306,6 @@ def is_edge_transitive(n: int, edges: np.ndarray) -> bool:
         return False
     row_steps = (j // side - i // side) % side
     column_steps = (j - i) % side
-    return bool(
-        np.all(((row_steps == 0) | (column_steps == 0)) & np.isin(row_steps + column_steps, (1, side - 1)))
-    )
+    is_along_one_axis = (row_steps == 0) | (column_steps == 0)
+    is_one_step = np.isin(row_steps + column_steps, (1, side - 1))
+    return bool(np.all(is_along_one_axis & is_one_step))
