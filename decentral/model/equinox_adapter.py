@@ -22,20 +22,22 @@ def make_model(
     arguments = ("model", "batch") if state is None else ("model", "state", "batch")
     conventions.check_function("loss", loss, *arguments, optional=("key",))
     conventions.check_function("evaluate", evaluate, *arguments, optional=("key",))
+    # Without evaluate, evaluation reuses the user's loss, which need not be a log perplexity.
     options["evaluates_objective"] = loss is not None and evaluate is None
     params = _parameters(model)
     # If only some layers are in inference mode, the user has put them there on purpose.
     inference_flags = [
         leaf for name, leaf in named_leaves(model).items() if name.split(".")[-1] == "inference"
     ]
-    training = eqx.nn.inference_mode(model, False) if all(inference_flags) else model
-    evaluation = eqx.nn.inference_mode(model)
+    training_template = eqx.nn.inference_mode(model, False) if all(inference_flags) else model
+    evaluation_template = eqx.nn.inference_mode(model)
     # The user's State object becomes invalid when it is updated, so the model keeps its own.
     state_template = with_leaves(state, {})
 
     def assemble(params, state, train=True):
         """Return the Equinox model and its ``State``, given their arrays by name."""
-        template = training if train else evaluation
+        template = training_template if train else evaluation_template
+        # Each StateIndex, which is a layer's key into the State, is kept whole.
         return with_leaves(template, params, _is_index), with_leaves(state_template, state)
 
     def run(params, state, batch, key, train):
@@ -50,16 +52,19 @@ def make_model(
             return function(module, batch, **keywords), {}
         returned = function(module, model_state, batch, **keywords)
         if isinstance(returned, tuple) and len(returned) == 2:
-            return returned[0], named_leaves(returned[1])
+            loss_or_metrics, new_state = returned
+            return loss_or_metrics, named_leaves(new_state)
         if train:
             message = (
                 "The model has non-trainable state, so the loss function must return the pair (loss, state), "
                 f"but it returns {type(returned).__name__}."
             )
             raise Conflict("loss", message)
+        # An evaluation may omit the state from its result.
         return returned, state
 
     adapted = conventions.named_model(run, params, named_leaves(state), frozen, **options)
+    # These paths name each array of the state after its layer, so that the user's patterns can select it.
     adapted.state_paths = _state_paths(model, state)
     return with_stages(adapted, equinox_layers.model_layers(model, stages, assemble))
 
@@ -124,16 +129,20 @@ def _default_metrics(model: Any, state: Any, batch: Any, key: jax.Array) -> tupl
     The model takes a single sample, so it is mapped over the batch with ``jax.vmap``.
     """
     inputs, labels = conventions.inputs_and_labels(batch)
-    layers = jax.tree.leaves(model, lambda node: isinstance(node, eqx.nn.BatchNorm))
-    axes = {layer.axis_name for layer in layers if isinstance(layer, eqx.nn.BatchNorm)}
-    if len(axes) > 1:
-        message = f"The default loss needs one axis name for all BatchNorm layers, but they use {sorted(map(str, axes))}."
+    nodes = jax.tree.leaves(model, lambda node: isinstance(node, eqx.nn.BatchNorm))
+    axis_names = {layer.axis_name for layer in nodes if isinstance(layer, eqx.nn.BatchNorm)}
+    if len(axis_names) > 1:
+        message = (
+            "The default loss needs one axis name for all BatchNorm layers, "
+            f"but they use {sorted(map(str, axis_names))}."
+        )
         raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
 
     def apply(sample, key):
         keywords = conventions.accepted(model.__call__, key=key)
         return (model(sample, **keywords), None) if state is None else model(sample, state, **keywords)
 
-    batched = jax.vmap(apply, out_axes=(0, None), axis_name=next(iter(axes), "batch"))
+    # BatchNorm averages over the named axis, so all samples return the same state, which is not stacked.
+    batched = jax.vmap(apply, out_axes=(0, None), axis_name=next(iter(axis_names), "batch"))
     logits, new_state = batched(inputs, jax.random.split(key, len(inputs)))
     return conventions.classification_metrics(logits, labels), new_state

@@ -51,6 +51,7 @@ def model_layers(model: eqx.Module, stages: Any, assemble: Callable) -> Layers |
 
     ``assemble(params, state)`` returns the model in training mode and its ``eqx.nn.State``, given their arrays by name.
     """
+    # In a Sequential, these flags help to group the layers into stages. The user's own list needs none.
     has_parameters = None
     if stages is not None:
         listed = layer_lists.listed_layers(stages, model)
@@ -63,9 +64,11 @@ def model_layers(model: eqx.Module, stages: Any, assemble: Callable) -> Layers |
     # there to the copy with the current arrays in apply.
     template, _ = assemble({}, {})
     layers = layer_lists.moved(listed, model, template, eqx.Module)
+    # Equinox layers take one sample. BatchNorm finds the batch through the name of the vmap axis.
     axis_name = next((layer.axis_name for layer in _instances(model, eqx.nn.BatchNorm)), "batch")
 
     def apply(index, params, state, x, key, inverse):
+        """Run layer ``index`` or its inverse on a batch, and return its output and the new state."""
         instance, model_state = assemble(params, state)
         if stages is None:
             layer = instance.layers[index]
@@ -75,7 +78,8 @@ def model_layers(model: eqx.Module, stages: Any, assemble: Callable) -> Layers |
         def on_sample(sample, key):
             return _call(layer.inverse if inverse else layer, sample, model_state, key)
 
-        keys = jax.random.split(key, len(jax.tree.leaves(x)[0]))
+        batch_size = len(jax.tree.leaves(x)[0])
+        keys = jax.random.split(key, batch_size)
         y, new_state = jax.vmap(on_sample, out_axes=(0, None), axis_name=axis_name)(x, keys)
         return y, conventions.named_leaves(new_state)
 

@@ -31,12 +31,14 @@ def make_model(
     for name, function in (("loss", loss), ("evaluate", evaluate)):
         conventions.check_function(name, function, "module", "batch", optional=("key", "train"))
 
+    # Without evaluate, evaluation reuses the user's loss, which need not be a log perplexity.
     options["evaluates_objective"] = loss is not None and evaluate is None
 
     def output(module: Any, batch: Any, key: jax.Array, train: bool) -> Any:
         function = loss if train else evaluate or loss
         if function is not None:
             return function(module, batch, **accepted(function, key=key, train=train))
+        # The default is a classifier's loss. The module gets the mode flags that its signature accepts.
         inputs, labels = conventions.inputs_and_labels(batch)
         logits = module(inputs, **accepted(module.__call__, **mode_arguments(train)))
         metrics = conventions.classification_metrics(logits, labels)
@@ -63,7 +65,11 @@ def make_model(
 
 
 def with_variables(base: Any, module: Any, batch: Any) -> tuple[Any, Any]:
-    """Return the module and the variables of ``mup_base``, which is a narrower copy of ``module``, its variables, or both."""
+    """Return ``(module, variables)`` for the narrower base model of µP.
+
+    ``base`` is the user's ``mup_base``: that pair, only variables that fit ``module``, or only a module. A
+    Linen module is then initialized on ``batch``. An NNX module holds its own variables, so they are None.
+    """
     if isinstance(base, tuple):
         return base
     if isinstance(base, Mapping):
@@ -144,10 +150,12 @@ def _nnx_parts(module: nnx.Module, output: Callable) -> tuple[Callable, dict, di
 
     def run(params, state, batch, key, train, output=output):
         template = training_template if train else evaluation_template
+        # NNX modules are mutable, so each call works on a new copy.
         instance = nnx.merge(*template, copy=True)
         variables = _nnx_variables(instance)
         for name, value in (params | state).items():
             variables[name].set_value(value)
+        # Each of the module's random streams gets its own key, and output gets the next one.
         keys: dict[str, Any] = {name: jax.random.fold_in(key, index) for index, name in enumerate(rng_names)}
         nnx.reseed(instance, policy="match_shape", **keys)
         result = output(instance, batch, jax.random.fold_in(key, len(rng_names)), train)
@@ -173,25 +181,30 @@ def _linen_variables(variables: Any, params: Mapping, state: Mapping) -> Any:
 
 def _linen_parts(module: linen.Module, variables: Mapping, output: Callable) -> tuple[Callable, dict, dict]:
     """Return ``run``, the parameters and the non-trainable state of a Linen module."""
+    # Only the nesting of the variables is kept. Each call replaces the zeros with its own arrays.
     structure = jax.tree.map(lambda _: 0, {"params": variables["params"], **_state_collections(variables)})
-    mutable = list(_state_collections(variables))
-    fields = {field.name for field in dataclasses.fields(module)}
+    mutable_collections = list(_state_collections(variables))
+    field_names = {field.name for field in dataclasses.fields(module)}
 
     def run(params, state, batch, key, train, output=output):
-        mode: dict[str, Any] = {
-            name: value for name, value in mode_arguments(train).items() if name in fields
+        # A module may take its mode as a field, such as deterministic, instead of as an argument.
+        mode_fields: dict[str, Any] = {
+            name: value for name, value in mode_arguments(train).items() if name in field_names
         }
-        instance = module.clone(**mode)
-        values = _linen_variables(structure, params, state)
+        instance = module.clone(**mode_fields)
+        current_variables = _linen_variables(structure, params, state)
         if train:
             # Linen falls back on the stream "params" for every stream that is not given.
             rngs = {"dropout": key, "params": jax.random.fold_in(key, 0)}
-            bound = instance.bind(values, rngs=rngs, mutable=mutable)
+            bound = instance.bind(current_variables, rngs=rngs, mutable=mutable_collections)
             result = output(bound, batch, jax.random.fold_in(key, 1), train)
             _, new_state = _linen_arrays(bound.variables)
             return result, new_state
+        # Without random keys or mutable collections, Linen raises an error if a layer is still training.
         try:
-            return output(flax_layers.linen_for_evaluation(instance).bind(values), batch, key, train), state
+            return output(
+                flax_layers.linen_for_evaluation(instance).bind(current_variables), batch, key, train
+            ), state
         except (errors.ModifyScopeVariableError, errors.InvalidRngError) as error:
             advice = (
                 "Add an argument named train to your loss function and forward it to the module, "

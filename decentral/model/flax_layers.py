@@ -99,7 +99,11 @@ def nnx_layers(module: nnx.Module, stages: Any, run: Callable) -> Layers | None:
 
 
 def linen_layers(module: linen.Module, variables: Mapping, stages: Any, run: Callable) -> Layers | None:
-    """Return the listed layers of a Linen module, those of a ``linen.Sequential``, or None."""
+    """Return the listed layers of a Linen module, those of a ``linen.Sequential``, or None.
+
+    ``stages`` is the user's list or None, and ``run`` is the adapter's pure function of the whole module.
+    ``_layer_runner`` makes it run a single layer, given a function ``(instance, index) -> layer``.
+    """
     if stages is None:
         if not isinstance(module, linen.Sequential):
             return None
@@ -127,21 +131,22 @@ def _member(container: Any, index: int) -> Any:
 def _named_entries(module: linen.Module, stages: Any) -> list[Any]:
     """Replace a Linen module's own submodules and methods with their names, and name new modules as ``nn.compact`` does."""
     fields = {field.name: getattr(module, field.name) for field in dataclasses.fields(module)}
-    paths = {id(value): path for path, value in conventions.named_leaves(fields).items()}
-    counts: Counter[str] = Counter()
+    path_by_id = {id(value): path for path, value in conventions.named_leaves(fields).items()}
+    unnamed_per_class: Counter[str] = Counter()
 
     def named(entry: Any) -> Any:
         if inspect.ismethod(entry):
             return entry.__name__ if entry.__self__ is module else entry
         if not isinstance(entry, linen.Module):
             return entry
-        if id(entry) in paths:
-            return paths[id(entry)]
+        if id(entry) in path_by_id:
+            return path_by_id[id(entry)]
         if entry.name is not None:
             return entry
-        kind = str(type(entry).__name__)
-        counts[kind] += 1
-        return entry.clone(name=f"{kind}_{counts[kind] - 1}")
+        # Names such as Dense_0 and Dense_1 let a new module find the variables that nn.compact created.
+        class_name = str(type(entry).__name__)
+        unnamed_per_class[class_name] += 1
+        return entry.clone(name=f"{class_name}_{unnamed_per_class[class_name] - 1}")
 
     return [named(entry) for entry in stages]
 
@@ -164,18 +169,18 @@ def linen_for_evaluation(layer: Any) -> Any:
     """Switch off dropout and batch statistics inside a ``linen.Sequential``, which cannot pass a mode to its layers."""
     if isinstance(layer, linen.Sequential):
         # A layer that occurs twice shares its parameters only as long as it is one object.
-        switched = {id(member): linen_for_evaluation(member) for member in layer.layers}
-        if all(switched[id(member)] is member for member in layer.layers):
+        switched_by_id = {id(member): linen_for_evaluation(member) for member in layer.layers}
+        if all(switched_by_id[id(member)] is member for member in layer.layers):
             return layer
-        return layer.clone(layers=[switched[id(member)] for member in layer.layers])
+        return layer.clone(layers=[switched_by_id[id(member)] for member in layer.layers])
     if isinstance(layer, LinenReversible):
         return layer.clone(block=linen_for_evaluation(layer.block))
     if not isinstance(layer, linen.Module):
         return layer
     # Flip the flags, such as deterministic, that the layer has explicitly set for training.
-    mode: dict[str, Any] = {
-        name: value
-        for name, value in conventions.mode_arguments(False).items()
-        if vars(layer).get(name) is (not value)
+    flipped_flags: dict[str, Any] = {
+        name: evaluation_value
+        for name, evaluation_value in conventions.mode_arguments(False).items()
+        if vars(layer).get(name) is (not evaluation_value)
     }
-    return layer.clone(**mode) if mode else layer
+    return layer.clone(**flipped_flags) if flipped_flags else layer

@@ -73,26 +73,34 @@ def gradient_operations(jaxpr: Any, is_data: Sequence[bool]) -> Operations:
 
 
 def count_operations(jaxpr: Any, is_data: Sequence[bool] = ()) -> Operations:
-    """Count the operations of a traced JAX program, whose last inputs hold samples where ``is_data`` is True."""
+    """Count the FLOPs, the matrix products and the activations of a traced JAX program.
+
+    ``is_data`` has one flag for each of the program's last inputs, which tells whether it holds samples.
+    """
     total = Operations()
     # The variables that depend on the samples. Those that a product reads or writes are its activations.
-    from_samples = {var for var, flag in zip(reversed(jaxpr.invars), reversed(is_data), strict=False) if flag}
+    data_dependent = {
+        var for var, flag in zip(reversed(jaxpr.invars), reversed(is_data), strict=False) if flag
+    }
     counted_variables = set()
     for equation in jaxpr.eqns:
         name = equation.primitive.name
         # A top-k selection suggests a mixture of experts.
         total.has_routing |= name == "top_k"
-        reads_data = [isinstance(var, Var) and var in from_samples for var in equation.invars]
+        reads_data = [isinstance(var, Var) and var in data_dependent for var in equation.invars]
         if any(reads_data):
-            from_samples.update(equation.outvars)
+            data_dependent.update(equation.outvars)
         variables = [var for var in (*equation.invars, *equation.outvars) if isinstance(var, Var)]
         if name in ("dot_general", "ragged_dot_general", "conv_general_dilated"):
-            product = _product(equation, weights_first=reads_data[1] and not reads_data[0])
+            weights_first = reads_data[1] and not reads_data[0]
+            product = _product(equation, weights_first=weights_first)
             total.products.append(product)
             total.flops += product.flops
-            total.activations += _size(from_samples.intersection(variables) - counted_variables)
+            new_activations = data_dependent.intersection(variables) - counted_variables
+            total.activations += _size(new_activations)
             counted_variables.update(variables)
         elif name in _OPAQUE_PRIMITIVES or "attention" in name or "matmul" in name:
+            # The inside of a custom kernel is not visible, so it gets a lower estimate from its size.
             total.unknown.add(name)
             total.flops += UNKNOWN_FLOPS_PER_VALUE * _size(variables)
         else:
@@ -105,23 +113,28 @@ def _size(variables: Any) -> int:
 
 
 def _add_bodies(total: Operations, equation: Any, reads_data: list[bool]) -> None:
-    """Add the operations inside a call, a loop or the most expensive branch of a conditional."""
+    """Add the operations inside a call, a loop or the most expensive branch of a conditional.
+
+    ``reads_data`` tells for each operand of ``equation`` whether it depends on the samples.
+    """
     name = equation.primitive.name
     options = equation.params
     if name == "scan":  # A carry that starts as zeros depends on the samples from the second iteration on.
+        # The operands of a scan are its constants, then its carries, and then the scanned arrays.
         for index in range(options.get("num_carry", 0)):
             reads_data[options["num_consts"] + index] = any(reads_data)
     bodies = [count_operations(body, reads_data) for body in jaxprs_in_params(options)]
     if name == "cond":
         bodies = [max(bodies, key=lambda body: body.flops)]
     for body in bodies:
+        # Only a scan has a length. A while loop has an unknown number of iterations, and counts once.
         total.add(body, calls=options.get("length", 1))
         if name == "while" and body.flops:
             total.unknown.add("while_loop")
 
 
 def _product(equation: Any, *, weights_first: bool) -> Product:
-    """Return the shape of a dense product, a grouped product or a convolution.
+    """Describe a matrix product or a convolution as a product ``(rows, inputs) @ (inputs, outputs)``.
 
     ``weights_first`` means that the weights are the left operand, so a matrix product is transposed.
     """
@@ -131,22 +144,24 @@ def _product(equation: Any, *, weights_first: bool) -> Product:
     if not left.size or not right.size:
         return Product(0, 0, 0)
     if equation.primitive.name == "conv_general_dilated":
+        # The right operand is the kernel. Each output pixel is a row, whose inputs are its receptive field.
         output_channel_axis = options["dimension_numbers"].rhs_spec[0]
-        channels = right.shape[output_channel_axis]
+        output_channels = right.shape[output_channel_axis]
         # A transposed convolution does not multiply the zeros that it inserts.
-        inputs = right.size / channels / math.prod(options["lhs_dilation"])
-        return Product(result.size / channels, inputs, channels)
+        inputs = right.size / output_channels / math.prod(options["lhs_dilation"])
+        return Product(result.size / output_channels, inputs, output_channels)
+    # A ragged product multiplies each group of rows by its own matrix, as in a mixture of experts.
     ragged = options.get("ragged_dot_dimension_numbers")
     if ragged:
         contracted, batched = ragged.dot_dimension_numbers
-        groups = ragged.rhs_group_dimensions
+        group_axes = ragged.rhs_group_dimensions
     else:
         contracted, batched = options["dimension_numbers"]
-        groups = ()
+        group_axes = ()
     left_contracted, _ = contracted
     _, right_batched = batched
-    right_matrices = math.prod(right.shape[axis] for axis in (*right_batched, *groups))
+    n_right_matrices = math.prod(right.shape[axis] for axis in (*right_batched, *group_axes))
     inputs = math.prod(left.shape[axis] for axis in left_contracted)
     rows = left.size / inputs
-    outputs = right.size / inputs / right_matrices
+    outputs = right.size / inputs / n_right_matrices
     return Product(outputs, inputs, rows) if weights_first else Product(rows, inputs, outputs)

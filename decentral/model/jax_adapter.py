@@ -65,6 +65,7 @@ class JaxModel(Model):
         self.evaluates_objective = evaluates_objective
         self._has_weighted_loss = False  # Tracing the loss shows whether it returns a WeightedMean.
         if state is None and frozen is None:
+            # Such a model may use the short signature loss(params, batch).
             loss = _with_state_and_key(loss)
         _check_signature("loss", loss, ("params", "state", "batch", "key"), frozen)
         if evaluate is not None:
@@ -73,6 +74,7 @@ class JaxModel(Model):
         self._evaluate = evaluate
         self._set_params_and_dtypes(params, dtype, compute_dtype)
         self._state = _cast(jax.tree.map(_as_array, state), self.dtype)
+        # Frozen parameters are never updated, so they need no master copy of higher precision.
         self.frozen = _cast(jax.tree.map(_as_array, frozen), self.compute_dtype or self.dtype)
         self.frozen_parameters = sum(leaf.size for leaf in jax.tree.leaves(self.frozen))
         self._compiled: dict[Any, Any] = {}
@@ -83,19 +85,21 @@ class JaxModel(Model):
         self, params: PyTree | Callable[[jax.Array], PyTree], dtype: Any, compute_dtype: Any
     ) -> None:
         """Store the initial parameters or the function that draws them, and infer the unset dtypes."""
-        # A model that is a pytree may be callable too, as in Equinox.
+        # An Equinox model is callable too, but only a plain function is a single leaf.
         self._draw = params if callable(params) and jax.tree.leaves(params) == [params] else None
         self.draws_initial_params = self._draw is not None
         if self._draw:
             arrays_or_shapes = jax.eval_shape(self._draw, jax.random.key(0))
         else:
             arrays_or_shapes = jax.tree.map(_as_array, params)
-        widest = _widest_dtype(arrays_or_shapes)
-        if compute_dtype is None and widest == jnp.bfloat16:
+        widest_dtype = _widest_dtype(arrays_or_shapes)
+        if compute_dtype is None and widest_dtype == jnp.bfloat16:
             compute_dtype = "bfloat16"
         # Small updates would vanish in 16-bit parameters, so the master copy has at least 32 bits.
-        default = jax.dtypes.canonicalize_dtype(widest) if widest.itemsize > 2 else np.float32
-        self.dtype = check_dtype(dtype or default)
+        master_dtype = (
+            jax.dtypes.canonicalize_dtype(widest_dtype) if widest_dtype.itemsize > 2 else np.float32
+        )
+        self.dtype = check_dtype(dtype or master_dtype)
         self.compute_dtype = check_compute_dtype(compute_dtype)
         self._params = None if self._draw else _cast(arrays_or_shapes, self.dtype)
         if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(self._params)):
@@ -134,25 +138,30 @@ class JaxModel(Model):
 
         The first axis of every leaf of ``batches`` runs over the micro-batches.
         """
-        count = len(jax.tree.leaves(batches)[0])
-        if count == 1:
+        n_micro_batches = len(jax.tree.leaves(batches)[0])
+        if n_micro_batches == 1:
             loss, gradient, state = self._batch_gradient(params, state, _first(batches), key, frozen)
             return loss.value, gradient, state
 
+        # Each micro-batch counts by the weight of its loss, such as its number of labeled tokens.
         def accumulate(carry, micro_batch):
-            sums, weight, state = carry
+            weighted_sums, total_weight, state = carry
             batch, index = micro_batch
             loss, gradient, state = self._batch_gradient(
                 params, state, batch, micro_batch_key(key, index), frozen
             )
-            sums = jax.tree.map(lambda so_far, new: so_far + loss.weight * new, sums, (loss.value, gradient))
-            return (sums, weight + loss.weight, state), None
+            weighted_sums = jax.tree.map(
+                lambda so_far, new: so_far + loss.weight * new, weighted_sums, (loss.value, gradient)
+            )
+            return (weighted_sums, total_weight + loss.weight, state), None
 
         zero = jnp.zeros((), self.dtype)
-        sums = zero, jax.tree.map(jnp.zeros_like, params)
-        indices = jnp.arange(count, dtype=jnp.uint32)
-        (sums, weight, state), _ = jax.lax.scan(accumulate, (sums, zero, state), (batches, indices))
-        loss, gradient = jax.tree.map(lambda total: share_of(total, weight), sums)
+        weighted_sums = zero, jax.tree.map(jnp.zeros_like, params)
+        indices = jnp.arange(n_micro_batches, dtype=jnp.uint32)
+        (weighted_sums, total_weight, state), _ = jax.lax.scan(
+            accumulate, (weighted_sums, zero, state), (batches, indices)
+        )
+        loss, gradient = jax.tree.map(lambda total: share_of(total, total_weight), weighted_sums)
         return loss, gradient, state
 
     def _gradient_of_buffers(
@@ -179,9 +188,12 @@ class JaxModel(Model):
     def loss_of_first(
         self, params: PyTree, samples: PyTree, count: jax.Array, key: jax.Array, counts: Sequence[int]
     ) -> jax.Array:
-        """Return the training loss of the first ``count`` samples, where ``count`` is a traced member of ``counts``."""
+        """Return the training loss of the first ``count`` samples, for a traced ``count`` among ``counts``.
 
-        def loss_of(batch: PyTree, key: jax.Array) -> WeightedMean:
+        The remaining samples are padding. ``counts`` is not needed if the model has independent samples.
+        """
+
+        def batch_loss(batch: PyTree, key: jax.Array) -> WeightedMean:
             loss = self._training_loss(params, self._state, batch, key, self.frozen)[0]
             return WeightedMean(zero_if_weightless(loss.value, loss.weight), loss.weight)
 
@@ -189,20 +201,21 @@ class JaxModel(Model):
             # Padding would affect the other samples, so each possible count gets its own branch.
             sizes = sorted(set(counts))
             branches = [
-                lambda size=size: loss_of(jax.tree.map(lambda leaf: leaf[:size], samples), key).value
+                lambda size=size: batch_loss(jax.tree.map(lambda leaf: leaf[:size], samples), key).value
                 for size in sizes
             ]
             index_of_count = jnp.sum(jnp.array(sizes) < count)
             return jax.lax.switch(index_of_count, branches)
 
-        def of_sample(numbered: tuple[jax.Array, PyTree]) -> WeightedMean:
-            index, sample = numbered
-            return loss_of(jax.tree.map(lambda leaf: leaf[None], sample), jax.random.fold_in(key, index))
+        def sample_loss(index_and_sample: tuple[jax.Array, PyTree]) -> WeightedMean:
+            index, sample = index_and_sample
+            return batch_loss(jax.tree.map(lambda leaf: leaf[None], sample), jax.random.fold_in(key, index))
 
+        # Independent samples are evaluated separately, so that the padding can get the weight zero.
         indices = jnp.arange(losses.sample_count(samples), dtype=jnp.int32)
-        loss = in_chunks(jax.vmap(of_sample), (indices, samples))
-        weights = jnp.where(indices < count, loss.weight, 0)
-        return share_of(jnp.vdot(weights, loss.value), weights.sum())
+        sample_losses = in_chunks(jax.vmap(sample_loss), (indices, samples))
+        weights = jnp.where(indices < count, sample_losses.weight, 0)
+        return share_of(jnp.vdot(weights, sample_losses.value), weights.sum())
 
     def _call(self, function: Callable, params: PyTree, state: PyTree, batch: PyTree, *rest: Any) -> Any:
         """Call a user's function in ``compute_dtype``.
@@ -224,6 +237,7 @@ class JaxModel(Model):
                 f"The loss function must return (loss, state), but it returns {_described(returned)}. {advice}",
             )
         loss, new_state = returned
+        # Evaluation reads this flag to weight its metrics alike. A plain loss is weighted by its samples.
         self._has_weighted_loss = isinstance(loss, WeightedMean)
         loss = losses.weighted(loss, losses.sample_count(batch))
         if not _is_scalar(loss.value) or not jnp.issubdtype(jnp.result_type(loss.value), jnp.floating):
@@ -236,11 +250,12 @@ class JaxModel(Model):
                 f"The loss receives the state {_described(state)}, but returns the state {_described(new_state)}. "
                 "Both must have the same structure and shapes. Pass the initial state as state=.",
             )
-        stored = [
+        # The state keeps its dtypes even if the loss computes in another precision. Keys cannot be cast.
+        state_leaves = [
             value if is_key(old) else jnp.asarray(value, old.dtype)
             for value, old in zip(jax.tree.leaves(new_state), jax.tree.leaves(state), strict=True)
         ]
-        return self._as_result(loss), jax.tree.structure(state).unflatten(stored)
+        return self._as_result(loss), jax.tree.structure(state).unflatten(state_leaves)
 
     def _as_result(self, mean: WeightedMean) -> WeightedMean:
         if not _is_scalar(mean.weight):
@@ -270,6 +285,7 @@ class JaxModel(Model):
             # The compiler removes everything but the weight from this second pass.
             weight = self._training_loss(params, state, batch, jax.random.key(0), frozen)[0].weight
         if not self.evaluates_objective:
+            # Unlike the training objective, an evaluation loss is taken to be a plain cross-entropy.
             metrics.setdefault(losses.LOG_PERPLEXITY, metrics["loss"])
         return {
             name: self._as_result(mean) for name, mean in losses.weighted_metrics(metrics, weight).items()
@@ -360,16 +376,19 @@ class JaxModel(Model):
     def _check_functions(self, batch: PyTree) -> None:
         """Trace the user's functions to raise their errors early, and warn if ``evaluate`` is needed."""
         params, state, batches, key = self._abstract_arguments([batch])
+        # From here on, the batch is only the shapes and dtypes of one micro-batch.
         batch = jax.eval_shape(_first, batches)
         frozen = shapes_like(self.frozen)
         if self._evaluate is not None:
-            self._gradient_jaxpr(jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), batch))
+            zero_batch = jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), batch)
+            self._gradient_jaxpr(zero_batch)
             self.traced_metrics.trace(params, state, batch, frozen)
             return
-        kernel = Kernel(self._training_loss, params, state, batch, key, frozen)
-        uses_key = kernel.reads(argument=3)  # The arguments are (params, state, batch, key, frozen).
-        keeps_state = kernel.forwards(result=1)  # The results are (loss, state).
-        if uses_key or not keeps_state:
+        # The loss also serves for evaluation. Its traced program shows whether it has a training mode.
+        traced_loss = Kernel(self._training_loss, params, state, batch, key, frozen)
+        uses_key = traced_loss.reads(argument=3)  # The arguments are (params, state, batch, key, frozen).
+        is_state_unchanged = traced_loss.forwards(result=1)  # The results are (loss, state).
+        if uses_key or not is_state_unchanged:
             warnings.warn(
                 "The loss draws random numbers or updates a state, but no evaluate function was given. The model is therefore "
                 "evaluated in training mode, with dropout and batch statistics. Pass evaluate(params, state, batch).",
@@ -472,7 +491,7 @@ def _check_signature(name: str, function: Any, arguments: tuple[str, ...], froze
         raise InvalidInput(name, function, expected)
     try:
         signature = inspect.signature(function)
-    except ValueError:
+    except ValueError:  # Some built-in functions have no signature to check.
         return
     try:
         signature.bind(*arguments)

@@ -78,18 +78,20 @@ class _Interpreter:
         name = equation.primitive.name
         settings = equation.params
         if name in _CALLS:
+            # Interpreting the body of a call, such as a jit, lets the views pass through it.
             return self.run(settings.get("jaxpr") or settings["call_jaxpr"], operands)
         arrays = [operand.array for operand in operands]
         results = _evaluate(equation, arrays)
-        view = _rearranged(equation, operands)
-        if view:
-            return [_Value(result, view) for result in results]
+        result_view = _rearranged(equation, operands)
+        if result_view:
+            return [_Value(result, result_view) for result in results]
         if name == "scan":
             # The body runs once more, only to record the uses of the first iteration.
             first_scanned = settings["num_consts"] + settings["num_carry"]
             first_slices = [_first_slice(operand) for operand in operands[first_scanned:]]
             self.run(settings["jaxpr"], operands[:first_scanned] + first_slices)
             return list(map(_Value, results))
+        # Any other operation uses the parameters among its operands, and its results are activations.
         uses = [
             _use(equation, position, operand.view, results[0])
             for position, operand in enumerate(operands)
@@ -153,19 +155,25 @@ def _rearranged(equation: Any, operands: list[_Value]) -> _View | None:
 
 
 def _use(equation: Any, position: int, view: _View, output: Any) -> Use:
-    """Describe what an operation does with the parameter that is its operand number ``position``."""
+    """Describe what an operation does with the parameter that is its operand number ``position``.
+
+    The use is a ``"product"``, an embedding ``"lookup"`` or ``"other"``. Its layout tells which stored axes
+    are the layer's inputs (fan-in) and which are its outputs (fan-out).
+    """
     name = equation.primitive.name
-    numbers: Any = equation.params.get("dimension_numbers")
-    # For dot_general, these are (summed axes, batch axes), each with one entry per operand.
-    if name == "dot_general" and numbers[0][position]:
-        summed, batched = (sides[position] for sides in numbers)
-        inputs = tuple(sorted(view.stored(summed)))
-        free = tuple(sorted(view.others((*summed, *batched))))
-        # In (experts, inputs, outputs), the first axis runs over separate matrices.
-        outputs = tuple(axis for axis in free if axis > inputs[0]) or free
-        return Use(view.leaf, "product", Layout(view.shape, inputs, outputs), output)
+    dimension_numbers: Any = equation.params.get("dimension_numbers")
+    # For dot_general, these are (contracted axes, batch axes), each with one entry per operand. An outer
+    # product contracts no axes, so it is not a layer's product.
+    if name == "dot_general" and dimension_numbers[0][position]:
+        contracted_axes, batch_axes = (axes_by_operand[position] for axes_by_operand in dimension_numbers)
+        input_axes = tuple(sorted(view.stored(contracted_axes)))
+        free_axes = tuple(sorted(view.others((*contracted_axes, *batch_axes))))
+        # Prefer the free axes after the inputs. An earlier one, as in (experts, inputs, outputs), runs over
+        # separate matrices, unless the weight is stored as (outputs, inputs).
+        output_axes = tuple(axis for axis in free_axes if axis > input_axes[0]) or free_axes
+        return Use(view.leaf, "product", Layout(view.shape, input_axes, output_axes), output)
     if name == "conv_general_dilated" and position == 1:  # The parameter is the kernel.
-        output_axis, input_axis, *window = view.stored(numbers.rhs_spec)
+        output_axis, input_axis, *window = view.stored(dimension_numbers.rhs_spec)
         layout = Layout(view.shape, inputs=(input_axis,), outputs=(output_axis,), window=tuple(window))
         return Use(view.leaf, "product", layout, output)
     # The axes that the view has lost, as in a scan, are taken to run over layers.

@@ -157,7 +157,11 @@ def first_success(attempts: Iterable[Callable[[], Stages]]) -> Stages:
 def _traced_stages(
     model: JaxModel, functions: Sequence[JaxStage], batch: PyTree, entry: Any, output_loss: Callable | None
 ) -> Stages:
-    """Build and check the stages for the input ``batch[entry]``, or the whole batch if ``entry`` is None."""
+    """Build and check the stages for the input ``batch[entry]``, or the whole batch if ``entry`` is None.
+
+    Each of ``functions`` takes the whole model's parameters and state. Tracing it on shapes shows which
+    arrays belong to its stage. ``output_loss(output, batch)`` is the loss of the last stage's output.
+    """
 
     def cast(tree: PyTree) -> PyTree:
         dtype = model.compute_dtype or model.dtype
@@ -185,7 +189,7 @@ def _traced_stages(
             partial(output_error, loss),
         )
 
-    # If output_loss is None, the check derives it from the model.
+    # The check runs the stages, and derives output_loss if it is None. They are therefore built twice.
     unchecked = with_loss(output_loss)
     return with_loss(_checked_loss(model, unchecked, batch, output_loss))
 
@@ -194,21 +198,28 @@ class _ModelPart(JaxStage):
     """A function of a model's whole parameters and state, as a stage that takes only the arrays which it uses."""
 
     def __init__(self, whole: JaxStage, params: PyTree, state: PyTree, x: PyTree, cast: Callable) -> None:
+        """Wrap ``whole``, given the shapes of the model's arrays and of the stage's input ``x``.
+
+        ``cast`` converts parameters to the dtype of the computation.
+        """
+        # This sets param_indices and state_indices, which index the leaves of params and state.
         self._find_used_arrays(whole, params, state, x, cast)
 
-        def filled(stage_params, stage_state):
+        def whole_model_arrays(stage_params, stage_state):
             """Return the whole model's arrays, with zeros for those that the stage does not use."""
             all_params = cast(among_zeros(params, self.param_indices, stage_params))
             all_state = among_zeros(state, self.state_indices, stage_state)
             return all_params, all_state
 
         def forward(stage_params, stage_state, x, key):
-            y, auxiliary_loss, new_state = whole.forward(*filled(stage_params, stage_state), x, key)
+            y, auxiliary_loss, new_state = whole.forward(
+                *whole_model_arrays(stage_params, stage_state), x, key
+            )
             leaves = jax.tree.leaves(new_state)
             return y, auxiliary_loss, tuple(leaves[index] for index in self.state_indices)
 
         def inverse(stage_params, stage_state, y, key):
-            return whole.inverse(*filled(stage_params, stage_state), y, key)
+            return whole.inverse(*whole_model_arrays(stage_params, stage_state), y, key)
 
         super().__init__(forward, inverse if whole.is_reversible else None, whole.name)
 
@@ -221,24 +232,25 @@ class _ModelPart(JaxStage):
             y, auxiliary_loss, new_state = whole.forward(cast(params), state, x, key)
             return new_state, y, auxiliary_loss
 
-        closed, shapes = jax.make_jaxpr(traced, return_shape=True)(params, state, x, key_shape())
+        closed_jaxpr, shapes = jax.make_jaxpr(traced, return_shape=True)(params, state, x, key_shape())
         _, self.output_shapes, _ = shapes
-        jaxpr = closed.jaxpr
+        jaxpr = closed_jaxpr.jaxpr
         n_params = len(jax.tree.leaves(params))
-        states = range(len(jax.tree.leaves(state)))
-        # The outputs begin with the state. An array of it that is merely passed through is not used.
+        all_state_indices = range(len(jax.tree.leaves(state)))
+        # The inputs begin with (params, state), and the outputs with the state. An output is computed unless
+        # it is an array of the state that is merely passed through.
         is_computed = [
-            index not in states or var is not jaxpr.invars[n_params + index]
+            index not in all_state_indices or var is not jaxpr.invars[n_params + index]
             for index, var in enumerate(jaxpr.outvars)
         ]
         # Dead-code elimination tells which inputs (the parameters, then the state) those outputs need.
         _, is_read = dce_jaxpr(jaxpr, is_computed)
         self.param_indices = tuple(index for index in range(n_params) if is_read[index])
         self.state_indices = tuple(
-            index for index in states if is_read[n_params + index] or is_computed[index]
+            index for index in all_state_indices if is_read[n_params + index] or is_computed[index]
         )
         # Frozen parameters appear as constants of the traced function.
-        self.has_frozen_parameters = not self.param_indices and any(map(is_float, closed.consts))
+        self.has_frozen_parameters = not self.param_indices and any(map(is_float, closed_jaxpr.consts))
 
 
 def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: Callable | None) -> Callable:
@@ -247,7 +259,7 @@ def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: C
     Without ``output_loss``, this is the part of the model's loss that follows the last stage's output.
     """
     generator = np.random.default_rng(0)
-    # Weights that are initialized to zero could hide a mistake.
+    # Noise is added, because weights that are initialized to zero could hide a mistake.
     params = jax.tree.map(
         lambda leaf: (np.asarray(leaf) + generator.normal(0, 0.01, leaf.shape)).astype(leaf.dtype),
         model.initial_params(jax.random.key(0)),
@@ -258,10 +270,11 @@ def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: C
 
     state = model.initial_state()
     key = jax.random.key(0)
-    program = str(jax.make_jaxpr(loss)(params, state, batch, key))
+    jaxpr_text = str(jax.make_jaxpr(loss)(params, state, batch, key))
     # With a key that splitting leaves unchanged, the stages and the model draw the same dropout masks.
     # Rejection sampling, however, would never end without fresh keys.
-    if "while[" not in program and "random_gamma" not in program:
+    may_use_rejection_sampling = "while[" in jaxpr_text or "random_gamma" in jaxpr_text
+    if not may_use_rejection_sampling:
         key = jax.random.key(0, impl=_UNSPLITTABLE)
     arguments = (params, state, batch, key)
     output_size = stages.scores.size
@@ -270,14 +283,15 @@ def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: C
     tolerance = float(jnp.finfo(dtype).eps) ** 0.5
     _check_inverses(stages, activations, arguments, tolerance)
     if output_loss is None:
+        # Cut the model's loss at the intermediate array whose value equals the last stage's output.
         candidates = _output_candidates(loss, arguments, output_size)
         output_loss = _matching_loss(candidates, activations[-1], tolerance)
     with reporting_errors(
         "output_loss", "output_loss(output, batch) must return the mean loss, but it failed"
     ):
-        value = _run(partial(output_error, output_loss), activations[-1], batch).loss
-    expected, expected_state = _run(model._training_loss, *arguments, model.frozen)
-    check_same_loss(value + auxiliary_loss, expected.value, dtype)
+        staged_loss = _run(partial(output_error, output_loss), activations[-1], batch).loss
+    model_loss, expected_state = _run(model._training_loss, *arguments, model.frozen)
+    check_same_loss(staged_loss + auxiliary_loss, model_loss.value, dtype)
     warn_of_stale_state(model.initial_state(), new_state, expected_state)
     return output_loss
 
@@ -299,24 +313,29 @@ def _matching_loss(
 
 
 def _output_candidates(loss: Callable, arguments: tuple, size: int) -> list[tuple[jax.Array, Callable]]:
-    """Find the intermediate arrays of the given size from which the loss follows without the parameters, the state or the key.
+    """Find the intermediate arrays of ``loss(params, state, batch, key)`` that could be the model's output.
 
-    Each result is the value of such an array, and the loss as a function of that array and the batch.
+    candidate has ``size`` entries, and the loss follows from it and the batch alone. Each result is a pair of
+    its value at ``arguments`` and its *tail*, the function ``(output, batch) -> loss``.
     """
     with jax.disable_jit():  # This inlines nested programs.
-        closed, result = jax.make_jaxpr(lambda *values: loss(*values), return_shape=True)(*arguments)
-    jaxpr = closed.jaxpr
+        # The lambda is a new function, so JAX cannot reuse an earlier trace that was not inlined.
+        closed_jaxpr, loss_shapes = jax.make_jaxpr(lambda *values: loss(*values), return_shape=True)(
+            *arguments
+        )
+    jaxpr = closed_jaxpr.jaxpr
     _params, _state, batch_inputs, _key = jax.tree.structure(arguments).unflatten(jaxpr.invars)
     batch_variables = jax.tree.leaves(batch_inputs)
 
     def evaluate(inputs, equations, outputs, *values):
-        part = ClosedJaxpr(rewired(jaxpr, inputs, equations, outputs), closed.consts)
-        return jaxpr_as_fun(part)(*jax.tree.leaves(values))
+        """Run some equations of the loss, with ``values`` for the variables ``inputs``."""
+        subprogram = ClosedJaxpr(rewired(jaxpr, inputs, equations, outputs), closed_jaxpr.consts)
+        return jaxpr_as_fun(subprogram)(*jax.tree.leaves(values))
 
     def tail(variable, equations, output, batch):
         """Compute the rest of the loss, with ``output`` as the value of ``variable``."""
         output = output.reshape(variable.aval.shape).astype(variable.aval.dtype)
-        return jax.tree.structure(result).unflatten(
+        return jax.tree.structure(loss_shapes).unflatten(
             evaluate([variable, *batch_variables], equations, jaxpr.outvars, output, batch)
         )
 
@@ -326,12 +345,15 @@ def _output_candidates(loss: Callable, arguments: tuple, size: int) -> list[tupl
             if variable.aval.size != size or not is_float(variable.aval):
                 continue
             # Without its producer, the variable becomes an input of the remaining program.
-            others = [equation for equation in jaxpr.eqns if equation is not producer]
-            equations = needed_equations(others, jaxpr.outvars, keep_effects=False)
-            read = {atom for equation in equations for atom in equation.invars if isinstance(atom, Var)}
-            needed_inputs = read.intersection([*jaxpr.invars, *producer.outvars])
+            other_equations = [equation for equation in jaxpr.eqns if equation is not producer]
+            equations = needed_equations(other_equations, jaxpr.outvars, keep_effects=False)
+            read_variables = {
+                atom for equation in equations for atom in equation.invars if isinstance(atom, Var)
+            }
+            needed_inputs = read_variables.intersection([*jaxpr.invars, *producer.outvars])
             if needed_inputs.difference(batch_variables) == {variable}:
                 tails[variable] = partial(tail, variable, equations)
+    # Run the whole program once, with the candidates as its outputs.
     values = _run(partial(evaluate, jaxpr.invars, jaxpr.eqns, list(tails)), *arguments)
     return list(zip(values, tails.values(), strict=True))
 

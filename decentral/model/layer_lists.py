@@ -79,26 +79,30 @@ def call_layer(layer: Callable, x: Any, **keywords: Any) -> Any:
 
 
 def coupled(block: Callable, x: Any, axis: int, concatenate: Callable, *, inverse: bool = False) -> Any:
-    """Map the halves ``(a, b)`` of an array, or a pair of arrays, to ``(b + block(a), a)``, or invert that map."""
+    """Map a pair ``(a, b)``, or the halves of an array, to ``(b + block(a), a)``, or invert that map.
+
+    This is the additive coupling of a reversible network. ``concatenate`` is that of the framework of ``x``.
+    """
     is_pair = isinstance(x, tuple | list)
     if is_pair:
         first, second = x
     else:
-        leading = (slice(None),) * (axis % x.ndim)
+        # Plain indexing splits the axis in both JAX and PyTorch.
+        leading_slices = (slice(None),) * (axis % x.ndim)
         half = x.shape[axis] // 2
-        first = x[(*leading, slice(half))]
-        second = x[(*leading, slice(half, None))]
+        first = x[(*leading_slices, slice(half))]
+        second = x[(*leading_slices, slice(half, None))]
     requirement = (
         f"Reversible splits its input into two halves, here of the shapes {list(first.shape)} and {list(second.shape)}. "
         "They must be equal, and the block must take and return that shape."
     )
     try:
-        change = block(second if inverse else first)
+        residual = block(second if inverse else first)
     except (RuntimeError, TypeError, ValueError) as error:
         raise Conflict("block", f"{requirement} The block failed with: {error}") from error
-    if not first.shape == second.shape == change.shape:
-        raise Conflict("block", f"{requirement} The block returns {list(change.shape)}.")
-    pair = (second, first - change) if inverse else (second + change, first)
+    if not first.shape == second.shape == residual.shape:
+        raise Conflict("block", f"{requirement} The block returns {list(residual.shape)}.")
+    pair = (second, first - residual) if inverse else (second + residual, first)
     return pair if is_pair else concatenate(pair, axis)
 
 
@@ -199,6 +203,7 @@ def _with_children(value: Any, children: dict[Any, Any]) -> Any:
         function.__defaults__ = children["__defaults__"]
         function.__kwdefaults__ = children["__kwdefaults__"]
         return function
+    # What remains is a module. Writing to its __dict__ bypasses __init__, and works even if it is frozen.
     module = object.__new__(type(value))
     vars(module).update(children)
     return module

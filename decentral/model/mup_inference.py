@@ -66,11 +66,12 @@ class _Conversion:
         self.names = leaf_names(params)
         self.tensors, self.structure = jax.tree.flatten(jax.tree.map(np.asarray, params))
         self.wide = model.observe(params, batch)
+        # The uses of a tensor reveal its input and output axes. The framework's convention is the fallback.
         self.layouts = jax.tree.leaves(observed_layouts(self.wide.uses, model.conventional_layouts()))
         base_tensors = jax.tree.leaves(self.base_params)
-        multiplied = {use.leaf for use in self.wide.uses if use.kind == "product"}
+        leaves_in_products = {use.leaf for use in self.wide.uses if use.kind == "product"}
         self.roles = [
-            _role(self.layouts[leaf], tensor.shape, leaf in multiplied)
+            _role(self.layouts[leaf], tensor.shape, leaf in leaves_in_products)
             for leaf, tensor in enumerate(base_tensors)
         ]
         self.corrections = list(map(_initial_factor, self.roles, self.tensors, base_tensors))
@@ -133,6 +134,7 @@ class _Conversion:
 
     def scale_attention(self) -> None:
         """Make the attention scores proportional to 1 / head size instead of its root, by scaling the queries."""
+        # _narrow is None if the base model's forward pass is not available for comparison.
         if not self.wide.attentions or self._narrow is None:
             return
         for index, (wide, base) in enumerate(zip(self.wide.attentions, self._narrow.attentions, strict=True)):
@@ -144,8 +146,10 @@ class _Conversion:
             base_multiplier = self._narrow.multiplier(
                 base.position - uses_since_queries, base.position, base.sizes
             )
-            scale = round(base_multiplier * base.head_size / wide.head_size / multiplier, 6)
-            if math.isclose(scale, 1, rel_tol=1e-2):
+            # µP keeps the base model's multiplier at its head size, and shrinks it as 1 / head size.
+            target_multiplier = base_multiplier * base.head_size / wide.head_size
+            scale = round(target_multiplier / multiplier, 6)
+            if math.isclose(scale, 1, rel_tol=1e-2):  # The model already scales its scores as in µP.
                 continue
             if not query_tensors:
                 message = "The model is not in µP, because the weights of its attention queries could not be identified."
@@ -182,32 +186,42 @@ class _Conversion:
         return self.roles[use.leaf].kind == "vector" and self.roles[use.leaf].fan_out == length
 
     def scale_output(self) -> None:
-        """Account for an output layer that applies a multiplier itself, or that shares its weight with the embedding."""
+        """Account for an output layer that applies a multiplier itself, or that is tied to the embedding.
+
+        In µP, the multiplier of the logits is proportional to 1 / fan-in. The role ``"output"`` supplies that
+        factor, so the model's own multiplier must not supply it again. A tied weight has the role
+        ``"input"``, which does not supply it.
+        """
         position = _last_product(self.wide)
         if position is None:
             return
         use = self.wide.uses[position]
         role = self.roles[use.leaf]
+        # The last product reads a tied embedding in transposed form, so its inputs are the embedding's
+        # outputs.
         is_tied = role.kind == "input" and use.layout.inputs == self.layouts[use.leaf].outputs
+        # These are the scalars that the model applies just before and after its last product.
         input_multiplier, logit_multiplier = _output_multipliers(self.wide)
         multiplier = input_multiplier * logit_multiplier
-        relative_multiplier = 1.0
+        relative_multiplier = 1.0  # The multiplier divided by that of the base model.
         is_constant = False  # Whether the multiplier is known to stay the same while the fan-in grows.
         if multiplier != 1 and self._narrow is not None:
             relative_multiplier = multiplier / math.prod(_output_multipliers(self._narrow))
             is_constant = relative_multiplier == 1 and role.input_growth != 1
-        # A constant may equal 1 / fan-in by chance, as in a mean over as many tokens.
-        if (
+        divides_by_fan_in = (
             role.kind == "output"
             and np.isclose([input_multiplier, logit_multiplier], 1 / role.fan_in).any()
+            # A constant may equal 1 / fan-in by chance, as in a mean over as many tokens.
             and not is_constant
-        ):
-            # The layer already divides by its fan-in, so it needs no scaling relative to the base model.
+        )
+        if divides_by_fan_in:
+            # The layer is already in µP. Undo the shrinking of its initial weights, and give it a role
+            # without base sizes, so that nothing is scaled relative to the base model.
             self.corrections[use.leaf] *= role.input_growth
             self.roles[use.leaf] = Role("output", role.fan_in, role.fan_out)
         elif role.kind == "output":
             # Cancel the dependence of the model's own multiplier on the width.
-            whole_weight: _Parts = {use.leaf: None}
+            whole_weight: _Parts = {use.leaf: None}  # None selects the whole tensor.
             self.roles = self._scaled(whole_weight, round(1 / relative_multiplier, 6))
         elif is_tied and not math.isclose(relative_multiplier * role.output_growth, 1, rel_tol=1e-2):
             # Scaling the shared weight would also scale the embedding, so the layer before it is scaled.

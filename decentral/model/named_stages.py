@@ -38,13 +38,14 @@ def with_stages(model: JaxModel, layers: Layers | None) -> JaxModel:
     if layers is None:
         return model
 
-    def apply(index, params, state, x, key, inverse=False):
+    def apply_layer(index, params, state, x, key, inverse=False):
         return layers.apply(index, params | model.frozen, state or {}, x, key, inverse)
 
-    def forward(indices, params, state, x, key):
+    def forward(layer_indices, params, state, x, key):
+        """Run the layers of one stage. A model without state has None here, but {} in its layers."""
         auxiliary_loss = 0.0
-        for position, index in enumerate(indices):
-            x, state = apply(index, params, state, x, jax.random.fold_in(key, position))
+        for position, index in enumerate(layer_indices):
+            x, state = apply_layer(index, params, state, x, jax.random.fold_in(key, position))
             if isinstance(x, StageOutput):
                 auxiliary_loss += jnp.mean(x.auxiliary_loss)
                 x = x.output
@@ -52,7 +53,7 @@ def with_stages(model: JaxModel, layers: Layers | None) -> JaxModel:
 
     def inverse(index, params, state, y, key):
         # A reversible stage has a single layer, whose key in forward is that of position 0.
-        x, _ = apply(index, params, state, y, jax.random.fold_in(key, 0), inverse=True)
+        x, _ = apply_layer(index, params, state, y, jax.random.fold_in(key, 0), inverse=True)
         return x
 
     stages = []

@@ -186,21 +186,21 @@ class StagePass:
         """
 
         def step(carry, micro_batch):
-            total, state = carry
-            share, x, key, output_gradient = micro_batch
+            gradient_sum, state = carry
+            weight_fraction, x, key, output_gradient = micro_batch
             gradient, input_gradient, state = self._stage.backward(
                 params, state, x, key, output_gradient, auxiliary_weight
             )
-            return (add_weighted(total, gradient, share), state), input_gradient
+            return (add_weighted(gradient_sum, gradient, weight_fraction), state), input_gradient
 
-        start = (jax.tree.map(jnp.zeros_like, params), self._state.model_state)
+        initial_carry = (jax.tree.map(jnp.zeros_like, params), self._state.model_state)
         micro_batches = (
             share_of(self._loss_weights, self.weight),
             self._inputs(inputs),
             self._dropout_keys,
             cotangent,
         )
-        (gradient, model_state), input_gradient = self._scan(step, start, micro_batches)
+        (gradient, model_state), input_gradient = self._scan(step, initial_carry, micro_batches)
         self._state = self._state._replace(model_state=model_state)
         self._log(
             gradient_norm=jnp.sqrt(sum(jnp.vdot(leaf, leaf) for leaf in jax.tree.leaves(gradient))),

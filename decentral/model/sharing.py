@@ -23,16 +23,22 @@ class LocalArrays(NamedTuple):
 
 
 def local_arrays(model: Model, patterns: Any, model_state: str) -> LocalArrays:
-    """Interpret the arguments ``local`` and ``model_state`` of a :class:`~decentral.problem.ModelProblem`."""
+    """Return which parameters and which leaves of the model's state are never sent to other workers.
+
+    ``patterns`` and ``model_state`` are the arguments ``local`` and ``model_state`` of a ``ModelProblem``.
+    """
     if patterns is None and model_state != "local":
         return LocalArrays()
     param_names = list(named_leaves(jax.eval_shape(model.initial_params, jax.random.key(0))))
     state_names = model.state_paths or list(named_leaves(model.initial_state()))
+    # Without Flax Linen's prefix, a layer has the same name in the state as in the parameters.
     state_names = [name.removeprefix("batch_stats.") for name in state_names]
     if patterns is None:
         # By default, the parameters of BatchNorm layers stay local. A running mean marks such a layer.
-        layers = {_layer(name) for name in state_names if name.rpartition(".")[2] in _RUNNING_MEANS} - {""}
-        local_names = {name for name in param_names if _layer(name) in layers}
+        running_means = [name for name in state_names if name.rpartition(".")[2] in _RUNNING_MEANS]
+        # The empty name is the top level of the model, which is not a layer.
+        batch_norm_layers = {_layer(name) for name in running_means} - {""}
+        local_names = {name for name in param_names if _layer(name) in batch_norm_layers}
     else:
         local_names = matching("problem.local", patterns, [*param_names, *state_names])
     is_local = tuple(name in local_names for name in param_names)

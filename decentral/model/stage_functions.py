@@ -74,19 +74,26 @@ def reversible(branch: Callable, init: Callable[[jax.Array], PyTree] | None = No
 
 
 def declare_stages(model: JaxModel, functions: Any, params: Any, output_loss: Callable | None) -> None:
-    """Give a model the stages that a user has passed to ``from_loss`` together with ``params``."""
+    """Give a model the stages that a user has passed to ``from_loss`` together with ``params``.
+
+    The stages are traced later, when ``model.find_stages`` is called with an example batch.
+    """
     leaves = jax.tree.leaves(functions)
     if not isinstance(functions, list | tuple | Mapping) or not leaves or not all(map(callable, leaves)):
         raise InvalidInput("stages", functions, "a list or a dictionary of functions stage(params, x)")
 
     def find_stages(batch: PyTree) -> Stages:
         # JAX sorts dictionaries, so their order must be read from the user's own object.
-        is_function = callable(params) and jax.tree.leaves(params) == [params]
-        tree = params(jax.random.key(0)) if is_function else params
-        paired = list(_with_paths(functions, tree, ()))
+        is_init_function = callable(params) and jax.tree.leaves(params) == [params]
+        initial_params = params(jax.random.key(0)) if is_init_function else params
+        functions_and_paths = list(_with_paths(functions, initial_params, ()))
         # A function may expect its own entry of the parameters or all of them, so both forms are tried.
-        on_entries = [_whole_model_stage(function, path, model.frozen) for function, path in paired]
-        on_all_params = [_whole_model_stage(function, (), model.frozen) for function, _ in paired]
+        on_entries = [
+            _whole_model_stage(function, path, model.frozen) for function, path in functions_and_paths
+        ]
+        on_all_params = [
+            _whole_model_stage(function, (), model.frozen) for function, _ in functions_and_paths
+        ]
         return first_success(
             partial(traced_stages, model, form, batch, output_loss) for form in (on_entries, on_all_params)
         )
@@ -96,7 +103,11 @@ def declare_stages(model: JaxModel, functions: Any, params: Any, output_loss: Ca
 
 
 def _with_paths(functions: Any, params: PyTree, path: tuple) -> Iterator[tuple[Callable, tuple]]:
-    """Pair each function with the path of its parameters, by name in a dictionary and by position in a list."""
+    """Pair each function with the path of its parameters, by name in a dictionary and by position in a list.
+
+    ``functions`` is a stage function, or a nested list or dictionary of them. ``params`` is the matching
+    subtree of the parameters, to which the keys in ``path`` lead. An *entry* is a child of that subtree.
+    """
     if callable(functions):
         yield functions, path
         return
@@ -104,16 +115,18 @@ def _with_paths(functions: Any, params: PyTree, path: tuple) -> Iterator[tuple[C
         for name, function in functions.items():
             yield from _with_paths(function, _entry(params, (name,)), (*path, name))
         return
-    paths = [(name,) for name in _names(params)]
+    entry_paths = [(name,) for name in _names(params)]
+    # A nested container and a function of (params, x) need an entry, unlike a function of x alone.
     takes_params = [not callable(function) or len(_data_arguments(function)) > 1 for function in functions]
     # With too few entries for the functions, a list of blocks counts as one entry per block.
-    if len(paths) < sum(takes_params):
-        paths = list(_paths_of_blocks(params))
-    remaining = iter(paths)
-    for function, has_entry in zip(functions, takes_params, strict=True):
+    if len(entry_paths) < sum(takes_params):
+        entry_paths = list(_paths_of_blocks(params))
+    unassigned_paths = iter(entry_paths)
+    for function, needs_entry in zip(functions, takes_params, strict=True):
         # A function of x alone consumes an entry only if there is exactly one entry per function.
-        inner = next(remaining, ()) if has_entry or len(paths) == len(functions) else ()
-        yield from _with_paths(function, _entry(params, inner), (*path, *inner))
+        consumes_entry = needs_entry or len(entry_paths) == len(functions)
+        entry_path = next(unassigned_paths, ()) if consumes_entry else ()
+        yield from _with_paths(function, _entry(params, entry_path), (*path, *entry_path))
 
 
 def _paths_of_blocks(params: PyTree) -> Iterator[tuple]:
@@ -140,27 +153,32 @@ def _entry(tree: PyTree, path: tuple, default: PyTree = None) -> PyTree:
 
 
 def _whole_model_stage(function: Callable, path: tuple, frozen: PyTree) -> JaxStage:
-    """Wrap a function of the parameters at ``path``. It gets the state at that path, or the whole state if there is none."""
+    """Turn a user's stage function into a stage that takes the whole model's parameters and state.
+
+    The function receives the parameters at ``path``, or else the frozen ones there. It also receives the
+    state at ``path``, or else the whole state.
+    """
     stage = function if isinstance(function, Stage) else Stage(None, function)
 
     def call(function, params, state, x, key):
-        own_params = _entry(params, path, default=_entry(frozen, path))
+        stage_params = _entry(params, path, default=_entry(frozen, path))
         return call_stage(
-            function, own_params, x, state=_entry(state, path, default=state), key=key, frozen=frozen
+            function, stage_params, x, state=_entry(state, path, default=state), key=key, frozen=frozen
         )
 
     def forward(params, state, x, key):
         returned = call(stage.apply, params, state, x, key)
         if "state" not in inspect.signature(stage.apply).parameters:
             return as_output(returned)._replace(state=state)
-        y, *auxiliary_loss, new_state = returned
+        # A stage with state returns (y, state) or (y, auxiliary loss, state).
+        y, *auxiliary_losses, new_state = returned
         # Write the stage's new state into the whole state. A pytree of leaf indices shows where it belongs.
         leaves, structure = jax.tree.flatten(state)
         indices = structure.unflatten(range(len(leaves)))
         stage_indices = jax.tree.leaves(_entry(indices, path, default=indices))
         for index, leaf in zip(stage_indices, jax.tree.leaves(new_state), strict=True):
             leaves[index] = leaf
-        return y, sum(auxiliary_loss, 0.0), structure.unflatten(leaves)
+        return y, sum(auxiliary_losses, 0.0), structure.unflatten(leaves)
 
     return JaxStage(forward, partial(call, stage.inverse) if stage.inverse else None)
 

@@ -274,16 +274,18 @@ class Stages:
             The list of the model's input and every stage's output, the sum of the auxiliary losses, and the model's new state.
         """
         activations = [self.inputs(batch)]
-        total = 0.0
-        parts = self.params.split(params)
+        total_auxiliary_loss = 0.0
+        stage_params = self.params.split(params)
         states = self.state.split(state)
         for j, stage in enumerate(self.stages):
             x = activations[j]
             with reporting_errors(f"stages[{j}]", f"The stage failed for the input {shown(x)}"):
-                y, loss, states[j] = stage.forward(parts[j], states[j], x, stage_key(key, self.streams[j]))
+                y, auxiliary_loss, states[j] = stage.forward(
+                    stage_params[j], states[j], x, stage_key(key, self.streams[j])
+                )
             activations.append(y)
-            total += loss
-        return StageOutput(activations, total, self.state.join(states, state))
+            total_auxiliary_loss += auxiliary_loss
+        return StageOutput(activations, total_auxiliary_loss, self.state.join(states, state))
 
     def objective(self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array) -> jax.Array:
         """Return the training loss of a batch, including the auxiliary losses."""
@@ -334,9 +336,11 @@ class Stages:
     @cached_property
     def kinds(self) -> list[str]:
         """The name of each stage's kind. The first and the last stage read data, so each is the only one of its kind."""
-        names: dict[Hashable, str] = {}
+        name_by_identity: dict[Hashable, str] = {}
         kinds = []
         for j, (stage, arguments) in enumerate(zip(self.stages, self.arguments, strict=True)):
+            # Stages with equal identities share a kind. Its position gives the first or last stage a unique
+            # one.
             identity: Hashable = j
             if 0 < j < len(self) - 1:
                 identity = (
@@ -345,12 +349,13 @@ class Stages:
                     _signature(arguments),
                     stage.program(*arguments),
                 )
-            if identity not in names:
+            if identity not in name_by_identity:
                 name = stage.name or f"stage{j}"
-                while name in names.values():
+                # Different kinds need different names, even if their stages have the same name.
+                while name in name_by_identity.values():
                     name += f"_{j}"
-                names[identity] = name
-            kinds.append(names[identity])
+                name_by_identity[identity] = name
+            kinds.append(name_by_identity[identity])
         return kinds
 
     @cached_property
@@ -408,11 +413,12 @@ class Stages:
             return self
         # One extra FLOP per stage also spreads the stages that have no products.
         flops_before = np.cumsum([0, *(operations.flops + 1 for operations in self.operations)])
-        # best[end] holds the descending loads and the starts of the best grouping of the stages before ``end``.
+        # This dynamic program adds one group per round. best[end] is the best grouping of the stages before
+        # end, as the groups' loads (FLOPs) in descending order and their first stages.
         best: dict[int, tuple[list[float], list[int]]] = {0: ([], [])}
-        for groups in range(1, count + 1):
+        for n_groups in range(1, count + 1):
             extended = {}
-            for end in range(groups, len(self) + 1):
+            for end in range(n_groups, len(self) + 1):
                 candidates = []
                 for start, (loads, starts) in best.items():
                     if start < end:

@@ -244,25 +244,26 @@ class WithModelState:
 
     def init(self, params, key):  # noqa: D102
         zero = jnp.zeros((), jax.tree.leaves(params)[0].dtype)
-        algorithm = self.inner.init(self.shared(params), key)
+        algorithm_state = self.inner.init(self.shared(params), key)
         state = TrainingState(
-            algorithm, self.initial, BatchLog(loss=zero, gradient_norm=zero, is_set=jnp.asarray(False))
+            algorithm_state, self.initial, BatchLog(loss=zero, gradient_norm=zero, is_set=jnp.asarray(False))
         )
         if hasattr(self.algorithm, "serve"):
             # With a server, changes of the model state are measured from the last synchronized one.
             state = state._replace(synchronized=self.sent_state(self.initial))
         if self.rule.local_parameters is None:
             return state
-        local = self._local(params)
-        optimizer = self._local_optimizer(algorithm)
-        optimizer_state = optimizer.transformation().init(local)
+        # Local parameters are never sent to other workers, and have an optimizer state of their own.
+        local_params = self._local(params)
+        optimizer = self._local_optimizer(algorithm_state)
+        optimizer_state = optimizer.transformation().init(local_params)
         # Some optimizers evaluate other parameters than those that they train.
-        if optimizer.eval_params(local, optimizer_state) is not local:
+        if optimizer.eval_params(local_params, optimizer_state) is not local_params:
             message = (
                 "Local parameters do not support schedule-free, lookahead or SAM. Use another optimizer."
             )
             raise Conflict("problem.local", message)
-        return state._replace(local=LocalState(local, optimizer_state))
+        return state._replace(local=LocalState(local_params, optimizer_state))
 
     def init_server(self, params, key):  # noqa: D102
         averaged = self.sent_state(self.initial)
@@ -510,29 +511,36 @@ def largest(stacked: jax.Array) -> jax.Array:
 def accumulated_gradients(
     oracle: Callable, point: PyTree, senders: jax.Array, counts: jax.Array, is_real: jax.Array, n_workers: int
 ) -> Any:
-    """Stack ``oracle(point, sender, count)`` for all terms of an all-reduce, of which ``is_real`` excludes the padding.
+    """Return the stacked gradients ``oracle(point, sender, count)`` that enter one all-reduce.
 
-    The forward passes of one worker follow each other, and all of its gradients carry the model state after the last one.
+    ``senders``, ``counts`` and ``is_real`` have one entry per gradient: its worker, its index among that
+    worker's gradients, and False if it is padding. A worker's forward passes update its model state in
+    sequence, and all of its gradients carry the state after the last one.
     """
     if not isinstance(point, ModelTensors) or not jax.tree.leaves(point.model_state):
+        # Without a model state, the gradients are independent of each other.
         return jax.vmap(oracle, (None, 0, 0))(point, senders, counts)
 
-    def select(states, index):
-        return jax.tree.map(lambda leaf: leaf[index], states)
+    def select(worker_states, index):
+        return jax.tree.map(lambda leaf: leaf[index], worker_states)
 
-    def accumulate(states, term):
+    def accumulate(worker_states, term):
         sender, count, destination = term
-        gradient = oracle(point._replace(model_state=select(states, sender)), sender, count)
-        states = jax.tree.map(
-            lambda leaf, new: leaf.at[destination].set(new, mode="drop"), states, gradient.model_state
+        gradient = oracle(point._replace(model_state=select(worker_states, sender)), sender, count)
+        worker_states = jax.tree.map(
+            lambda leaf, new: leaf.at[destination].set(new, mode="drop"), worker_states, gradient.model_state
         )
-        return states, gradient._replace(model_state=None)
+        return worker_states, gradient._replace(model_state=None)
 
-    states = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (n_workers, *leaf.shape)), point.model_state)
+    worker_states = jax.tree.map(
+        lambda leaf: jnp.broadcast_to(leaf, (n_workers, *leaf.shape)), point.model_state
+    )
     # Padding writes its state beyond the last worker, where mode="drop" discards it.
     destinations = jnp.where(is_real, senders, n_workers)
-    states, gradients = jax.lax.scan(accumulate, states, (senders, counts, destinations))
-    return gradients._replace(model_state=select(states, jnp.where(is_real, senders, senders[0])))
+    worker_states, gradients = jax.lax.scan(accumulate, worker_states, (senders, counts, destinations))
+    # Padding borrows the first sender's state.
+    state_owners = jnp.where(is_real, senders, senders[0])
+    return gradients._replace(model_state=select(worker_states, state_owners))
 
 
 def with_current_model_state(point: PyTree, state: PyTree) -> PyTree:

@@ -203,11 +203,15 @@ class TorchModel(Model):
         return self.dtype.type(float(loss)), gradient, new_state
 
     def _gradients(self, packing: Packing, device: Any) -> Packed:
-        """Take the gradients that a backward pass has left in the parameters, and record which it has reached."""
+        """Move the gradients of a backward pass from the parameters into JAX arrays.
+
+        ``packing`` tells which tensors are concatenated into each buffer. The parameters with and without a
+        gradient are added to ``used_parameters`` and ``unused_parameters``.
+        """
         used = []
         unused = []
 
-        def take(name: str) -> torch.Tensor:
+        def pop_gradient(name: str) -> torch.Tensor:
             parameter = self._trainable[name]
             if parameter.grad is None:
                 unused.append(name)
@@ -217,7 +221,7 @@ class TorchModel(Model):
             parameter.grad = None
             return gradient
 
-        buffers = [to_jax(buffer, device) for buffer in joined(packing, take)]
+        buffers = [to_jax(buffer, device) for buffer in joined(packing, pop_gradient)]
         if used:  # A batch without weight has no backward pass.
             self.used_parameters = self.used_parameters.union(used)
             self.unused_parameters = self.unused_parameters.union(unused)
@@ -233,27 +237,32 @@ class TorchModel(Model):
         return Packed(arrays, packing)
 
     def _accumulate(self, batches: Sequence[PyTree], device: torch.device) -> torch.Tensor | float:
-        """Backpropagate the weighted mean of the micro-batches' losses, and return that mean."""
-        total = 0.0
-        weight = 0.0
+        """Backpropagate the weighted mean of the micro-batches' losses, and return that mean.
+
+        A loss's weight, such as its number of labeled tokens, is known only after its forward pass. The
+        gradients accumulate in the parameters' ``grad``.
+        """
+        mean_loss = 0.0
+        total_weight = 0.0
         # The total weight is guessed from the first micro-batch, so that equal weights need no correction.
         expected_weight = 0.0
         for batch in batches:
             loss = self._training_loss(self._tensors(batch, device), device)
             if loss.weight == 0:
                 continue
-            weight += loss.weight
+            total_weight += loss.weight
             expected_weight = expected_weight or loss.weight * len(batches)
-            share = loss.value / (expected_weight / loss.weight)
-            if share.requires_grad:
-                share.backward()
-            total += share.detach()
-        if weight == expected_weight:
-            return total
+            scaled_loss = loss.value / (expected_weight / loss.weight)
+            if scaled_loss.requires_grad:
+                scaled_loss.backward()
+            mean_loss += scaled_loss.detach()
+        if total_weight == expected_weight:
+            return mean_loss
+        # The guess was wrong, so the gradients and the loss are rescaled to the true total weight.
         for parameter in self._trainable.values():
             if parameter.grad is not None:
-                parameter.grad.mul_(expected_weight / weight)
-        return float(total) * expected_weight / weight
+                parameter.grad.mul_(expected_weight / total_weight)
+        return float(mean_loss) * expected_weight / total_weight
 
     def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:  # noqa: D102
         with self._bound(params, state or {}, device, 0, training=False) as target:
@@ -322,18 +331,18 @@ class TorchModel(Model):
         The module uses the memory of ``params``, and a copy of ``state`` (None for the initial buffers).
         """
         with (
-            torch_devices.borrowed(device) as target,
+            torch_devices.borrowed(device) as torch_device,
             torch.inference_mode(False),
             torch.set_grad_enabled(training),
-            seeded(seed, target),
+            seeded(seed, torch_device),
         ):
-            frozen, shared_buffers = self._constants(target)
+            frozen, shared_buffers = self._constants(torch_device)
             if state is None:
                 worker_buffers = {name: buffer.clone() for name, buffer in shared_buffers.items()}
             else:
                 # Without .data, autograd would take a change of one view for a change of all of them.
                 worker_buffers = {
-                    name: view.data.to(target, shared_buffers[name].dtype)
+                    name: view.data.to(torch_device, shared_buffers[name].dtype)
                     for name, view in tensors_by_name(state, copy=True).items()
                 }
             buffers = shared_buffers | worker_buffers
@@ -351,9 +360,10 @@ class TorchModel(Model):
                 # The flags are set directly, because an overridden train() may modify weights.
                 for layer, is_training in self._training_flags:
                     vars(layer)["training"] = training and is_training
-                yield target
+                yield torch_device
                 self._check_unchanged(buffers, shared_versions)
             finally:
+                # The module must not keep pointing at the worker's memory, which JAX may free.
                 empty = torch.empty(0, dtype=self._float)
                 for parameter in self._trainable.values():
                     parameter.grad = None
@@ -513,11 +523,13 @@ class TorchModel(Model):
             return self._probes[shapes]
         with contextlib.ExitStack() as stack:
             device = stack.enter_context(self._bound_initial(training=True))
-            buffers = {name: self._buffer(name) for name in self._buffers}
+            # These snapshots reveal whether the trial changes buffers, parameters or integer attributes.
+            buffers_before = {name: self._buffer(name) for name in self._buffers}
             parameter_addresses = self._addresses()
-            python_counters = counters_of(self._module)
+            counters_before = counters_of(self._module)
             tensors = self._tensors(batch, device)
             profile = self._profile()
+            # The hooks tell the profile when each gradient is complete, so that it can count its bytes.
             for parameter in self._trainable.values():
                 stack.enter_context(parameter.register_post_accumulate_grad_hook(profile.count_gradient))
             with profile:
@@ -526,15 +538,15 @@ class TorchModel(Model):
                 check_graph(loss, list(self._trainable.values()))
                 profile.is_forward = False
                 loss.backward()
-            changed = self._changed_buffers(buffers, profile.written, device)
-        if not self._probes:
-            self._warn_of_incremented_attributes(python_counters)
+            changed_buffers = self._changed_buffers(buffers_before, profile.written, device)
+        if not self._probes:  # Only the first trial warns.
+            self._warn_of_incremented_attributes(counters_before)
         self._probes[shapes] = _Probe(
             operations=profile.operations,
             memory=np.array(profile.memory, float),
             gradients=np.array(profile.gradients, float),
             operators=profile.operators.hexdigest(),
-            changed_buffers=changed,
+            changed_buffers=changed_buffers,
         )
         return self._probes[shapes]
 
@@ -571,20 +583,25 @@ class TorchModel(Model):
         return changed
 
     def _extrapolated(self, batch: PyTree, measure: Callable[[_Probe], np.ndarray]) -> float:
-        """Return the peak of ``measure`` on ``batch``, extrapolated from two and three samples."""
-        small = _head(batch, PROBE_SAMPLES)
-        larger = _head(batch, PROBE_SAMPLES + 1)
-        is_known = tuple(leaf.shape for leaf in jax.tree.leaves(batch)) in self._probes
+        """Return the peak of ``measure`` on ``batch``, extrapolated linearly from two small trial gradients.
+
+        ``measure`` selects a trial's bytes in use after each operator. Each operator is extrapolated
+        separately, because the peak may move with the batch size.
+        """
+        small_batch = _head(batch, PROBE_SAMPLES)
+        larger_batch = _head(batch, PROBE_SAMPLES + 1)
+        is_measured = tuple(leaf.shape for leaf in jax.tree.leaves(batch)) in self._probes
         # _head returns the batch itself if it cannot be shortened.
-        if larger is batch or is_known:
+        if larger_batch is batch or is_measured:
             return float(measure(self._probe(batch)).max())
-        first = measure(self._probe(small))
-        second = measure(self._probe(larger))
-        if first.shape != second.shape:  # The sequence of operators depends on the data.
-            first = first.max()
-            second = max(first, second.max())
+        small_bytes = measure(self._probe(small_batch))
+        larger_bytes = measure(self._probe(larger_batch))
+        if small_bytes.shape != larger_bytes.shape:  # The sequence of operators depends on the data.
+            small_bytes = small_bytes.max()
+            larger_bytes = max(small_bytes, larger_bytes.max())
         further_samples = len(jax.tree.leaves(batch)[0]) - PROBE_SAMPLES
-        return float(np.max(first + (second - first) * further_samples))
+        bytes_per_sample = larger_bytes - small_bytes
+        return float(np.max(small_bytes + bytes_per_sample * further_samples))
 
     def working_bytes(self, batches: Sequence[PyTree], device: Any) -> float:  # noqa: D102
         gradient = sum(array.nbytes for array in self._params.values())
@@ -635,6 +652,7 @@ def _overflow(name: str) -> Conflict:
 
 def load_into(module: Any, params: Any, state: Any) -> Any:
     """Copy trained parameters and buffers (``state``) into a PyTorch module in place, and return the module."""
+    # torch.compile adds the prefix _orig_mod, which the saved names lack.
     parameters = {name.replace("_orig_mod.", ""): tensor for name, tensor in module.named_parameters()}
     buffers = {name.replace("_orig_mod.", ""): tensor for name, tensor in module.named_buffers()}
     trainable = [name for name, parameter in parameters.items() if parameter.requires_grad]

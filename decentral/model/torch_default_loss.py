@@ -21,6 +21,7 @@ def default_output(module: Any, batch: Any) -> tuple[Any, Any, Any]:
     ``logits`` is None unless there is one vector of them per label.
     """
     if isinstance(batch, Mapping) and "labels" in batch:
+        # In Hugging Face's convention, the module takes the labels and computes its own loss.
         output = module(**batch)
         labels = batch["labels"]
         if not isinstance(output, Mapping) or output.get("loss") is None:
@@ -28,16 +29,19 @@ def default_output(module: Any, batch: Any) -> tuple[Any, Any, Any]:
             raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
         # A language model shifts its labels internally, so only the labels of whole samples match the logits.
         logits = output.get("logits")
-        is_class = labels.ndim == 1 and not labels.is_floating_point() and getattr(logits, "ndim", 0) == 2
-        return output["loss"], logits if is_class else None, labels
+        is_classification = (
+            labels.ndim == 1 and not labels.is_floating_point() and getattr(logits, "ndim", 0) == 2
+        )
+        return output["loss"], logits if is_classification else None, labels
     inputs, labels = conventions.inputs_and_labels(batch)
     labels = labels.long()
+    # With a label per position, the inputs are tokens, which an embedding needs as integers.
     inputs = inputs.long() if labels.ndim == 2 else inputs
     if "targets" in conventions.argument_names(module.forward):
         # Without targets, nanoGPT returns only the logits of the last position.
         output = module(inputs, targets=labels)
         if not isinstance(output, tuple) or len(output) != 2:
-            return output, None, labels
+            return output, None, labels  # The module returns only its loss.
         logits, loss = output
         if getattr(logits, "shape", ())[:-1] != labels.shape:
             logits = None

@@ -41,6 +41,7 @@ def decoder_stages(model: Any) -> list[Any] | None:
     if not hasattr(model, "lm_head") or not (is_gpt2 or is_llama):
         return None
 
+    # Each stage passes on the hidden states and a mask that is False for padding, or None without a mask.
     def embed(input_ids, attention_mask=None):
         if is_gpt2:
             hidden = decoder.drop(decoder.wte(input_ids) + decoder.wpe(_positions(input_ids)))
@@ -52,9 +53,9 @@ def decoder_stages(model: Any) -> list[Any] | None:
         return model.lm_head(decoder.ln_f(hidden) if is_gpt2 else decoder.norm(hidden))
 
     rotary = None if is_gpt2 else decoder.rotary_emb
-    is_fused = model.config._attn_implementation == "sdpa"
+    has_fused_attention = model.config._attn_implementation == "sdpa"
     blocks = decoder.h if is_gpt2 else decoder.layers
-    return [embed, *(_DecoderBlock(block, rotary, is_fused) for block in blocks), head]
+    return [embed, *(_DecoderBlock(block, rotary, has_fused_attention) for block in blocks), head]
 
 
 class _DecoderBlock(nn.Module):

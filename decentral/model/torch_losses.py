@@ -66,11 +66,14 @@ class _CrossEntropies(TorchFunctionMode):
             return
         labels = labels.long()
         is_labeled = labels != call["ignore_index"]
-        count = int(is_labeled.sum())
-        self.labeled += count
+        n_labeled = int(is_labeled.sum())
+        self.labeled += n_labeled
         self.sizes.append(labels.numel())
         if call["reduction"] == "mean":
-            weight = count if call["weight"] is None else call["weight"].detach()[labels[is_labeled]].sum()
+            # With class weights, PyTorch divides by the summed weights of the labels instead of their number.
+            weight = (
+                n_labeled if call["weight"] is None else call["weight"].detach()[labels[is_labeled]].sum()
+            )
             self.denominator = (self.denominator or 0.0) + float(weight)
         if self._with_scores:
             logits = call["input"].to(torch.promote_types(call["input"].dtype, torch.float32))
@@ -139,6 +142,8 @@ def batch_metrics(
     """Call an evaluation function, and return its metrics and their weights as Python floats.
 
     The cross-entropies that it computes supply missing weights, the perplexity and the accuracy.
+
+    A metric's weight is the denominator of its mean, with which the means of several batches are combined.
     """
     with _CrossEntropies(with_scores=True) as cross_entropies:
         returned = compute()
@@ -147,7 +152,7 @@ def batch_metrics(
         allowed = 'a return value that is either the mean loss of the batch or a dictionary of batch means with a "loss" key'
         raise InvalidInput("evaluate", returned, allowed)
     if cross_entropies.denominator is not None and not isinstance(metrics["loss"], WeightedMean):
-        # Class weights apply only to the loss.
+        # The loss's denominator includes the class weights. Metrics that still lack a weight count by labels.
         metrics["loss"] = WeightedMean(metrics["loss"], cross_entropies.denominator)
         metrics = {name: weighted(mean, cross_entropies.labeled) for name, mean in metrics.items()}
     scores = cross_entropies.scores(batch)

@@ -47,30 +47,34 @@ def _check_layers(module: torch.nn.Module) -> None:
 
 def _check_tensors(module: torch.nn.Module) -> None:
     """Reject a module with unsupported parameters or buffers, or with nothing to train."""
-    owners: dict[Any, str] = {}
+    first_name_by_address: dict[Any, str] = {}
     for name, tensor in (*module.named_parameters(), *module.named_buffers()):
         is_parameter = isinstance(tensor, torch.nn.Parameter)
         if torch.nn.parameter.is_lazy(tensor):
-            got = "lazy"
+            defect = "lazy"
             advice = "Call the module on one batch first."
         elif tensor.is_meta:
-            got = "on the meta device"
+            defect = "on the meta device"
             advice = "Load or initialize the weights first."
         elif type(tensor.data) is not torch.Tensor or tensor.is_quantized or tensor.layout != torch.strided:
-            got = "sharded, quantized or sparse"
+            defect = "sharded, quantized or sparse"
             advice = "Use ordinary dense tensors."
         elif tensor.dtype == torch.float16:
-            got = "float16"
+            defect = "float16"
             advice = "Loss scaling is not implemented. Call module.float() or module.bfloat16()."
         elif tensor.requires_grad and tensor.dtype not in (torch.bfloat16, torch.float32, torch.float64):
-            got = str(tensor.dtype)
+            defect = str(tensor.dtype)
             advice = "Parameters must be bfloat16, float32 or float64."
-        elif is_parameter and tensor.numel() and owners.setdefault(tensor.data_ptr(), name) != name:
-            got = f"a second Parameter on the memory of {owners[tensor.data_ptr()]}"
+        elif (
+            is_parameter
+            and tensor.numel()
+            and first_name_by_address.setdefault(tensor.data_ptr(), name) != name
+        ):
+            defect = f"a second Parameter on the memory of {first_name_by_address[tensor.data_ptr()]}"
             advice = "To tie weights, assign the Parameter itself, as in head.weight = embedding.weight."
         else:
             continue
-        raise Conflict("module", f"The tensor {name} is {got}, which is not supported. {advice}".rstrip())
+        raise Conflict("module", f"The tensor {name} is {defect}, which is not supported. {advice}".rstrip())
     if not any(parameter.requires_grad for parameter in module.parameters()):
         raise Conflict(
             "module", "The module has no trainable parameters. Set requires_grad=True for at least one."
@@ -80,6 +84,7 @@ def _check_tensors(module: torch.nn.Module) -> None:
 def private_copy(module: Any) -> Any:
     """Return a deep copy in training mode, without ``torch.compile`` or a key-value cache."""
     # Tensors that belong to an autograd graph, such as the weight under weight_norm, cannot be deep-copied.
+    # The memo makes deepcopy use detached clones in their place.
     memo = {
         id(value): value.detach().clone()
         for layer in module.modules()
@@ -87,6 +92,7 @@ def private_copy(module: Any) -> Any:
         if isinstance(value, torch.Tensor) and not value.is_leaf
     }
     try:
+        # Tensors that are created in inference mode could not be trained.
         with torch.inference_mode(False):
             copied = _uncompiled(copy.deepcopy(module, memo))
     except (TypeError, RuntimeError) as error:
@@ -147,7 +153,7 @@ def check_graph(loss: torch.Tensor, parameters: list) -> None:
     The second case occurs if the loss function uses the user's original module instead of the copy that it receives. The backward
     pass would then write gradients into the original.
     """
-    allowed = set(map(id, parameters))
+    allowed_ids = set(map(id, parameters))
     seen = set()
     pending = [loss.grad_fn]
     is_valid = loss.requires_grad
@@ -155,9 +161,10 @@ def check_graph(loss: torch.Tensor, parameters: list) -> None:
         node = pending.pop()
         if node is not None and node not in seen:
             seen.add(node)
+            # In the autograd graph, only a node that accumulates a leaf tensor's gradient has a variable.
             leaf = getattr(node, "variable", None)
-            is_valid = not isinstance(leaf, torch.nn.Parameter) or id(leaf) in allowed
-            pending.extend(following for following, _ in node.next_functions)
+            is_valid = not isinstance(leaf, torch.nn.Parameter) or id(leaf) in allowed_ids
+            pending.extend(input_node for input_node, _ in node.next_functions)
     if not is_valid:
         if loss.requires_grad:
             got = "depends on parameters that do not belong to the module passed to the loss function"

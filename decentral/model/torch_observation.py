@@ -73,8 +73,9 @@ class _Observer(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
         """Run one operator, and record what it does. A cast of a parameter counts as that parameter."""
         result = func(*args, **(kwargs or {}))
+        # An in-place operator, such as mul_, counts as its ordinary form.
         name = func.overloadpacket.__name__.removesuffix("_")
-        if func.is_view:
+        if func.is_view:  # A view shares its parameter's address, so its later uses are recognized anyway.
             return result
         read_parameters = [
             tensor
@@ -121,18 +122,27 @@ class _Observer(TorchDispatchMode):
                     self.observation.add_scaling(float(operand) ** exponent, result.numel())
 
     def _use(self, name: str, args: tuple, tensor: torch.Tensor, result: Any) -> Use:
-        """Describe what the operator ``name`` does with the parameter ``tensor``."""
+        """Describe what the operator ``name`` does with the parameter ``tensor``.
+
+        The use is a ``"product"``, an embedding ``"lookup"`` or ``"other"``. Its layout tells which axes are
+        the layer's inputs and outputs, and follows PyTorch's convention unless the operator shows otherwise.
+        """
         leaf = self._leaf_at[address(tensor)]
         layout = self._conventional[leaf]
+        # An argument before the factors is a bias, as in addmm.
         if name in PRODUCTS and any(tensor is operand for operand in args[PRODUCTS[name] :]):
             is_left_factor = tensor is args[PRODUCTS[name]]
+            # W @ x sums over the last axis of W, so its transpose has the form (..., inputs, outputs).
             matrix = tensor.mT if is_left_factor and tensor.ndim > 1 else tensor
             return Use(
                 leaf, "product", _product_layout(self._parameters[leaf], matrix) or layout, _copy(result)
             )
+        # The arguments of a convolution are (input, weight, bias, stride, padding, dilation, transposed,
+        # ...).
         if name == "convolution" and tensor is args[1] and tensor.shape == layout.shape:
             return Use(leaf, "product", _channels_first(layout.shape, is_transposed=args[6]), _copy(result))
         if "rnn" in name and tensor.ndim == 2:
+            # A recurrent kernel returns its output sequence first, and then its final states.
             return Use(leaf, "product", layout, _copy(result[0]))
         if name == "embedding":
             return Use(leaf, "lookup", Layout.conventional(layout.shape), _copy(result))

@@ -93,8 +93,9 @@ class Profile(TorchDispatchMode):
         self._record_writes(func, args, kwargs)
         result = func(*args, **kwargs)
         self._count(func, args, kwargs, result)
-        operands = _addresses(args)
-        if operands and operands <= self._weight_addresses:  # Such as a cast of weights under autocast.
+        operand_addresses = _addresses(args)
+        # What is computed from weights alone, such as a cast under autocast, is not an activation.
+        if operand_addresses and operand_addresses <= self._weight_addresses:
             self._weight_addresses |= _addresses(result)
         self._record_allocations(args, kwargs, result)
         self.memory.append(self._live_bytes)
@@ -122,26 +123,29 @@ class Profile(TorchDispatchMode):
                 weakref.finalize(storage, self._release, address(tensor), storage.nbytes())
 
     def _count(self, func: Any, args: tuple, kwargs: dict, result: Any) -> None:
-        """Add one operator to ``operations``."""
+        """Add one operator's FLOPs, matrix products and activations to ``operations``."""
         name = func.overloadpacket.__name__.removesuffix("_")
         operations = self.operations
-        formula = self._formulas.get(func.overloadpacket)
+        flop_formula = self._formulas.get(func.overloadpacket)
         # A top-k selection suggests a mixture of experts.
         operations.has_routing |= name == "topk"
         if func.namespace == "aten" and name in PRODUCTS:
-            first_factor = PRODUCTS[name]  # A bias may precede the factors.
+            # PRODUCTS holds the position of the left factor among the arguments, since a bias may precede it.
+            first_factor = PRODUCTS[name]
             left, right = args[first_factor : first_factor + 2]
             outputs = right.shape[-1] if right.ndim > 1 else 1
             product = Product(left.shape[:-1].numel(), left.shape[-1], outputs)
-            if name == "_grouped_mm" and left.ndim > right.ndim:  # Each column meets only its group's matrix.
+            if name == "_grouped_mm" and left.ndim > right.ndim:
+                # left is (groups, rows, inputs), and each column of right meets only one group's matrix.
                 product = product._replace(rows=left.shape[1])
             operations.flops += product.flops
             self._count_forward(product, (left, right, result))
-        elif formula:
-            flops = formula(*args, **kwargs, out_val=result)
+        elif flop_formula:
+            flops = flop_formula(*args, **kwargs, out_val=result)
             operations.flops += flops
             self._count_fused(name, flops, func, args, kwargs, result)
         elif name == "_safe_softmax" and self.is_forward and operations.products:
+            # This softmax marks an attention that runs unfused here, but would be one kernel on a GPU.
             self._recount_as_fused_attention()
         elif func.namespace not in ("aten", "prim", "profiler") or _COSTLY.search(name):
             # A custom or expensive operator without a formula gets a lower estimate from its size.
@@ -162,25 +166,32 @@ class Profile(TorchDispatchMode):
     def _count_fused(
         self, name: str, flops: float, func: Any, args: tuple, kwargs: dict, result: Any
     ) -> None:
-        """Record the products inside an attention, recurrent or convolution kernel."""
+        """Record the products inside an attention, recurrent or convolution kernel.
+
+        ``flops`` is the kernel's total, which the caller has already added to ``operations.flops``.
+        """
         operations = self.operations
         if "attention" in name:
-            names = (argument.name for argument in func._schema.arguments)
-            is_causal = (dict(zip(names, args, strict=False)) | kwargs).get("is_causal")
-            required = flops / 2 if is_causal else flops
+            argument_names = (argument.name for argument in func._schema.arguments)
+            arguments_by_name = dict(zip(argument_names, args, strict=False)) | kwargs
+            is_causal = arguments_by_name.get("is_causal")
+            unmasked_flops = flops / 2 if is_causal else flops
             # One of the five products of the backward pass recomputes the scores.
-            operations.redundant_flops += flops - required * (0.8 if "backward" in name else 1.0)
+            useful_fraction = 0.8 if "backward" in name else 1.0
+            operations.redundant_flops += flops - unmasked_flops * useful_fraction
             if self.is_forward:
-                operations.attention_flops += required
+                operations.attention_flops += unmasked_flops
         elif name == "mkldnn_rnn_layer":
             sequence, _, recurrent_weight = args[:3]
             steps, samples, inputs = sequence.shape
-            gates, hidden = recurrent_weight.shape
-            product = Product(rows=samples, inputs=inputs + hidden, outputs=gates, calls=steps)
+            gate_units, hidden_units = recurrent_weight.shape
+            # Each time step maps its input and the previous hidden state to all gates.
+            product = Product(rows=samples, inputs=inputs + hidden_units, outputs=gate_units, calls=steps)
             self._count_forward(product, (sequence, result[0]))
             if self.is_forward:
-                operations.activations += steps * samples * gates
+                operations.activations += steps * samples * gate_units
         elif name == "convolution" and flops:
+            # Each output pixel is a row, and each output value costs two FLOPs per input.
             channels = result.shape[1]
             self._count_forward(
                 Product(rows=result.numel() / channels, inputs=flops / 2 / result.numel(), outputs=channels),

@@ -79,10 +79,14 @@ class StagedTorchModel(TorchModel):
         layers = list(self._module) if is_sequential else self._layers or decoder_stages(self._module)
         if layers is None:
             return None
+        # A Sequential of reversible layers is unpacked, because it would hide their inverses.
         layers = [part for layer in layers for part in _reversible_parts(layer)]
+        # The trial runs need concrete values, even if the caller is being traced.
         with jax.ensure_compile_time_eval():
             names_by_layer, as_module_output = self._checked_uses(layers, batch)
             input_shapes = shapes_like(self._inputs(batch))
+        # Each stage gets one layer with weights, which is a layer that reads more than buffers. In a
+        # Sequential, a normalization does not get a stage of its own.
         has_weights = [
             bool(names - self._buffers.keys()) and not (is_sequential and layer_lists.is_normalization(layer))
             for layer, names in zip(layers, names_by_layer, strict=True)
@@ -96,7 +100,7 @@ class StagedTorchModel(TorchModel):
             )
             stages[-1].has_frozen_parameters = not names_by_stage[-1].isdisjoint(self._frozen)
 
-        def split(arrays: Mapping[str, Any] | None) -> list[dict[str, Any]]:
+        def split_by_stage(arrays: Mapping[str, Any] | None) -> list[dict[str, Any]]:
             return [
                 {name: array for name, array in (arrays or {}).items() if name in names}
                 for names in names_by_stage
@@ -110,8 +114,10 @@ class StagedTorchModel(TorchModel):
             )
 
         inputs = functools.partial(external_call, self._inputs, input_shapes)
-        params = Partition.of(self._params, split)
-        return Stages(stages, params, Partition.of(self.initial_state(), split), batch, inputs, error)
+        params = Partition.of(self._params, split_by_stage)
+        return Stages(
+            stages, params, Partition.of(self.initial_state(), split_by_stage), batch, inputs, error
+        )
 
     def digest(self, batch: PyTree) -> str:  # noqa: D102
         digest = super().digest(batch)
@@ -168,6 +174,8 @@ class StagedTorchModel(TorchModel):
         def forward(*arguments: Any, **keywords: Any) -> Any:
             return substitute(_ModuleCall(original, arguments, keywords))
 
+        # An instance attribute shadows the class's forward. If there already is one, it is restored
+        # afterward.
         is_overridden = "forward" in vars(module)
         module.forward = forward
         try:
@@ -205,33 +213,35 @@ class StagedTorchModel(TorchModel):
     # -- checking the layers -------------------------------------------------------------------------------------------
 
     def _checked_uses(self, layers: Sequence[Callable], batch: PyTree) -> tuple[list[set[str]], Callable]:
-        """Check that the layers reproduce the loss, and return the names of each one's tensors.
+        """Check that running the layers in order gives the same loss as the whole module.
 
-        The second result maps ``(last layer's output, call)`` to what the module would return.
+        The first result holds, for each layer, the names of the parameters and buffers that it reads. The
+        second is a function that maps ``(last layer's output, call)`` to what the module would return.
         """
         generator = np.random.default_rng(0)
-        # Weights that are initialized to zero could hide a mistake.
+        # Noise is added, because weights that are initialized to zero could hide a mistake.
         params = {
             name: np.asarray(array) + 0.01 * generator.standard_normal(array.shape, np.float32)
             for name, array in self._params.items()
         }
         module_output, expected_loss, expected_state = self._run_whole(params, batch)
         as_module_output = functools.partial(_as_returned, self._module, _form_of(module_output))
+        # The user's loss calls forward_by_layers, which leaves its observations in these lists.
         last_layer_outputs = []
         names_by_layer = []
         auxiliary_losses = []
 
-        def in_stages(call: _ModuleCall) -> Any:
+        def forward_by_layers(call: _ModuleCall) -> Any:
             """Replace the module's forward pass. ``device`` and ``reads`` come from the context below."""
             x = call.inputs
             for j, layer in enumerate(layers):
-                failure = reporting_errors(f"stages[{j}]", f"The stage failed for the input {shown(x)}")
-                with failure, reads.separately() as names:
+                error_context = reporting_errors(f"stages[{j}]", f"The stage failed for the input {shown(x)}")
+                with error_context, reads.separately() as names_read:
                     if layer_lists.is_reversible(layer):
                         self._check_inverse(layer, x, device)
                     x, auxiliary_loss = self.apply([layer], x, device)
-                _check_stage(j, x, names, is_last=j == len(layers) - 1)
-                names_by_layer.append(names)
+                _check_stage(j, x, names_read, is_last=j == len(layers) - 1)
+                names_by_layer.append(names_read)
                 auxiliary_losses.append(auxiliary_loss)
             last_layer_outputs.append(x)
             return as_module_output(x, call)
@@ -242,13 +252,14 @@ class StagedTorchModel(TorchModel):
             _Reads(self._module) as reads,
             reporting_errors("stages", "The loss failed on the output of the last stage"),
         ):
-            loss = self._loss_with(in_stages, batch, device).value + sum(auxiliary_losses)
+            loss = self._loss_with(forward_by_layers, batch, device).value + sum(auxiliary_losses)
             new_state = self.new_state(self._state)
         check_same_loss(loss, expected_loss, self.compute_dtype or self.dtype)
         if self.compute_dtype is not None:
             # In 16 bits, any two untrained classifiers have the same loss up to rounding.
             _check_same_output(last_layer_outputs[-1], module_output, self.compute_dtype)
         warn_of_stale_state(self._state, new_state, expected_state)
+        # Tensors that this batch did not reach, such as an idle expert's, also need a layer.
         self._add_unread(layers, names_by_layer)
         return names_by_layer, as_module_output
 
@@ -259,17 +270,18 @@ class StagedTorchModel(TorchModel):
         """
         outputs = []
 
-        def whole(call: _ModuleCall) -> Any:
+        def recording_forward(call: _ModuleCall) -> Any:
             with reads.separately():  # This keeps the reads of the call out of reads.names.
                 outputs.append(call.forward(*call.arguments, **call.keywords))
             return outputs[-1]
 
+        # reads.names collects the names of the module's tensors that operators read.
         with (
             self.holding(params, self._state, seed=0) as device,
             torch.no_grad(),
             _Reads(self._module) as reads,
         ):
-            loss = self._loss_with(whole, batch, device).value
+            loss = self._loss_with(recording_forward, batch, device).value
             new_state = self.new_state(self._state)
         if len(outputs) != 1 or not reads.names.isdisjoint(self._params):
             raise Conflict("loss", _CALL_ONCE)
@@ -353,15 +365,18 @@ class _TorchStage(AbstractStage):
         def compute(params, state, x, seed, cotangent, auxiliary_weight):
             with model.holding(params, state, int(seed)) as device:
                 inputs = _as_tensors(x)
-                variables = [tensor.requires_grad_() for tensor in _floating(inputs)]
-                # PyTorch forbids in-place operations on the variables themselves.
+                input_leaves = [tensor.requires_grad_() for tensor in _floating(inputs)]
+                # The layers get clones, because PyTorch forbids in-place operations on autograd's leaves.
                 outputs = model.apply(self._layers, jax.tree.map(torch.clone, inputs), device)
+                # The outputs are (y, auxiliary loss), so auxiliary_weight is the cotangent of the second.
                 _pull_back(outputs, _as_tensors((cotangent, auxiliary_weight)))
-                input_gradient = _as_arrays([dense_gradient(variable) for variable in variables])
+                input_gradient = _as_arrays([dense_gradient(variable) for variable in input_leaves])
                 return model.gradients(params), input_gradient, model.new_state(state)
 
-        shapes = StageGradient(params, floats(x), state)
-        return external_call(compute, shapes, params, state, x, seed_of(key), cotangent, auxiliary_weight)
+        result_shapes = StageGradient(params, floats(x), state)
+        return external_call(
+            compute, result_shapes, params, state, x, seed_of(key), cotangent, auxiliary_weight
+        )
 
     def operations(self, params, state, x) -> Operations:
         with self._model.trial() as (device, profile):
@@ -430,7 +445,7 @@ def _as_returned(module: Any, form: Any, output: torch.Tensor, call: _ModuleCall
     scalars become the loss that the module would compute from the labels in ``call``.
     """
 
-    def entry(example: torch.Tensor | None) -> torch.Tensor | None:
+    def replacement_for(example: torch.Tensor | None) -> torch.Tensor | None:
         if example is None:
             return None
         if example.ndim:
@@ -441,6 +456,7 @@ def _as_returned(module: Any, form: Any, output: torch.Tensor, call: _ModuleCall
         if labels.ndim == 2 and hasattr(module, "can_generate") and module.can_generate():
             # A Hugging Face language model shifts the labels in its own loss function.
             return module.loss_function(output, labels, vocab_size=output.shape[-1])
+        # Any negative label marks an ignored position, such as -1 in nanoGPT.
         labels = labels.where(labels >= 0, IGNORED_LABEL)
         return torch.nn.functional.cross_entropy(output.flatten(0, -2), labels.flatten())
 
@@ -450,7 +466,7 @@ def _as_returned(module: Any, form: Any, output: torch.Tensor, call: _ModuleCall
             f"The last stage returns the shape {list(output.shape)}, but the model returns {list(form.shape)}. List every step "
             "of the forward pass in stages, in order.",
         )
-    return _map_entries(entry, form)
+    return _map_entries(replacement_for, form)
 
 
 # -- the tensors of a layer ------------------------------------------------------------------------------------------------

@@ -69,20 +69,26 @@ class ConvNet(Network):
 
     def init(self, key: jax.Array) -> PyTree:
         """Return random initial parameters of the model in float32, drawn with the JAX random key ``key``."""
-        height, width, inputs = self.image_shape
-        shapes = []
-        for outputs in self.channels:
-            shapes.append((3, 3, inputs, outputs))
-            inputs = outputs
-            if min(height, width) > 1:
+        height, width, in_channels = self.image_shape
+        kernel_shapes = []
+        for out_channels in self.channels:
+            kernel_shapes.append((3, 3, in_channels, out_channels))
+            in_channels = out_channels
+            if min(height, width) > 1:  # The block's pooling halves the image.
                 height //= 2
                 width //= 2
-        *kernels, weight = normal_arrays(key, [*shapes, (height * width * inputs, self.classes)])
+        head_shape = (height * width * in_channels, self.classes)
+        *kernels, head_weight = normal_arrays(key, [*kernel_shapes, head_shape])
+        # He initialization has the variance 2 / fan-in. neutral gives BatchNorm the scale 1 and the bias 0.
         blocks = [
             {"kernel": (2 / kernel[..., 0].size) ** 0.5 * kernel, **neutral(kernel.shape[-1])}
             for kernel in kernels
         ]
-        head = {"weight": 0.1 * len(weight) ** -0.5 * weight, "bias": jnp.zeros(self.classes, jnp.float32)}
+        # Small output weights make the first predictions almost uniform.
+        head = {
+            "weight": 0.1 * len(head_weight) ** -0.5 * head_weight,
+            "bias": jnp.zeros(self.classes, jnp.float32),
+        }
         return [*blocks, head]
 
     def blocks(self) -> list[Block]:  # noqa: D102

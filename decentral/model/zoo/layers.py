@@ -209,15 +209,16 @@ def batch_norm(params: PyTree, running: PyTree, x: jax.Array, *, training: bool)
 
     Training normalizes each channel with the statistics of the batch. Evaluation uses ``running`` and leaves it unchanged.
     """
-    exact = at_least_float32(x)
+    upcast = at_least_float32(x)
     if not training:
-        return _rescaled(params, exact - running["mean"], running["variance"]).astype(x.dtype), running
+        return _rescaled(params, upcast - running["mean"], running["variance"]).astype(x.dtype), running
     axes = tuple(range(x.ndim - 1))
-    mean = exact.mean(axes)
-    centered = exact - mean
+    mean = upcast.mean(axes)
+    centered = upcast - mean
     variance = jnp.square(centered).mean(axes)
-    count = math.prod(x.shape[:-1])
-    unbiased = {"mean": mean, "variance": variance * count / max(count - 1, 1)}
+    values_per_channel = math.prod(x.shape[:-1])
+    # As in PyTorch, only the running variance has Bessel's correction.
+    unbiased = {"mean": mean, "variance": variance * values_per_channel / max(values_per_channel - 1, 1)}
     running = jax.tree.map(lambda old, new: old + MOMENTUM * (new - old), running, unbiased)
     return _rescaled(params, centered, variance).astype(x.dtype), running
 

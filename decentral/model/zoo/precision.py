@@ -58,17 +58,20 @@ def mxfp8(values: jax.Array, axis: int) -> jax.Array:
     """
     axis %= values.ndim
     size = values.shape[axis]
-    before = values.shape[:axis]
-    after = values.shape[axis + 1 :]
-    filled = [(0, -size % BLOCK if a == axis else 0) for a in range(values.ndim)]
-    blocks = jnp.pad(values.astype(jnp.float32), filled).reshape(*before, -1, BLOCK, *after)
-    largest = jnp.max(jnp.abs(blocks), axis + 1, keepdims=True)
+    leading_shape = values.shape[:axis]
+    trailing_shape = values.shape[axis + 1 :]
+    # Pad the axis to a multiple of BLOCK, and split it into the two axes (blocks, BLOCK).
+    padding = [(0, -size % BLOCK if dimension == axis else 0) for dimension in range(values.ndim)]
+    blocks = jnp.pad(values.astype(jnp.float32), padding).reshape(*leading_shape, -1, BLOCK, *trailing_shape)
+    block_max = jnp.max(jnp.abs(blocks), axis + 1, keepdims=True)
     # Keeping only the exponent bits gives exactly 2^floor(log2(x)). It gives 0 below 2^-126, and infinity for NaN.
-    bits = jax.lax.bitcast_convert_type(largest, jnp.int32) & jnp.int32(0x7F800000)
-    scale = jnp.maximum(jax.lax.bitcast_convert_type(bits, jnp.float32) / 2**8, jnp.float32(2.0**-126))
+    exponent_bits = jax.lax.bitcast_convert_type(block_max, jnp.int32) & jnp.int32(0x7F800000)
+    power_of_two = jax.lax.bitcast_convert_type(exponent_bits, jnp.float32)
+    # The scale maps that power to 2^8, the largest power of two in e4m3.
+    scale = jnp.maximum(power_of_two / 2**8, jnp.float32(2.0**-126))
     rounded = _cast(blocks / scale, jnp.float8_e4m3fn) * scale
-    back = rounded.reshape(*before, -1, *after)
-    return jax.lax.slice_in_dim(back, 0, size, axis=axis).astype(values.dtype)
+    padded_result = rounded.reshape(*leading_shape, -1, *trailing_shape)
+    return jax.lax.slice_in_dim(padded_result, 0, size, axis=axis).astype(values.dtype)
 
 
 def fp8_tensor(values: jax.Array, axis: int, dtype: Any = jnp.float8_e4m3fn) -> jax.Array:
@@ -131,11 +134,11 @@ def product(precision: str) -> Callable[[jax.Array, jax.Array], jax.Array]:
     def forward(x: jax.Array, weight: jax.Array) -> tuple[jax.Array, tuple[jax.Array, jax.Array]]:
         return multiply(x, weight), (x, weight)
 
-    def backward(kept: tuple[jax.Array, jax.Array], cotangent: jax.Array) -> tuple[jax.Array, jax.Array]:
-        x, weight = kept
-        return round_gradient(cotangent, -1) @ round_value(weight, -1).T, round_value(
-            x, -2
-        ).T @ round_gradient(cotangent, -2)
+    def backward(residuals: tuple[jax.Array, jax.Array], cotangent: jax.Array) -> tuple[jax.Array, jax.Array]:
+        x, weight = residuals
+        input_gradient = round_gradient(cotangent, -1) @ round_value(weight, -1).T
+        weight_gradient = round_value(x, -2).T @ round_gradient(cotangent, -2)
+        return input_gradient, weight_gradient
 
     multiply.defvjp(forward, backward)
 

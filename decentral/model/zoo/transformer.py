@@ -199,6 +199,7 @@ class CausalTransformer(Network):
         tokens = x.reshape(-1, self.width)
         # The layer "mix" computes the queries, keys and values together.
         qkv = linear.apply(params["mix"], layer_norm(params["norm_1"], tokens)).reshape(*x.shape[:-1], -1)
+        # µP divides the scores by the head size instead of its square root.
         head_size_exponent = -1.0 if self.is_mup else -0.5
         scores = attention_scores(qkv, self.heads, head_size_exponent)
         values = attended(at_least_float32(scores), qkv, self.heads).reshape(tokens.shape).astype(x.dtype)
@@ -208,15 +209,17 @@ class CausalTransformer(Network):
             feed_forward = Output(_mlp(params["feed_forward"], linear, normalized))
         else:
             feed_forward = self.experts.apply(params["feed_forward"], linear, normalized.reshape(x.shape))
-        change = dropout(feed_forward.value, self.dropout, key, site=1).reshape(x.shape)
+        # Another site gives this dropout a different mask than the attention's, from the same key.
+        feed_forward_output = dropout(feed_forward.value, self.dropout, key, site=1).reshape(x.shape)
         attention = attention.reshape(x.shape)
         return Output(
-            attention + change,
+            attention + feed_forward_output,
+            # The blocks' auxiliary losses are summed, so this gives their mean.
             auxiliary_loss=feed_forward.auxiliary_loss / self.layers,
             intermediates={
                 "scores": scores,
                 "attention": attention,
-                "feed-forward": change,
+                "feed-forward": feed_forward_output,
                 **feed_forward.intermediates,
             },
         )
@@ -275,33 +278,36 @@ class CausalTransformer(Network):
             (self.vocabulary_size, self._embedding_width),
             (self.sequence_length, self._embedding_width),
         ]
+        # A block has the joint query, key and value projection ("mix"), the attention's output and two MLP
+        # layers.
         shapes += [(width, 3 * width), (width, width), (width, 4 * width), (4 * width, width)] * self.layers
         if not self.tie_embeddings:
             shapes.append((self._embedding_width, self.vocabulary_size))
         # This is GPT-2's 0.02 at a width of about 600. With that constant, narrow models stall at the unigram loss.
-        deviation = 0.5 * width**-0.5
-        weights = (deviation * array for array in normal_arrays(key, shapes))
+        standard_deviation = 0.5 * width**-0.5
+        weights = (standard_deviation * array for array in normal_arrays(key, shapes))
+        # As in GPT-2, this keeps the variance that all 2 * layers sublayers add independent of the depth.
         residual_scale = (2 * self.layers) ** -0.5
 
-        def layer(scale: float = 1.0) -> PyTree:
+        def next_dense_layer(scale: float = 1.0) -> PyTree:
             weight = scale * next(weights)
             return {"weight": weight, "bias": jnp.zeros(weight.shape[1], jnp.float32)}
 
-        stem = {"tokens": next(weights), "positions": next(weights)}
+        embeddings = {"tokens": next(weights), "positions": next(weights)}
         blocks = [
             {
                 "norm_1": neutral(width),
-                "mix": layer(),
-                "out": layer(residual_scale),
+                "mix": next_dense_layer(),
+                "out": next_dense_layer(residual_scale),
                 "norm_2": neutral(width),
-                "feed_forward": {"in": layer(), "out": layer(residual_scale)},
+                "feed_forward": {"in": next_dense_layer(), "out": next_dense_layer(residual_scale)},
             }
             for _ in range(self.layers)
         ]
         head = {"norm": neutral(self._embedding_width)}
         if not self.tie_embeddings:
             head["dense"] = {"weight": next(weights)}
-        return [stem, *blocks, head]
+        return [embeddings, *blocks, head]
 
 
 def _mlp(params: PyTree, linear: Linear, x: jax.Array) -> jax.Array:
