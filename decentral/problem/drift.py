@@ -162,16 +162,18 @@ def _check_can_drift(inner: Problem) -> FiniteSum | ModelProblem:
 
 def _drifting_finite_sum(inner: FiniteSum, drift: _Drift) -> Drifting:
     """Return a copy of ``inner`` that stores each shard in two versions: before and after the drift."""
+    # The workers of one pipeline train one model, and share a shard.
     shard = drift.worker // inner.workers_per_model
     samples = inner.shards["samples"]
     count = int(inner.shards["count"][shard])
-    before = jax.tree.map(lambda leaf: np.asarray(leaf[shard, :count]), samples)
-    changed = drift.applied_to(before, samples)
+    original = jax.tree.map(lambda leaf: np.asarray(leaf[shard, :count]), samples)
+    changed = drift.applied_to(original, samples)
 
-    def stack_versions(leaf, new):
-        twice = np.repeat(np.asarray(leaf)[:, None], 2, axis=1)
-        twice[shard, 1] = pad(new, twice.shape[2])
-        return jnp.asarray(twice)
+    def stack_versions(leaf, changed_leaf):
+        """Turn ``(shards, samples, ...)`` into ``(shards, 2, samples, ...)``, with the drift in version 1."""
+        versions = np.repeat(np.asarray(leaf)[:, None], 2, axis=1)
+        versions[shard, 1] = pad(changed_leaf, versions.shape[2])
+        return jnp.asarray(versions)
 
     data = {
         "samples": jax.tree.map(stack_versions, samples, changed),
@@ -181,7 +183,7 @@ def _drifting_finite_sum(inner: FiniteSum, drift: _Drift) -> Drifting:
     since = np.full(len(inner.shards["count"]), np.iinfo(np.uint32).max, np.uint32)
     since[shard] = drift.after
     shards = {"data": data, "since": jnp.asarray(since)}
-    # The class derives from Drifting and from inner's class. Its fields are copied without __init__.
+    # _drifting creates a subclass of Drifting and of inner's class. The fields are copied without __init__.
     problem = object.__new__(_drifting(type(inner)))
     fields = {field.name: getattr(inner, field.name) for field in dataclasses.fields(inner)}
     vars(problem).update(fields, name=f"drifting_{inner.name}", shards=shards, inner=inner)
@@ -237,12 +239,17 @@ def _changed(samples: PyTree, change: str, all_samples: PyTree, rng: np.random.G
     ``all_samples`` determines the classes and the scale of the features.
     """
     if isinstance(samples, tuple) and len(samples) == 2:
+        # A pair (inputs, labels) is handled as a dictionary, and then converted back.
         named_samples = dict(zip(("x", "y"), samples, strict=True))
         all_named_samples = dict(zip(("x", "y"), all_samples, strict=True))
         changed = _changed(named_samples, change, all_named_samples, rng)
         return jax.tree.structure(samples).unflatten(jax.tree.leaves(changed))
-    names = ("target", "y", "labels", "label") if change == "labels" else ("features", "x")
-    field = next((name for name in names if isinstance(samples, dict) and name in samples), names[0])
+    candidate_fields = ("target", "y", "labels", "label") if change == "labels" else ("features", "x")
+    # If no candidate exists, the first one serves for the error message.
+    field = next(
+        (name for name in candidate_fields if isinstance(samples, dict) and name in samples),
+        candidate_fields[0],
+    )
     if not isinstance(samples, dict) or field not in samples:
         contents = sorted(samples) if isinstance(samples, dict) else type(samples).__name__
         raise Conflict(
@@ -273,9 +280,14 @@ def _changed_features(
 
 
 def _changed_labels(values: np.ndarray, all_values: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Negate regression targets and signs, or permute classes."""
+    """Return one worker's targets ``values`` with permuted classes, or negated if they are not classes.
+
+    ``all_values`` holds the targets of all workers, which show what kind they are.
+    """
     labels = all_values[all_values != IGNORED_LABEL]
-    if np.issubdtype(values.dtype, np.floating) or labels.min() < -1 or np.isin(labels, (-1, 1)).all():
+    # Class labels may include -1 for an ignored position, but nothing below it.
+    is_regression = np.issubdtype(values.dtype, np.floating) or labels.min() < -1
+    if is_regression or np.isin(labels, (-1, 1)).all():
         return -values
     classes = int(labels.max()) + 1
     if classes < 2:

@@ -117,12 +117,13 @@ class Evaluator:
         self.derived = derived
         self._on_device: dict[tuple[str, Any], _Split] = {}
         # The code is stored on the model, so that its problems share it and it is freed together with the model.
-        means = jax.jit(partial(_means_of_splits, model), static_argnames="is_stacked")
-        norm = jax.jit(partial(_squared_gradient_norm, model))
-        batches = jax.jit(partial(_share_of_batches, model))
+        jitted_means = jax.jit(partial(_means_of_splits, model), static_argnames="is_stacked")
+        jitted_norm = jax.jit(partial(_squared_gradient_norm, model))
+        jitted_batches = jax.jit(partial(_share_of_batches, model))
+        # If the model already has these functions, the new ones are dropped before they compile anything.
         cache = vars(model) if model.is_traceable else {}
         self._compiled_means, self._compiled_norm, self._compiled_batches = cache.setdefault(
-            "_evaluation_code", (means, norm, batches)
+            "_evaluation_code", (jitted_means, jitted_norm, jitted_batches)
         )
 
     def share_code_of(self, other: Evaluator) -> None:
@@ -140,9 +141,9 @@ class Evaluator:
             means = self._compiled_means(params, state, data, frozen, is_stacked=is_stacked)
             return self._fetched(means)
         if is_stacked:
-            count = len(jax.tree.leaves(params)[0])
+            n_models = len(jax.tree.leaves(params)[0])
             results = []
-            for index in range(count):
+            for index in range(n_models):
                 model_params, model_state = jax.tree.map(itemgetter(index), (params, state))
                 results.append(self.metrics(model_params, model_state, splits, device))
             return {name: np.array([result[name] for result in results]) for name in results[0]}
@@ -177,7 +178,10 @@ class Evaluator:
         return float(self._compiled_norm(params, state, *self._inputs([ALL_TRAINING], device)))
 
     def _reported(self, means_of_splits: Mapping[str, dict], exp: Callable) -> dict[str, Any]:
-        """Add the metrics that are functions of means, and prefix the names with their split."""
+        """Add the metrics that are functions of means, and prefix the names with their split.
+
+        ``exp`` is the exponential function of NumPy or JAX, whichever holds the means.
+        """
         metrics = {}
         for split, unordered in means_of_splits.items():
             means = {"loss": unordered["loss"]} | unordered  # The loss is reported first.
@@ -186,7 +190,7 @@ class Evaluator:
                 means.setdefault("perplexity", exp(log_perplexity))
             if self.derived is not None and split == "validation":
                 means.update(self.derived(means))
-            if split == "train":
+            if split == "train":  # The training loss is the only metric without a prefix.
                 metrics["loss"] = means.pop("loss")
             metrics |= {f"{split}_{name}": mean for name, mean in means.items()}
         return metrics
@@ -215,11 +219,11 @@ class Evaluator:
     def _streamed_means(
         self, params: PyTree, state: PyTree, split: str, device: Any, share: _Share
     ) -> dict[str, jax.Array]:
-        """Evaluate a split while holding only two batches in memory."""
+        """Return the mean of each metric over a split, while holding only two batches in memory."""
         params, state = jax.device_put((params, state), device)
         params, state = self.model.for_evaluation((params, state))
         batches = list(self._batch_rows(split))
-        source_of = [source for source, _ in batches]
+        source_of_batch = [source for source, _ in batches]
         batch_means = []
         for source, rows in batches[share.of(len(batches))]:
             batch = self.sources[split][source].shard.read(rows)
@@ -230,13 +234,14 @@ class Evaluator:
             {name: (float(mean.value), float(mean.weight)) for name, mean in result.items()}
             for result in jax.device_get(batch_means)
         ]
-        results = list(itertools.chain(*share.exchange(local_results)))
+        # An all-gather gives every rank the (value, weight) pairs of all batches, in order.
+        all_results = list(itertools.chain(*share.exchange(local_results)))
         columns = {}
-        for name in {name for result in results for name in result}:
+        for name in {name for result in all_results for name in result}:
             # A batch that lacks a metric has the weight zero in it.
-            means = [WeightedMean(*result.get(name, (0.0, 0.0))) for result in results]
+            means = [WeightedMean(*result.get(name, (0.0, 0.0))) for result in all_results]
             columns[name] = jax.tree.map(lambda *values: np.array(values, self.model.dtype), *means)
-        return _combined_quickly(columns, np.array(source_of, np.int32), self._weights(split))
+        return _combined_quickly(columns, np.array(source_of_batch, np.int32), self._weights(split))
 
     def _inputs(self, splits: Sequence[str], device: Any) -> tuple[dict[str, _Split], PyTree]:
         """Return the samples of the splits and the model's frozen parameters on a device."""
@@ -252,16 +257,19 @@ class Evaluator:
         sources = self.sources[split]
         if model.independent_samples:
             # The shapes then depend only on the total number of samples, so all partitions share the compiled code.
-            parts = [model.as_input(source.shard.read(source.rows)) for source in sources]
+            samples_by_source = [model.as_input(source.shard.read(source.rows)) for source in sources]
             source_of = np.repeat(np.arange(len(sources)), [source.samples for source in sources])
+            # Indexing with this array (chunks, chunk size) cuts the samples into equal batches. The last
+            # sample is repeated to fill them.
             rows = chunk_rows(len(source_of))
-            stacks = [jax.tree.map(lambda *leaves: np.concatenate(leaves)[rows], *parts)]
+            stacks = [jax.tree.map(lambda *leaves: np.concatenate(leaves)[rows], *samples_by_source)]
         else:
+            # Samples affect each other, so the batches stay intact. Each is listed with its source's index.
             by_shape: dict[tuple, list[tuple[int, PyTree]]] = {}
-            for index, rows in self._batch_rows(split):
-                batch = sources[index].shard.read(rows)
-                by_shape.setdefault(signature(batch), []).append((index, model.as_input(batch)))
-            source_of = [index for group in by_shape.values() for index, _ in group]
+            for source_index, rows in self._batch_rows(split):
+                batch = sources[source_index].shard.read(rows)
+                by_shape.setdefault(signature(batch), []).append((source_index, model.as_input(batch)))
+            source_of = [source_index for group in by_shape.values() for source_index, _ in group]
             stacks = [
                 jax.tree.map(lambda *leaves: np.stack(leaves), *(batch for _, batch in group))
                 for group in by_shape.values()
@@ -302,21 +310,23 @@ def _share_of_batches(
 ) -> list[dict[str, WeightedMean]]:
     """Return the stacked metrics of each stack's batches, with zeros for the batches of other ranks."""
 
-    def of_stack(stack: PyTree) -> dict[str, WeightedMean]:
-        def of_batch(index: Any) -> dict[str, WeightedMean]:
+    def stack_metrics(stack: PyTree) -> dict[str, WeightedMean]:
+        def batch_metrics(index: Any) -> dict[str, WeightedMean]:
             return _batch_means(model, params, state, frozen, jax.tree.map(lambda leaf: leaf[index], stack))
 
         def fill(index: Any, columns: PyTree) -> PyTree:
-            return jax.tree.map(lambda column, value: column.at[index].set(value), columns, of_batch(index))
+            return jax.tree.map(
+                lambda column, value: column.at[index].set(value), columns, batch_metrics(index)
+            )
 
-        batches = len(jax.tree.leaves(stack)[0])
-        shapes = jax.eval_shape(of_batch, 0)
-        zeros = jax.tree.map(lambda leaf: jnp.zeros((batches, *leaf.shape), leaf.dtype), shapes)
+        n_batches = len(jax.tree.leaves(stack)[0])
+        shapes = jax.eval_shape(batch_metrics, 0)
+        zeros = jax.tree.map(lambda leaf: jnp.zeros((n_batches, *leaf.shape), leaf.dtype), shapes)
         # The bounds are traced, so that every rank of every job runs the same program.
-        local_range = share.of(batches)
+        local_range = share.of(n_batches)
         return jax.lax.fori_loop(local_range.start, local_range.stop, fill, zeros)
 
-    return [of_stack(stack) for stack in stacks]
+    return [stack_metrics(stack) for stack in stacks]
 
 
 def _combined(
@@ -324,7 +334,10 @@ def _combined(
     source_of: jax.Array | np.ndarray,
     source_weights: jax.Array | np.ndarray,
 ) -> dict[str, jax.Array]:
-    """Average the batches of each source, and then the sources that have any weight."""
+    """Return the weighted mean of each metric, first over each source's batches and then over the sources.
+
+    source whose batches have no weight in a metric is left out of that metric.
+    """
     # Perplexities of batches combine by their geometric mean.
     values = [jnp.log(mean.value) if name == "perplexity" else mean.value for name, mean in columns.items()]
     weights = jnp.stack([mean.weight for mean in columns.values()])
@@ -333,9 +346,9 @@ def _combined(
     if len(source_weights) > 1:
         # Replace the axis of batches with one of sources. source_of holds the source of each batch.
         zeros = jnp.zeros((*terms.shape[:2], len(source_weights)), terms.dtype)
-        sums, total_weights = zeros.at[..., source_of].add(terms)
-        weights = jnp.where(total_weights == 0, 0, source_weights)
-        terms = jnp.stack([weights * share_of(sums, total_weights), weights])
+        source_sums, source_totals = zeros.at[..., source_of].add(terms)
+        weights = jnp.where(source_totals == 0, 0, source_weights)
+        terms = jnp.stack([weights * share_of(source_sums, source_totals), weights])
     sums, total_weights = terms.sum(-1)
     means = zip(columns, sums / total_weights, strict=True)
     return {name: jnp.exp(mean) if name == "perplexity" else mean for name, mean in means}

@@ -488,14 +488,18 @@ def data_fields(
         validation = as_columns("validation", validation)
         validation = jax.tree.map(jnp.asarray, check_samples("validation", validation, dtype, n_axes=1))
     if batch_size is not None:
+        # Shuffling draws without replacement, so every worker must be able to fill a batch.
         if sampling == "shuffle":
-            which = "smallest"
-            most = int(np.min(shards["count"]))
+            limiting_worker = "smallest"
+            max_batch_size = int(np.min(shards["count"]))
         else:
-            which = "largest"
-            most = int(np.max(shards["count"]))
-        if check_integer("problem.batch_size", batch_size) > most:
-            allowed = f"an integer from 1 to {most}, which is the size of the {which} worker's data set"
+            limiting_worker = "largest"
+            max_batch_size = int(np.max(shards["count"]))
+        if check_integer("problem.batch_size", batch_size) > max_batch_size:
+            allowed = (
+                f"an integer from 1 to {max_batch_size}, "
+                f"which is the size of the {limiting_worker} worker's data set"
+            )
             raise InvalidInput("problem.batch_size", batch_size, allowed, "Use a smaller batch size.")
     return {
         "shards": shards,

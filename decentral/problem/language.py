@@ -152,7 +152,7 @@ def _tokens(
             if b"\0" in file.read(2**16):
                 advice = "This file is binary. If it holds raw tokens, set problem.token_dtype."
                 raise InvalidInput(name, str(path), "UTF-8 text, or a .bin or .npy file of tokens", advice)
-        dtype = "uint8"
+        dtype = "uint8"  # Each byte of a text is one token.
     try:
         source = _python_manual() if path is None else path
         return Tokens(source, sequence_length, dtype, vocabulary_size=vocabulary_size)

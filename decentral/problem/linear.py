@@ -206,11 +206,14 @@ def _linear(
 
     ``curvature`` bounds the second derivative of the loss with respect to the prediction, and is exact for
     least squares. ``columns`` is the number of classes in softmax regression.
+
+    ``features`` is an array ``(workers, samples, d)``, or a list with one matrix per worker. ``loss`` already
+    includes the penalty ``l2``, which is needed here only for the constants.
     """
     dtype = check_dtype(dtype)
     has_classes = columns is not None
 
-    def samples(inputs: Any, outputs: Any) -> dict[str, np.ndarray]:
+    def as_samples(inputs: Any, outputs: Any) -> dict[str, np.ndarray]:
         inputs = as_array("features", inputs)
         outputs = as_array("targets", outputs)
         return {
@@ -220,12 +223,12 @@ def _linear(
 
     if isinstance(features, list):
         _check_one_matrix_per_worker(features, targets)
-        data = [samples(inputs, outputs) for inputs, outputs in zip(features, targets, strict=True)]
+        data = [as_samples(inputs, outputs) for inputs, outputs in zip(features, targets, strict=True)]
         features = [worker["features"] for worker in data]
     else:
-        data = samples(features, targets)
+        data = as_samples(features, targets)
         features = data["features"]
-    validation = None if validation is None else samples(*validation)
+    validation = None if validation is None else as_samples(*validation)
     fields = data_fields(data, validation, dtype, batch_size, weights, "replacement")
     shards = fields["shards"]
     if shards["samples"]["features"].ndim != 3 or shards["samples"]["target"].ndim != 2:
@@ -236,23 +239,23 @@ def _linear(
             "shapes (n, m, d) and (n, m), for n workers with m samples of d features",
         )
     d = shards["samples"]["features"].shape[-1]
-    start, per_worker = starting_point(initial, (d, columns) if has_classes else (d,), dtype)
+    start, initial_per_worker = starting_point(initial, (d, columns) if has_classes else (d,), dtype)
 
     def constants() -> tuple[Any, Any]:
         """Return the strong convexity constant mu and the smoothness constant L."""
         # Use the host arrays, because a closure over the shards would keep them in device memory.
-        smallest, largest = gram_eigenvalues(features)
+        min_eigenvalue, max_eigenvalue = gram_eigenvalues(features)
         # Only a quadratic loss contributes to mu. The curvature of the classification losses vanishes for large margins.
         is_least_squares = accuracy is None
-        convexity = curvature * smallest if is_least_squares else 0.0
-        return convexity + l2, curvature * largest + l2
+        convexity = curvature * min_eigenvalue if is_least_squares else 0.0
+        return convexity + l2, curvature * max_eigenvalue + l2
 
     return FiniteSum(
         **fields,
         name=name,
         sample_loss=loss,
         start=start,
-        initial_per_worker=per_worker,
+        initial_per_worker=initial_per_worker,
         sample_scores=named_scores(accuracy),
         constants=constants,
         convex=True,

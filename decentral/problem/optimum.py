@@ -39,12 +39,14 @@ class Minimizer:
         self._shards = shards
         self._factors = {}  # The latest Cholesky factor of a Hessian, with which BFGS starts.
         with jax.enable_x64(True):
-            flat, unravel = ravel_pytree(to_float64(like))
+            flat_params, unravel = ravel_pytree(to_float64(like))
             self._unravel = unravel
+            # The solvers work on flat vectors. order is the highest derivative that this function returns.
             self._mean = jax.jit(_mean(lambda x, shard: loss(unravel(x), shard)), static_argnames="order")
             shards = to_float64(shards)
             leaves = jax.tree.leaves(shards)
-            program = self._mean.lower(flat, shards, np.ones(len(leaves[0])), order=0).as_text()
+            unit_weights = np.ones(len(leaves[0]))
+            program = self._mean.lower(flat_params, shards, unit_weights, order=0).as_text()
         # A cached minimum is valid for this solver, this loss (as a lowered program) and these data.
         digest = hashlib.sha256(Path(__file__).read_bytes() + program.encode())
         for leaf in leaves:
@@ -63,16 +65,17 @@ class Minimizer:
             x = np.asarray(ravel_pytree(to_float64(start))[0])
 
             def solve() -> np.ndarray:
-                mean = partial(self._mean, shards=jax.device_put(to_float64(self._shards)))
+                objective = partial(self._mean, shards=jax.device_put(to_float64(self._shards)))
                 if start_weights is not None:
-                    factor = self._factor(mean, x, start_weights)
-                    solution = _bfgs(partial(mean, weights=weights, order=1), x, factor)
+                    hessian_cholesky = self._factor(objective, x, start_weights)
+                    solution = _bfgs(partial(objective, weights=weights, order=1), x, hessian_cholesky)
                     if solution is not None:
                         return solution
-                return _newton(partial(mean, weights=weights), x)
+                return _newton(partial(objective, weights=weights), x)
 
             arguments = [array.tobytes().hex() for array in (x, weights, start_weights) if array is not None]
-            solution = kept(" ".join([self._key, *arguments]), solve)
+            cache_key = " ".join([self._key, *arguments])
+            solution = kept(cache_key, solve)  # This calls solve unless the result is cached on disk.
             # The solution is [minimum value, *minimizer], or empty if there is no unique minimizer.
             if not solution.size:
                 return None
@@ -101,6 +104,7 @@ def _bfgs(evaluate: Callable, x: np.ndarray, factor: tuple[np.ndarray, bool]) ->
     # Each entry is a step s and the change y of the gradient over that step.
     history = []
     for _ in range(ITERATIONS):
+        # The two-loop recursion multiplies the negative gradient by the estimated inverse Hessian.
         step = -gradient
         coefficients = []
         for s, y in reversed(history):
@@ -112,11 +116,14 @@ def _bfgs(evaluate: Callable, x: np.ndarray, factor: tuple[np.ndarray, bool]) ->
         if np.linalg.norm(step) <= 1e-14 * np.linalg.norm(x):
             return np.append(value, x)
         x = x + step
-        previous = gradient
+        previous_gradient = gradient
         value, gradient = map(np.asarray, evaluate(x))
-        if not (np.isfinite(value) and np.isfinite(gradient).all() and step @ (gradient - previous) > 0):
+        # The estimate stays positive definite only under the curvature condition s @ y > 0.
+        if not (
+            np.isfinite(value) and np.isfinite(gradient).all() and step @ (gradient - previous_gradient) > 0
+        ):
             return None
-        history.append((step, gradient - previous))
+        history.append((step, gradient - previous_gradient))
     return None
 
 
@@ -142,25 +149,26 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
     initial_magnitude = abs(value)
     largest_eigenvalue = np.linalg.eigvalsh(hessian)[-1]
 
-    def singular(hessian: np.ndarray) -> bool:
+    def is_singular(hessian: np.ndarray) -> bool:
         # The smallest eigenvalue is compared with the largest eigenvalue at the starting point.
         return not np.linalg.eigvalsh(hessian)[0] > 1e-12 * largest_eigenvalue
 
-    if singular(hessian):
+    if is_singular(hessian):
         return no_minimum
     # A Hessian costs as much as hundreds of gradients, so L-BFGS gets close to the minimum first.
-    near = scipy.optimize.minimize(
+    lbfgs_solution = scipy.optimize.minimize(
         partial(evaluate, order=1), x, jac=True, method="L-BFGS-B", options={"ftol": 0.0, "gtol": 1e-9}
     ).x
-    if np.all(np.isfinite(near)):
-        x = near
-        value, gradient, hessian = evaluate(near)
+    if np.all(np.isfinite(lbfgs_solution)):
+        x = lbfgs_solution
+        value, gradient, hessian = evaluate(lbfgs_solution)
     for _ in range(ITERATIONS):
         try:
-            factor = scipy.linalg.cho_factor(hessian)
-            step = -scipy.linalg.cho_solve(factor, gradient)
+            cholesky = scipy.linalg.cho_factor(hessian)
+            step = -scipy.linalg.cho_solve(cholesky, gradient)
         except (np.linalg.LinAlgError, ValueError):  # The Hessian is not positive definite or not finite.
             return no_minimum
+        # This is the squared Newton decrement, about twice the gap to the minimum value.
         decrement = -gradient @ step
         if decrement <= 1e-9 * max(abs(value), initial_magnitude):
             # Differences of f are now lost in rounding, so take full steps until the gradient stops shrinking.
@@ -170,19 +178,21 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
                     break
                 x = x + step
                 gradient = next_gradient
-                step = -scipy.linalg.cho_solve(factor, gradient)
-            if singular(hessian):
+                step = -scipy.linalg.cho_solve(cholesky, gradient)
+            if is_singular(hessian):
                 return no_minimum
             value, _ = evaluate(x, order=1)
             return np.append(value, x)
-        for size in 0.5 ** np.arange(30):
-            trial = evaluate(x + size * step)
+        for step_size in 0.5 ** np.arange(30):
+            trial = evaluate(x + step_size * step)
             trial_value, _, _ = trial
-            if trial_value <= value - 1e-4 * size * decrement:  # Armijo's condition of sufficient decrease.
+            if (
+                trial_value <= value - 1e-4 * step_size * decrement
+            ):  # Armijo's condition of sufficient decrease.
                 break
         else:
             return no_minimum
-        x = x + size * step
+        x = x + step_size * step
         value, gradient, hessian = trial
     return no_minimum
 
@@ -194,25 +204,31 @@ def _mean(loss: Callable) -> Callable:
     """
 
     def mean(x: jax.Array, shards: PyTree, weights: jax.Array, order: int) -> tuple[jax.Array, ...]:
-        def parts(x: jax.Array, shard: PyTree) -> tuple[jax.Array, ...]:
+        def value_and_derivatives(x: jax.Array, shard: PyTree) -> tuple[jax.Array, ...]:
             if order == 0:
                 return (loss(x, shard),)
             value_and_grad = jax.value_and_grad(lambda x: loss(x, shard))
             if order == 1:
                 return value_and_grad(x)
-            value_and_gradient, derivative = jax.linearize(value_and_grad, x)
-            _, hessian = jax.vmap(derivative)(jnp.eye(x.size, dtype=x.dtype))
+            value_and_gradient, jvp = jax.linearize(value_and_grad, x)
+            # The derivative of the gradient along each unit vector is one row of the Hessian.
+            _, hessian = jax.vmap(jvp)(jnp.eye(x.size, dtype=x.dtype))
             return *value_and_gradient, hessian
 
-        n = jax.tree.leaves(shards)[0].shape[0]
-        first = jax.tree.map(lambda leaf: leaf[0], shards)
-        zeros = jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), jax.eval_shape(parts, x, first))
+        n_shards = jax.tree.leaves(shards)[0].shape[0]
+        first_shard = jax.tree.map(lambda leaf: leaf[0], shards)
+        zeros = jax.tree.map(
+            lambda leaf_shape: jnp.zeros(leaf_shape.shape, leaf_shape.dtype),
+            jax.eval_shape(value_and_derivatives, x, first_shard),
+        )
 
         def add(total: PyTree, weighted_shard: PyTree) -> tuple[PyTree, None]:
             shard, weight = weighted_shard
-            return jax.tree.map(lambda t, part: t + weight * part, total, parts(x, shard)), None
+            return jax.tree.map(
+                lambda so_far, part: so_far + weight * part, total, value_and_derivatives(x, shard)
+            ), None
 
         total, _ = jax.lax.scan(add, zeros, (shards, weights))
-        return jax.tree.map(lambda leaf: leaf / n, total)
+        return jax.tree.map(lambda leaf: leaf / n_shards, total)
 
     return mean

@@ -225,7 +225,11 @@ def _check_objectives(matrices: np.ndarray, centers: np.ndarray) -> None:
 def _noise_shards(
     noise: float | np.ndarray, noise_table: np.ndarray | None, n: int, d: int, dtype: np.dtype
 ) -> dict[str, jax.Array]:
-    """Validate the gradient noise, and return its entry of ``Quadratic.shards`` if any."""
+    """Validate the gradient noise, and return its entry of ``Quadratic.shards`` if any.
+
+    ``noise`` is the standard deviation of Gaussian noise, for all ``n`` workers or for each. Alternatively,
+    ``noise_table`` holds fixed noise vectors in the shape ``(n, gradients, d)``.
+    """
     shards = {}
     scale = np.asarray(noise, np.float64)
     if scale.shape not in ((), (n,)) or not np.isfinite(scale).all() or (scale < 0).any():

@@ -179,6 +179,7 @@ class ModelProblem(Problem):
             message = "The initial parameters are fixed, so the workers cannot draw their own. Pass a function key -> params."
             raise Conflict("problem.initial_per_worker", message, got=True)
         self.exact_loss = exact_loss
+        # This is the number of workers whose own models a run evaluates by default.
         self.evaluated_workers = Problem.evaluated_workers if exact_loss else 0
         self.initial_per_worker = initial_per_worker
         self.derived = derived
@@ -191,12 +192,12 @@ class ModelProblem(Problem):
             raise Conflict(
                 "validation", "The validation set is empty. Pass at least one sample, or omit validation."
             )
-        optional = {
+        optional_sizes = {
             "eval_batch_size": eval_batch_size,
             "eval_samples": eval_samples,
             "tokens_per_sample": tokens_per_sample,
         }
-        for key, value in optional.items():
+        for key, value in optional_sizes.items():
             if value is not None:
                 check_integer(f"problem.{key}", value)
         self.eval_batch_size = eval_batch_size or self.batch_size
@@ -207,8 +208,9 @@ class ModelProblem(Problem):
         model.check(self._example_batch)
         self.local_arrays = local_arrays(model, local, self.model_state)
         self._set_roles(roles, mup_base)
-        self._partition = partition
+        self._partition = partition  # A partition function is called again to split the data among pipelines.
         if model.declares_stages:
+            # Stages that the user has listed are checked right away. Others are found on first use.
             self.stages = self._model_stages()
 
     def _set_batch_size(self, batch_size: int | str | None) -> None:
@@ -566,7 +568,12 @@ class ModelProblem(Problem):
         return lambda worker, stream, step: reader.read(int(worker), stream, int(step))
 
     def portable_oracle(self) -> Callable:
-        """Return ``oracle("model")`` with what JAX cannot trace in an external call, which a live run can pickle."""
+        """Return a gradient function that JAX can trace even if the model or the data need Python code.
+
+        That code runs in a host callback, ``external_call(function, result_shapes, *arguments)``, which a
+        live run can pickle for its worker processes. The callback computes the whole gradient, or only reads
+        the batches if the model can be compiled. Either way, the argument ``shards`` is not needed.
+        """
         model = self.model
         problem = self.without_caches()
 
@@ -578,8 +585,9 @@ class ModelProblem(Problem):
                 # The first point only gives the shapes of the result.
                 return external_call(compute, point, point, worker, stream, step)
             # Pytree classes from a notebook may not survive pickling, so a JAX model is compiled whenever possible.
-            shapes = [model.as_input(self._example_batch)] * self.accumulate, stream
-            batches, key = external_call(self.reader(), shapes, worker, stream, step)
+            batch_shapes = [model.as_input(self._example_batch)] * self.accumulate
+            result_shapes = (batch_shapes, stream)  # The model's key has the same shape as the stream.
+            batches, key = external_call(self.reader(), result_shapes, worker, stream, step)
             stacked = jax.tree.map(lambda *leaves: jnp.stack(leaves), *batches)
             loss, gradient, state = model.traced_gradient(
                 point.tensors, point.model_state, stacked, key, model.frozen
@@ -631,13 +639,15 @@ class ModelProblem(Problem):
         """
         if not self.model.is_traceable:
             return "its gradient is not computed by JAX"
-        sizes = [dataset.array_bytes for dataset in dict.fromkeys(shard.dataset for shard in self.data)]
-        if None in sizes:
+        dataset_bytes = [
+            dataset.array_bytes for dataset in dict.fromkeys(shard.dataset for shard in self.data)
+        ]
+        if None in dataset_bytes:  # Only a data set that consists of arrays knows its size.
             return "its samples are read by Python code"
         if self.is_full_batch and np.ptp(self.shard_sizes) and not self.model.independent_samples:
             return "its workers' full batches differ in size"
-        padded = len(self._distinct_shards) * self.shard_sizes.max()
-        if not self._fits_on_device(padded):
+        padded_samples = len(self._distinct_shards) * self.shard_sizes.max()
+        if not self._fits_on_device(padded_samples):
             return "its data are too large to be copied to the device"
         return ""
 
@@ -679,19 +689,20 @@ class ModelProblem(Problem):
         """
         model = self._traced_model()
         shards = self._counts()
-        length = self.shard_sizes.max()
+        padded_length = self.shard_sizes.max()
         if self.drift is not None:
             shards["since"] = np.array([shard.changes_after for shard in self.data], np.uint32)
-            length *= 2
+            padded_length *= 2
         # The result is cached, so it must not belong to a trace.
         with jax.core.eval_context():
-            parts = []
+            samples_by_shard = []
             for shard in self._distinct_shards:
+                # shard.changed is None unless this shard drifts.
                 versions = [
                     model.as_input(version.read_all()) for version in (shard, shard.changed) if version
                 ]
-                parts.append(jax.tree.map(lambda *leaves: np.concatenate(leaves), *versions))
-            return jax.device_put(shards | {"samples": stack_padded(parts, length)})
+                samples_by_shard.append(jax.tree.map(lambda *leaves: np.concatenate(leaves), *versions))
+            return jax.device_put(shards | {"samples": stack_padded(samples_by_shard, padded_length)})
 
     def _traced_model(self) -> JaxModel:
         if self.untraceable_reason:
@@ -724,21 +735,23 @@ class ModelProblem(Problem):
     ) -> ModelTensors:
         """Compute a worker's gradient, new model state and loss from the stacked data on the device."""
         model = self._traced_model()
-        one = jnp.ones((), self.dtype)
+        unit_weight = jnp.ones((), self.dtype)
         if self.is_full_batch and model.independent_samples:
+            # Unlike traced_batches, _gathered allows full batches of different sizes.
             batches, key = self._gathered(shards, worker, stream, step)
             # The only micro-batch is the padded shard, of which the first count samples are real.
             samples = jax.tree.map(lambda leaf: leaf[0], batches)
             count = take(jnp.asarray(shards["count"]), worker)
+            # With independent samples, the padding is masked, so no list of possible counts is needed.
             loss, gradient = jax.value_and_grad(model.loss_of_first)(
                 point.tensors, samples, count, key, counts=()
             )
-            return ModelTensors(gradient, point.model_state, loss, weight=one)
+            return ModelTensors(gradient, point.model_state, loss, weight=unit_weight)
         batches, key = self.traced_batches(shards, worker, stream, step)
         loss, gradient, state = model.traced_gradient(
             point.tensors, point.model_state, batches, key, model.frozen
         )
-        return ModelTensors(gradient, state, loss, weight=one)
+        return ModelTensors(gradient, state, loss, weight=unit_weight)
 
     def traced_batches(
         self, shards: PyTree, worker: jax.Array, stream: jax.Array, step: jax.Array

@@ -203,12 +203,15 @@ def _labeled_images(
             )
             raise Conflict(labels_name, message, got=labels_path)
         with files.reading(path, name, allowed) as file, zipfile.ZipFile(file) as archive:
-            stored = [entry.removesuffix(".npy") for entry in archive.namelist()]
-        keys = next((pair for pair in ARRAY_NAMES if set(pair) <= set(stored)), None)
+            stored_names = [entry.removesuffix(".npy") for entry in archive.namelist()]
+        # ARRAY_NAMES lists the accepted pairs of names for the images and the labels.
+        keys = next((pair for pair in ARRAY_NAMES if set(pair) <= set(stored_names)), None)
         if keys is None:
-            raise InvalidInput(name, str(path), allowed, f"This file holds the arrays {stored} instead.")
+            raise InvalidInput(
+                name, str(path), allowed, f"This file holds the arrays {stored_names} instead."
+            )
         arrays = files.read_arrays(path, name, allowed, only=keys)
-        labels_name = name
+        labels_name = name  # Errors in the labels now concern the same file.
         images, labels = (arrays[key] for key in keys)
     else:
         allowed_labels = f"a .npy file with the labels of {path}"
@@ -252,8 +255,8 @@ def _checked_labels(name: str, labels: np.ndarray, count: int) -> np.ndarray:
     values = labels.reshape(-1).astype(np.float64)
     is_valid = (values >= 0) & (values < MOST_CLASSES) & (values == np.floor(values))
     if not is_valid.all():
-        index = int(np.argmin(is_valid))
+        first_invalid = int(np.argmin(is_valid))
         allowed = f"integer labels from 0 to {MOST_CLASSES - 1}"
-        advice = f"Correct the label of image {index}."
-        raise InvalidInput(name, labels.flat[index].item(), allowed, advice)
+        advice = f"Correct the label of image {first_invalid}."
+        raise InvalidInput(name, labels.flat[first_invalid].item(), allowed, advice)
     return values.astype(np.int32)

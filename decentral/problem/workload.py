@@ -89,26 +89,31 @@ def product_flops(problem: Problem) -> float:
 
 
 def _measured(problem: Problem, mean: Operations, largest: Operations) -> Measured:
-    """Describe a model by the operations of its gradient on the average and on the largest sample."""
+    """Return a model's FLOPs and bytes per sample, split into the forward and the backward pass.
+
+    ``mean`` and ``largest`` are a gradient's operations per sample in the average and the largest
+    micro-batch. The first determines the time, and the second the memory of the saved activations.
+    """
+    # Redundant FLOPs are those of masked or recomputed attention scores.
     gradient_flops = product_flops(problem) / computed_samples(problem) - mean.redundant_flops
     # Merge the matrix products of equal shape, and drop empty ones.
-    calls: dict[tuple[float, float, float], float] = defaultdict(float)
+    calls_by_shape: dict[tuple[float, float, float], float] = defaultdict(float)
     for product in mean.products:
-        calls[product.rows, product.inputs, product.outputs] += product.calls
-    products = tuple(Product(*shape, count) for shape, count in calls.items() if all(shape))
+        calls_by_shape[product.rows, product.inputs, product.outputs] += product.calls
+    products = tuple(Product(*shape, count) for shape, count in calls_by_shape.items() if all(shape))
     forward_flops = sum(product.flops for product in products) + mean.attention_flops
     if not 0 < forward_flops < gradient_flops:  # The gradient is a formula that has no forward pass.
         forward_flops = gradient_flops / 3  # A backward pass usually costs two forward passes.
         products = ()
-    frozen = problem.model.frozen_parameters if isinstance(problem, ModelProblem) else 0
+    frozen_parameters = problem.model.frozen_parameters if isinstance(problem, ModelProblem) else 0
     return Measured(
-        parameters=parameters_of(problem) + frozen,
+        parameters=parameters_of(problem) + frozen_parameters,
         forward_flops=forward_flops,
         forward_bytes=_activation_bytes(mean),
         name=problem.name,
         backward_flops=gradient_flops - forward_flops,
         saved_bytes=_activation_bytes(largest),
-        frozen_parameters=frozen,
+        frozen_parameters=frozen_parameters,
         attention_flops=mean.attention_flops,
         tokens_per_sample=_mean_tokens(problem),
         products=products,
@@ -119,20 +124,21 @@ def _measured(problem: Problem, mean: Operations, largest: Operations) -> Measur
 
 def _sample_operations(problem: Problem) -> tuple[Operations, Operations]:
     """Return the operations per sample of the average and of the largest micro-batch."""
+    # Adding to empty Operations with rows=1 / samples rescales a batch's operations to a single sample.
     mean = Operations()
     if isinstance(problem, ModelProblem):
-        # The factor rows rescales the batch, here to a single sample.
         mean.add(problem.operations, rows=1 / computed_samples(problem))
         largest = Operations()
         largest_batch = problem.typical_batches[-1].largest  # The size classes are in ascending order.
         largest.add(problem.model.operations(largest_batch), rows=1 / problem.batch_size)
         return mean, largest
     if isinstance(problem, FiniteSum) and not problem.is_stochastic and computed_samples(problem) > AT_ONCE:
-        # The simulator splits a full gradient into chunks, which is not a property of the model.
+        # The simulator splits a full gradient into chunks of AT_ONCE samples. That is not a property of the
+        # model, so a single chunk is measured.
         problem = dataclasses.replace(problem, batch_size=AT_ONCE)
     operations = gradient_operations(*_traced(problem, problem.value_and_gradient))
     mean.add(operations, rows=1 / computed_samples(problem))
-    return mean, mean
+    return mean, mean  # All batches of such a problem have the same shape.
 
 
 def _activation_bytes(operations: Operations) -> float:
@@ -170,19 +176,21 @@ def stage_workloads(problem: Problem) -> tuple[StageWorkload, ...]:
     stages = problem.stages
     if stages is None or problem.model is None:
         return ()
-    outputs = [_size(output) for output in stages.activations[1:]]
-    # A stage without products, such as an embedding, still writes its output in each pass.
+    # The first activation is the model's input.
+    output_sizes = [_size(output) for output in stages.activations[1:]]
+    # A stage without products, such as an embedding, still writes its output. It is charged one FLOP per
+    # value in the forward pass and two in the backward pass.
     flops = [
-        (operations.flops - operations.redundant_flops) or 3 * values
-        for operations, values in zip(stages.operations, outputs, strict=True)
+        (operations.flops - operations.redundant_flops) or 3 * output_size
+        for operations, output_size in zip(stages.operations, output_sizes, strict=True)
     ]
     workloads = []
     for stage, (params, _, _) in enumerate(stages.arguments):
-        share = flops[stage] / sum(flops)
+        flop_share = flops[stage] / sum(flops)
         # Frozen parameters are known only for the whole model, and are assumed to be spread like the FLOPs.
-        parameters = _size(params) + share * problem.model.frozen_parameters
-        output_bytes = VALUE_BYTES * outputs[stage] / sample_count(stages.batch)
-        workloads.append(StageWorkload(share, parameters, output_bytes))
+        parameters = _size(params) + flop_share * problem.model.frozen_parameters
+        output_bytes = VALUE_BYTES * output_sizes[stage] / sample_count(stages.batch)
+        workloads.append(StageWorkload(flop_share, parameters, output_bytes))
     return tuple(workloads)
 
 
@@ -201,18 +209,19 @@ def _as_transformer(problem: Problem, measured: Measured) -> Transformer | None:
         or not measured.tokens_per_sample
     ):
         return None
+    # Batches of equal length form one size class, whose frequency and fill (mean / largest size) are both 1.
     lengths_vary = any(frequency * fill != 1 for _, frequency, fill in problem.typical_batches)
     if lengths_vary:
         return None  # A Transformer has a single sequence length.
     try:
-        table = translate_config(problem.model.config).table
+        arguments = translate_config(problem.model.config).table
     except InvalidInput:
         return None
-    table["sequence"] = round(measured.tokens_per_sample)
-    for key, part in (("moe", MoE), ("latent", LatentAttention)):
-        if key in table:
-            table[key] = part(**table[key])
-    model = Transformer(**table)
+    arguments["sequence"] = round(measured.tokens_per_sample)
+    for key, part_class in (("moe", MoE), ("latent", LatentAttention)):
+        if key in arguments:
+            arguments[key] = part_class(**arguments[key])
+    model = Transformer(**arguments)
     if measured.frozen_parameters:
         # Adapters on only some matrices are priced as thinner adapters on all, with as many parameters.
         parameters_per_lora_rank = dataclasses.replace(model, lora_rank=1).trainable_parameters
