@@ -28,28 +28,33 @@ class SizeClass(NamedTuple):
 
 
 def size_classes(shards: Sequence[Shard], batch_size: int) -> list[SizeClass]:
-    """Group random micro-batches of all workers by size, in ascending order."""
+    """Group random micro-batches of all workers by size, in ascending order.
+
+    A size is a number of array entries, and a *size class* is a bin on a logarithmic scale. Each result holds
+    the bin's largest batch, its fraction of all batches, and its mean size divided by its largest.
+    """
     generator = np.random.default_rng(0)
-    largest: dict[int, PyTree] = {}
-    sizes: dict[int, list[int]] = defaultdict(list)
-    per_worker = math.ceil(SURVEYED_BATCHES / len(shards))
+    largest_batch: dict[int, PyTree] = {}
+    sizes_by_class: dict[int, list[int]] = defaultdict(list)
+    batches_per_worker = math.ceil(SURVEYED_BATCHES / len(shards))
     for shard in shards:
         # Arrays have one shape, whereas a collate function may pad each micro-batch differently.
-        reads = per_worker if shard.dataset.array_bytes is None else 1
-        order = generator.choice(len(shard), min(len(shard), reads * batch_size), replace=False)
+        shapes_may_vary = shard.dataset.array_bytes is None
+        n_reads = batches_per_worker if shapes_may_vary else 1
+        sample_indices = generator.choice(len(shard), min(len(shard), n_reads * batch_size), replace=False)
         # np.resize repeats the samples of a shard that is too small.
-        for indices in np.resize(order, (reads, batch_size)):
+        for indices in np.resize(sample_indices, (n_reads, batch_size)):
             batch = shard.read(indices)
             size = sum(leaf.size for leaf in jax.tree.leaves(batch))
             size_class = int(math.log(size, SIZE_CLASS_RATIO))
-            if size > max(sizes[size_class], default=0):
-                largest[size_class] = batch
+            if size > max(sizes_by_class[size_class], default=0):
+                largest_batch[size_class] = batch
             # A single read stands for all batches of its worker, so that the workers count equally.
-            sizes[size_class] += [size] * (per_worker // reads)
+            sizes_by_class[size_class] += [size] * (batches_per_worker // n_reads)
 
     classes = []
-    for size_class, members in sorted(sizes.items()):
-        frequency = len(members) / (per_worker * len(shards))
-        fill = float(np.mean(members)) / max(members)
-        classes.append(SizeClass(largest[size_class], frequency, fill))
+    for size_class, sizes_in_class in sorted(sizes_by_class.items()):
+        frequency = len(sizes_in_class) / (batches_per_worker * len(shards))
+        fill = float(np.mean(sizes_in_class)) / max(sizes_in_class)
+        classes.append(SizeClass(largest_batch[size_class], frequency, fill))
     return classes

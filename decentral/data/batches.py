@@ -73,24 +73,27 @@ class BatchReader:
         ``"since"`` is the step from which the worker uses its changed samples.
         """
 
-        def of_worker(leaf: jax.Array) -> jax.Array:
+        def worker_entry(leaf: jax.Array) -> jax.Array:
             # Clipping selects the only shard if all workers share it.
             return leaf.at[worker].get(mode="clip")
 
         has_drift = "since" in shards  # A worker's changed samples then follow its original ones.
-        size = of_worker(shards["count"])
+        shard_size = worker_entry(shards["count"])
         # A full batch needs only the key, and ignores the drawn indices.
         sampling = "replacement" if self.is_full_batch else self.sampling
-        indices, _, key = _draws(sampling, self.batch_size, self.accumulate, stream, step, size)
+        indices, _, key = _draws(sampling, self.batch_size, self.accumulate, stream, step, shard_size)
         if self.is_full_batch:
-            samples = jax.tree.map(of_worker, shards["samples"])
+            # The whole padded shard is the only micro-batch.
+            samples = jax.tree.map(worker_entry, shards["samples"])
             if not has_drift:
                 return jax.tree.map(lambda leaf: leaf[None], samples), key
+            # With a drift, the arrays have room for two versions of the shard, and a batch is one of them.
             stored_samples = len(jax.tree.leaves(samples)[0])
             indices = jnp.arange(stored_samples // 2)[None]
         if has_drift:
-            has_changed = jnp.asarray(step, jnp.uint32) >= of_worker(shards["since"])
-            indices += size * has_changed
+            has_changed = jnp.asarray(step, jnp.uint32) >= worker_entry(shards["since"])
+            # After the change, skip the original samples.
+            indices += shard_size * has_changed
         return jax.tree.map(lambda leaf: leaf.at[worker, indices].get(mode="clip"), shards["samples"]), key
 
 

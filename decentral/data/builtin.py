@@ -364,18 +364,21 @@ def markov(
             f"a Markov order (context length) for which vocabulary^order is at most {LARGEST:,}",
             "Reduce problem.order or problem.vocabulary.",
         )
+    # Each context of order tokens gets a random distribution of the next token.
     transitions = random_generator(seed, "markov table").dirichlet(
         np.full(vocabulary, concentration), (vocabulary,) * order
     )
     language = MarkovLanguage.of(transitions)
 
-    def samples(number: int, purpose: str) -> tuple[np.ndarray, np.ndarray]:
-        tokens = language.sequences(number, length + 1, random_generator(seed, purpose))
+    def inputs_and_labels(n_sequences: int, purpose: str) -> tuple[np.ndarray, np.ndarray]:
+        tokens = language.sequences(n_sequences, length + 1, random_generator(seed, purpose))
         labels = tokens[:, 1:].copy()
         labels[:, : order - 1] = -1
         return tokens[:, :-1], labels
 
-    train = samples(sequences, "markov train")
-    test = samples(validation_sequences, "markov test")
-    most_frequent_token = (train[0][..., None] == np.arange(vocabulary)).sum(1).argmax(1)
+    train = inputs_and_labels(sequences, "markov train")
+    test = inputs_and_labels(validation_sequences, "markov test")
+    train_inputs = train[0]
+    one_hot = train_inputs[..., None] == np.arange(vocabulary)  # (sequences, length, vocabulary)
+    most_frequent_token = one_hot.sum(1).argmax(1)
     return DataSet(*train, *test, vocabulary, name=data, kinds=most_frequent_token, language=language)

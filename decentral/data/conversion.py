@@ -108,6 +108,7 @@ def stack_records(name: str, records: Sequence[Any], ragged_advice: str = RAGGED
     """Stack samples with the same fields into one pytree of arrays ``(samples, ...)``."""
     first = records[0]
     if not is_record(first):
+        # The recursion ends at a single field. Tensors and images must be converted one at a time.
         if not isinstance(first, list | numbers.Number):
             records = [as_array(name, record) for record in records]
         return as_array(name, list(records), ragged_advice)

@@ -116,9 +116,12 @@ def _spaced(size: int, most: int) -> np.ndarray:
 
 
 def _checked(name: str, batch: PyTree, indices: np.ndarray) -> PyTree:
-    """Return a batch after checking that its values are finite and its integers fit int32."""
+    """Return a batch after checking that its values are finite and its integers fit int32.
 
-    def check(where: str, leaf: np.ndarray) -> np.ndarray:
+    ``indices`` holds the batch's positions in the data set, so that an error can name the faulty sample.
+    """
+
+    def check(column_name: str, leaf: np.ndarray) -> np.ndarray:
         if is_float(leaf):
             is_valid = np.isfinite(leaf)
             allowed = "finite numbers"
@@ -128,13 +131,10 @@ def _checked(name: str, batch: PyTree, indices: np.ndarray) -> PyTree:
         else:
             return leaf
         if not is_valid.all():
-            position = tuple(np.argwhere(~is_valid)[0])
-            advice = (
-                f"Repair or remove sample {indices[position[0]]}."
-                if leaf.shape[:1] == (len(indices),)
-                else ""
-            )
-            raise InvalidInput(where, leaf[position].item(), allowed, advice)
+            first_invalid = tuple(np.argwhere(~is_valid)[0])
+            has_sample_axis = leaf.shape[:1] == (len(indices),)
+            advice = f"Repair or remove sample {indices[first_invalid[0]]}." if has_sample_axis else ""
+            raise InvalidInput(column_name, leaf[first_invalid].item(), allowed, advice)
         return leaf
 
     return map_columns(check, name, batch)
@@ -238,10 +238,12 @@ class Indexable(Dataset):
         return len(self.source)
 
     def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:  # noqa: D102
+        # The user's augmentations draw from the global generators, so seeding them makes a batch
+        # reproducible.
         with seeded_globally(seed):
             read_many = getattr(self.source, "__getitems__", None)
-            chosen = indices.tolist()
-            samples = read_many(chosen) if read_many else [self.source[index] for index in chosen]
+            index_list = indices.tolist()
+            samples = read_many(index_list) if read_many else [self.source[index] for index in index_list]
             if self.collate is None:
                 return _checked(self.name, stack_records(self.name, samples, _PADDING_ADVICE), indices)
             batch = self.collate(samples)
@@ -250,7 +252,7 @@ class Indexable(Dataset):
             batch = tuple(batch)
         # The arrays are copied, because a collate function may reuse its buffers.
         batch = map_columns(
-            lambda where, leaf: as_array(where, leaf, _PADDING_ADVICE).copy(), self.name, batch
+            lambda column_name, leaf: as_array(column_name, leaf, _PADDING_ADVICE).copy(), self.name, batch
         )
         return _checked(self.name, batch, indices)
 
@@ -296,7 +298,10 @@ class _Rows:
 
 
 def holds_columns(data: Any, name: str) -> bool:
-    """Return whether data are read as arrays or sample by sample, rejecting other data."""
+    """Return True if the data are read as *columns*, and False if they are read sample by sample.
+
+    column is an array with one field of all samples. Data that allow neither raise an error.
+    """
     allowed = "arrays, nested lists, Tokens, or an object with __len__ and __getitem__"
     if isinstance(data, str | os.PathLike):
         advice = (
@@ -313,8 +318,11 @@ def holds_columns(data: Any, name: str) -> bool:
         )
     if isinstance(data, list):
         # Lists of numbers are converted, since the array is far smaller. Lists of arrays would be copied, so they are not.
-        leaves = jax.tree.leaves(data[:1])
-        return is_columns(data) or all(isinstance(leaf, int | float | str | np.generic) for leaf in leaves)
+        first_entry_leaves = jax.tree.leaves(data[:1])
+        # is_columns recognizes a list like [inputs, labels].
+        return is_columns(data) or all(
+            isinstance(leaf, int | float | str | np.generic) for leaf in first_entry_leaves
+        )
     if isinstance(data, Mapping | tuple) or leading_shape(data):
         return True
     if not isinstance(data, Dataset) and not (hasattr(data, "__len__") and hasattr(data, "__getitem__")):
@@ -333,9 +341,12 @@ def as_dataset(data: Any, name: str, collate: Callable | None = None) -> Dataset
         )
     if isinstance(data, Dataset):
         return data
+    # A column is an array with one field of all samples. Other data are read sample by sample.
     if not holds_columns(data, name):
         return Indexable(data, name, collate)
     if collate is not None:
+        # collate takes single samples, so columns are read row by row. A list like [inputs, labels] becomes a
+        # tuple first, so that it is not mistaken for a list of samples.
         if is_columns(data):
             data = tuple(data)
         samples = data if isinstance(data, list) else _Rows(data, name)

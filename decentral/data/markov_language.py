@@ -30,17 +30,18 @@ class MarkovLanguage(NamedTuple):
         """
         vocabulary = table.shape[-1]
         order = table.ndim - 1
-        size = vocabulary**order
-        rows = table.reshape(size, vocabulary)
+        n_contexts = vocabulary**order
+        token_probabilities = table.reshape(n_contexts, vocabulary)
         # Token d leads from the context (a, b, ..., c) to the context (b, ..., c, d).
-        after = (vocabulary * np.arange(size)[:, None] + np.arange(vocabulary)) % size
-        moves = np.zeros((size, size))
-        np.add.at(moves, (np.arange(size)[:, None], after), rows)
+        # A context's index is a number in base vocabulary, so this appends a digit and drops the oldest.
+        next_context = (vocabulary * np.arange(n_contexts)[:, None] + np.arange(vocabulary)) % n_contexts
+        transition_matrix = np.zeros((n_contexts, n_contexts))
+        np.add.at(transition_matrix, (np.arange(n_contexts)[:, None], next_context), token_probabilities)
         # Solve pi (P - I) = 0. One of these equations is redundant, and is replaced by sum(pi) = 1.
-        system = moves.T - np.eye(size)
+        system = transition_matrix.T - np.eye(n_contexts)
         system[-1] = 1.0
         try:
-            stationary = np.linalg.solve(system, np.eye(size)[-1]).clip(0)
+            stationary = np.linalg.solve(system, np.eye(n_contexts)[-1]).clip(0)
         except np.linalg.LinAlgError:
             raise Conflict(
                 "problem.concentration",
@@ -48,7 +49,9 @@ class MarkovLanguage(NamedTuple):
                 "from others. Use a larger concentration or another seed.",
             ) from None
         stationary /= stationary.sum()
-        entropies = -np.where(rows > 0, rows * np.log(np.where(rows > 0, rows, 1.0)), 0.0).sum(1)
+        # Zero probabilities contribute no entropy, and are kept out of the logarithm.
+        log_probabilities = np.log(np.where(token_probabilities > 0, token_probabilities, 1.0))
+        entropies = -np.where(token_probabilities > 0, token_probabilities * log_probabilities, 0.0).sum(1)
         return cls(table, stationary.reshape(table.shape[:-1]), float(stationary @ entropies))
 
     def sequences(self, number: int, length: int, rng: np.random.Generator) -> np.ndarray:
@@ -59,15 +62,15 @@ class MarkovLanguage(NamedTuple):
         """
         vocabulary = self.table.shape[-1]
         order = self.table.ndim - 1
-        size = vocabulary**order
-        cumulative = self.table.reshape(size, vocabulary).cumsum(1)
-        context = rng.choice(size, number, p=self.contexts.ravel())
+        n_contexts = vocabulary**order
+        cumulative = self.table.reshape(n_contexts, vocabulary).cumsum(1)
+        context = rng.choice(n_contexts, number, p=self.contexts.ravel())
         tokens = np.empty((number, length), np.int32)
         tokens[:, :order] = np.stack(np.unravel_index(context, self.contexts.shape), axis=1)
         for t in range(order, length):
             # Invert the cumulative distribution at a uniform random number.
-            drawn = (rng.random((number, 1)) >= cumulative[context, :-1]).sum(1)
-            tokens[:, t] = drawn
+            next_tokens = (rng.random((number, 1)) >= cumulative[context, :-1]).sum(1)
+            tokens[:, t] = next_tokens
             # A context is a number in base vocabulary. Append the new digit, and drop the oldest.
-            context = (vocabulary * context + drawn) % size
+            context = (vocabulary * context + next_tokens) % n_contexts
         return tokens

@@ -88,7 +88,11 @@ def partition(
 def _dirichlet_partition(
     labels: np.ndarray, order: np.ndarray, n: int, alpha: float, at_least: int, rng: np.random.Generator
 ) -> list[np.ndarray]:
-    """Cut each class of the shuffled indices ``order`` at random until all workers have enough."""
+    """Return the sample indices of ``n`` workers, dividing each class in Dirichlet(``alpha``) proportions.
+
+    ``order`` holds all indices, shuffled. The proportions are redrawn until every worker has ``at_least``
+    samples.
+    """
     advice = "Use a smaller batch size (or a smaller at_least if you call partition directly)"
     if check_integer("at_least", at_least) > len(labels) // n:
         raise Conflict(
@@ -98,8 +102,8 @@ def _dirichlet_partition(
             got=at_least,
         )
     class_indices = [order[labels[order] == label] for label in np.unique(labels)]
-    class_sizes = np.array([[len(indices)] for indices in class_indices])
-    worker_sizes = boundaries = np.zeros(n, int)
+    class_sizes = np.array([[len(indices)] for indices in class_indices])  # The shape is (classes, 1).
+    worker_sizes = boundaries = np.zeros(n, int)  # These placeholders force a first draw.
     for _ in range(DRAWS):
         if worker_sizes.min() >= at_least:
             break
@@ -118,5 +122,7 @@ def _dirichlet_partition(
             f"samples among {n} workers achieved this. {advice}, increase alpha, or use fewer workers.",
             got=at_least,
         )
-    pieces = [np.split(indices, points) for indices, points in zip(class_indices, boundaries, strict=True)]
-    return [np.concatenate(parts) for parts in zip(*pieces, strict=True)]
+    pieces_by_class = [
+        np.split(indices, cuts) for indices, cuts in zip(class_indices, boundaries, strict=True)
+    ]
+    return [np.concatenate(worker_pieces) for worker_pieces in zip(*pieces_by_class, strict=True)]

@@ -72,6 +72,7 @@ class Prefetcher:
 
         Nothing happens if the cache is full. An error is raised only when the batches are used.
         """
+        # The size of the latest request serves as an estimate for all pending ones.
         if len(self._pending) * self._request_bytes >= CAPACITY_BYTES:
             return
         batches: Future = Future()
@@ -86,7 +87,7 @@ class Prefetcher:
             threading.Thread(target=read, name="decentral-prefetch").start()
         else:
             read()
-        self._pending[request.identity] = _Pending(batches, self._reads + LIFETIME_READS)
+        self._pending[request.identity] = _Pending(batches, expires_at=self._reads + LIFETIME_READS)
 
     def read(self, request: BatchRequest) -> list[PyTree]:
         """Return the micro-batches of a request, whether or not it has been started."""

@@ -126,18 +126,20 @@ def make_shards(data: Any, n: int | None, partition: Any, seed: int, collate: Ca
 
 def merged(shards: Sequence[Shard]) -> Shard:
     """Join the data of consecutive workers. Data that they share appear once."""
+    # Drop repeated shards. Arrays of indices are not hashable, so they are compared by identity.
     shards = list({(shard.dataset, id(shard.indices)): shard for shard in shards}.values())
     dataset = shards[0].dataset
-    parts: list[Any] = [shard.indices for shard in shards]
+    index_sets: list[Any] = [shard.indices for shard in shards]
     if any(shard.dataset is not dataset for shard in shards):
         return Shard(_Concatenated(shards), range(sum(map(len, shards))))
-    if isinstance(parts[0], Permuted):
+    if isinstance(index_sets[0], Permuted):
         # Consecutive workers hold adjacent slices of the same permutation.
-        positions = range(parts[0].positions.start, parts[-1].positions.stop)
-        return Shard(dataset, replace(parts[0], positions=positions))
-    are_ranges = all(isinstance(part, range) and part.step == 1 for part in parts)
-    if are_ranges and all(left.stop == right.start for left, right in pairwise(parts)):
-        return Shard(dataset, range(parts[0].start, parts[-1].stop))
+        positions = range(index_sets[0].positions.start, index_sets[-1].positions.stop)
+        return Shard(dataset, replace(index_sets[0], positions=positions))
+    # Adjacent ranges stay a range, which takes no memory per sample.
+    are_ranges = all(isinstance(part, range) and part.step == 1 for part in index_sets)
+    if are_ranges and all(left.stop == right.start for left, right in pairwise(index_sets)):
+        return Shard(dataset, range(index_sets[0].start, index_sets[-1].stop))
     return Shard(dataset, np.concatenate([shard.indices_at(np.arange(len(shard))) for shard in shards]))
 
 
@@ -182,6 +184,7 @@ def _is_by_worker(data: Any, n: int | None, partition: Any) -> bool:
     """Return whether the data are already split by worker, rejecting ambiguous lists."""
     if n is None and partition is None:
         return True
+    # With n or partition, only a list can be split by worker, and not one like [inputs, labels].
     if not isinstance(data, list) or not data or is_columns(data):
         return False
     if len(data) == 2 and leading_shape(data[0]) and leading_shape(data[0]) == leading_shape(data[1]):
@@ -215,14 +218,18 @@ def _data_of_workers(data: Any, n: int | None, collate: Callable | None) -> list
             raise Conflict(
                 "data", f"Expected {allowed}, but data is a single {type(data).__name__}. {_PASS_N}"
             )
+        # A column is the array of one field, here of the shape (workers, samples, ...).
         columns = as_columns("data", data)
-        leading = {leaf.shape[:2] for leaf in jax.tree.leaves(columns)}
-        if len(leading) != 1 or max(leaf.ndim for leaf in jax.tree.leaves(columns)) <= 2:
+        leading_shapes = {leaf.shape[:2] for leaf in jax.tree.leaves(columns)}
+        # If no array has a third axis, the data are more likely one data set (samples, features).
+        if len(leading_shapes) != 1 or max(leaf.ndim for leaf in jax.tree.leaves(columns)) <= 2:
             raise InvalidInput("data", jax.tree.map(np.shape, columns), allowed, _PASS_N)
-        n_workers = leading.pop()[0]
+        n_workers = leading_shapes.pop()[0]
         return [jax.tree.map(itemgetter(worker), columns) for worker in range(n_workers)]
-    # With n or collate, an entry of vectors counts as a data set of scalars, not as one sample.
-    if data and _is_sample(data[0], is_counted=n is not None or collate is not None):
+    # An entry of vectors could be one token sequence, or a worker's data set of scalars. If the user has
+    # passed n or collate, it is read as a data set.
+    vectors_are_datasets = n is not None or collate is not None
+    if data and _is_sample(data[0], vectors_are_datasets):
         raise Conflict("data", f"Expected {allowed}, but data is a list of {len(data)} samples. {_PASS_N}")
     return data
 
@@ -231,25 +238,30 @@ def _as_datasets(data: list, collate: Callable | None) -> list[Dataset]:
     """Wrap each worker's data in a ``Dataset``, and check that their samples agree."""
     names = [f"data[{worker}]" for worker in range(len(data))]
     if collate is None and all(map(holds_columns, data, names)):
-        workers = [as_columns(name, part, as_column) for name, part in zip(names, data, strict=True)]
-        sizes = [
-            min((len(leaf) for leaf in jax.tree.leaves(part) if leaf.shape), default=0) for part in workers
+        # All workers have one array per field (column). These are converted together, to align their dtypes.
+        columns_by_worker = [
+            as_columns(name, part, as_column) for name, part in zip(names, data, strict=True)
         ]
-        check_workers(sizes, "Give every worker data, or use fewer workers.")
-        if all(isinstance(leaf, np.ndarray) for leaf in jax.tree.leaves(workers)):
-            workers = with_common_dtypes(workers)
-        datasets: list[Dataset] = list(map(Arrays, workers, names))
+        sample_counts = [
+            min((len(leaf) for leaf in jax.tree.leaves(part) if leaf.shape), default=0)
+            for part in columns_by_worker
+        ]
+        check_workers(sample_counts, "Give every worker data, or use fewer workers.")
+        if all(isinstance(leaf, np.ndarray) for leaf in jax.tree.leaves(columns_by_worker)):
+            columns_by_worker = with_common_dtypes(columns_by_worker)
+        datasets: list[Dataset] = list(map(Arrays, columns_by_worker, names))
     else:
         datasets = [as_dataset(part, name, collate) for name, part in zip(names, data, strict=True)]
+    # A collate function may pad each batch differently, so its shapes are not compared.
     if collate is None:
         _check_same_shapes([(name, part) for name, part in zip(names, datasets, strict=True) if len(part)])
     return datasets
 
 
-def _is_sample(entry: Any, is_counted: bool) -> bool:
+def _is_sample(entry: Any, vectors_are_datasets: bool) -> bool:
     """Guess whether an entry of the user's list is one sample instead of a worker's data.
 
-    Vectors alone could be a token sequence or a data set of scalars. ``is_counted`` selects the latter.
+    Vectors alone count as a token sequence, or with ``vectors_are_datasets`` as a data set of scalars.
     """
     if leading_shape(entry) is None and not is_record(entry):
         return False
@@ -261,7 +273,7 @@ def _is_sample(entry: Any, is_counted: bool) -> bool:
         ranks.append(None if shape is None else len(shape))
 
     map_columns(record_rank, "", fields)
-    return 0 in ranks or (not is_counted and set(ranks) == {1} and leading_shape(entry) != (0,))
+    return 0 in ranks or (not vectors_are_datasets and set(ranks) == {1} and leading_shape(entry) != (0,))
 
 
 def _check_same_shapes(datasets: Sequence[tuple[str, Dataset]]) -> None:
@@ -291,6 +303,7 @@ def _parts(size: int, n: int | None, partition: Any, seed: int) -> Sequence[np.n
         kind = check_choice("problem.partition", "iid" if partition is None else partition, PARTITIONS)
         n = check_integer("problem.n", n)
         ranges = [range(size * worker // n, size * (worker + 1) // n) for worker in range(n)]
+        # For "iid", the ranges are positions in one random permutation of all samples.
         return ranges if kind == "contiguous" else [Permuted(positions, size, seed) for positions in ranges]
     return _explicit_parts(size, n, partition)
 
@@ -321,7 +334,7 @@ def _indices(name: str, entry: Any, size: int) -> np.ndarray | range:
     """Convert a worker's indices or boolean mask to valid indices below ``size``."""
     if isinstance(entry, range):
         indices = entry
-        extremes = [*entry[:1], *entry[-1:]]
+        extremes = [*entry[:1], *entry[-1:]]  # Slicing also works for an empty range.
     else:
         array = as_array(
             name, sorted(entry) if isinstance(entry, Set) else entry, "Give a flat list of indices."

@@ -55,12 +55,16 @@ def in_chunks(function: Callable[[PyTree], Any], samples: PyTree) -> Any:
 
 
 def stacked_shards(data: PyTree | list[PyTree], dtype: np.dtype) -> PyTree:
-    """Pack the data of all workers into stacked arrays, in the format of ``FiniteSum.shards``."""
+    """Pack the data of all workers into stacked arrays, in the format of ``FiniteSum.shards``.
+
+    ``"samples"`` holds arrays ``(workers, samples, ...)``, padded to the largest worker, and ``"count"``
+    holds each worker's number of real samples.
+    """
     data = listed_by_worker(data)
     if not is_list_of_workers(data):
         samples = check_samples("data", as_columns("data", data), dtype, n_axes=2)
-        n, m = jax.tree.leaves(samples)[0].shape[:2]
-        counts = np.full(n, m)
+        n_workers, samples_per_worker = jax.tree.leaves(samples)[0].shape[:2]
+        counts = np.full(n_workers, samples_per_worker)
     else:
         data = [as_columns(f"data[{i}]", worker) for i, worker in enumerate(data)]
         counts = np.array([_n_samples(worker) for worker in data])
@@ -96,8 +100,8 @@ def check_samples(name: str, tree: PyTree, dtype: np.dtype, n_axes: int) -> PyTr
 
     The first ``n_axes`` axes must be non-empty and equal in all arrays, and all values must be finite.
     """
-    paths = jax.tree_util.tree_flatten_with_path(tree)[0]
-    shapes = {f"{name}{jax.tree_util.keystr(path)}": np.shape(leaf) for path, leaf in paths}
+    paths_and_leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
+    shapes = {f"{name}{jax.tree_util.keystr(path)}": np.shape(leaf) for path, leaf in paths_and_leaves}
     axes = "(n_workers, samples, ...)" if n_axes == 2 else "(samples, ...)"
     leading_shapes = {shape[:n_axes] for shape in shapes.values()}
     leading_shape = next(iter(leading_shapes), ())
@@ -112,23 +116,25 @@ def check_samples(name: str, tree: PyTree, dtype: np.dtype, n_axes: int) -> PyTr
 
     def cast(path: tuple, leaf: object) -> np.ndarray:
         array = np.asarray(leaf)
-        where = f"{name}{jax.tree_util.keystr(path)}"
+        leaf_name = f"{name}{jax.tree_util.keystr(path)}"
         if jnp.issubdtype(array.dtype, jnp.floating):
             array = array.astype(dtype)
             if not np.isfinite(array).all():
                 raise Conflict(
-                    where,
+                    leaf_name,
                     f"The data contain values that are NaN or infinite in {dtype}. Remove or replace them.",
                 )
             return array
         if array.dtype.kind not in "iub":
             raise Conflict(
-                where, f"The data must be floating-point, integer or boolean, but the dtype is {array.dtype}."
+                leaf_name,
+                f"The data must be floating-point, integer or boolean, but the dtype is {array.dtype}.",
             )
         if array.dtype.itemsize > 4:
             if np.abs(array).max() > np.iinfo(np.int32).max:
                 raise Conflict(
-                    where, "The data contain integers that do not fit in int32. Map them to smaller values."
+                    leaf_name,
+                    "The data contain integers that do not fit in int32. Map them to smaller values.",
                 )
             return array.astype(np.int32)
         return array

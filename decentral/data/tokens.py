@@ -188,8 +188,8 @@ def _token_file(source: str | os.PathLike, dtype: np.dtype | None) -> _TokenFile
         )
     with files.reading(path, "source", _ALLOWED) as file:
         head = file.read(4 * _HEADER_BYTES)
-        size = os.fstat(file.fileno()).st_size
-    if not size:
+        file_bytes = os.fstat(file.fileno()).st_size
+    if not file_bytes:
         raise InvalidInput("source", path, _ALLOWED, "This file is empty.")
     if head.startswith(_ARCHIVES):
         advice = (
@@ -203,34 +203,39 @@ def _token_file(source: str | os.PathLike, dtype: np.dtype | None) -> _TokenFile
             array = np.load(path, mmap_mode="r")
         _check_sequence(array, path)
         stored_dtype = array.dtype
-        offset = array.offset
-        count = len(array)
+        offset_bytes = array.offset
+        n_tokens = len(array)
     elif magic in _HEADER_DTYPES:
+        # An llm.c header begins with three int32 values: the magic number, the version and the token count.
         stored_dtype = np.dtype(_HEADER_DTYPES[magic])
-        offset = _HEADER_BYTES
-        count = int.from_bytes(head[8:12], "little")
-        expected = offset + count * stored_dtype.itemsize
-        if size != expected:
-            message = f"The file {path} has {size} bytes, but its header implies {expected}. The download may be incomplete."
+        offset_bytes = _HEADER_BYTES
+        n_tokens = int.from_bytes(head[8:12], "little")
+        expected_bytes = offset_bytes + n_tokens * stored_dtype.itemsize
+        if file_bytes != expected_bytes:
+            message = (
+                f"The file {path} has {file_bytes} bytes, but its header implies {expected_bytes}. "
+                "The download may be incomplete."
+            )
             raise Conflict("source", message, got=path)
     else:
+        # A raw file does not state its dtype, so the default is checked for plausibility.
         if dtype is None:
             _check_is_uint16(path, head)
         stored_dtype = dtype or np.dtype("uint16")
-        offset = 0
-        count, rest = divmod(size, stored_dtype.itemsize)
-        if rest:
+        offset_bytes = 0
+        n_tokens, leftover_bytes = divmod(file_bytes, stored_dtype.itemsize)
+        if leftover_bytes:
             allowed = f"a file whose size is a multiple of {stored_dtype.itemsize} bytes, for tokens of {stored_dtype}"
             raise InvalidInput(
                 "source",
                 path,
                 allowed,
-                f"It has {size} bytes. Check that dtype is correct and that the file is complete.",
+                f"It has {file_bytes} bytes. Check that dtype is correct and that the file is complete.",
             )
     if dtype is not None and dtype != stored_dtype:
         message = f"The header of {path} states that its tokens are {stored_dtype}, but dtype is {dtype.name!r}. Remove dtype."
         raise Conflict("dtype", message, got=dtype.name)
-    return _TokenFile(os.path.abspath(path), stored_dtype, offset, count)
+    return _TokenFile(os.path.abspath(path), stored_dtype, offset_bytes, n_tokens)
 
 
 def _check_is_uint16(path: str, head: bytes) -> None:
