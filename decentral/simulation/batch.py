@@ -26,11 +26,12 @@ def kind_of(setup: Setup) -> tuple:
     """
     # Running large models together would save no time and multiply their memory.
     if setup.executor != "batched":
-        return (id(setup),)
+        return (id(setup),)  # No other run has this key.
     trace = setup.trace
     environments = setup.environments
     algorithms = setup.algorithms
     environment = environments[0]
+    # A simulation reads its time unit, cluster and message sizes from its first replica, so they must agree.
     has_unequal_speeds = environment.cluster is not None and environment.cluster.unequal
     timing = environment.time_unit_s, has_unequal_speeds, trace.duration_s is None
     sizes = (

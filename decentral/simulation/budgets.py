@@ -56,15 +56,15 @@ def _gradients(stop: Budget, name: str, amount: float, problem: Problem) -> int:
             )
             raise Conflict(name, message, amount)
         samples = amount / problem.tokens_per_sample
-    sizes = problem.samples_of_workers
-    if sizes.min() != sizes.max():
+    batch_sizes = problem.samples_of_workers
+    if batch_sizes.min() != batch_sizes.max():
         message = (
             "Stopping by samples, epochs or tokens needs the same number of samples in every gradient, but the workers have "
             "different batch sizes. Give all workers the same batch_size, or stop by time or by gradients."
         )
         raise Conflict(name, message, amount)
     # Without the tolerance, rounding would turn 1.1 epochs of 100 gradients into 111 gradients.
-    gradients = math.ceil(samples / sizes[0] * (1 - 1e-13))
+    gradients = math.ceil(samples / batch_sizes[0] * (1 - 1e-13))
     if gradients > MOST_EVENTS:
         raise InvalidInput(
             name,

@@ -33,16 +33,22 @@ from decentral.topology import DirectedTopology, Topology
 def with_sketches(
     costs: StepCosts, sketch: Sketch, parameters: float, message_rate: float, cluster: Cluster
 ) -> StepCosts:
-    """Add the OPU requests that sketch ``message_rate`` messages per gradient, in the largest blocks that fit."""
+    """Add the OPU requests that sketch ``message_rate`` messages per gradient.
+
+    A sketch compresses a message by projecting each block of it to ``sketch.fraction`` of its size. The
+    blocks are the largest that fit every OPU.
+    """
     if message_rate == 0:
         return costs
-    devices = [unit.hardware for unit in cluster.optical_units]
-    largest_block = min(min(opu.max_inputs, opu.max_outputs // sketch.fraction) for opu in devices)
+    opus = [unit.hardware for unit in cluster.optical_units]
+    largest_block = min(min(opu.max_inputs, opu.max_outputs // sketch.fraction) for opu in opus)
     block_size = int(min(parameters, largest_block))
+    # A request follows a gradient, and covers all messages since the previous request.
     gradients_per_request = max(round(1 / message_rate), 1)
     blocks_per_message = math.ceil(parameters / block_size)
     # Rounding keeps a floating-point error from adding a block.
     blocks_per_request = math.ceil(round(blocks_per_message * message_rate * gradients_per_request, 6))
+    # The mode "anchor" recovers a linear projection from the intensities that an OPU measures.
     task = RandomProjection(
         block_size, sketch.kept(block_size), blocks_per_request, "anchor", bits=PRECISION, signed=True
     )
@@ -71,6 +77,7 @@ def with_compute_costs(
 
     Feedback alignment takes two thirds of the time, and may wait for OPUs. A learned optimizer adds its step.
     """
+    # Recorded events already have their times.
     if isinstance(protocol, Recorded):
         return costs, cluster
     feedback = as_feedback(algorithm.feedback)
@@ -78,24 +85,27 @@ def with_compute_costs(
     uses_opus = bool(service and service.task and cluster and cluster.optical_units)
     if cluster is None and isinstance(protocol, Poisson):  # The events of ideal clocks take no time.
         return costs, cluster
-    machines = cluster or Cluster()
+    cluster_or_default = cluster or Cluster()
     is_pipeline = bool({"stages", "feedback"} & set(requirements.patterns))
-    per_gradient, per_synchronization = _optimizer_shares(
-        algorithm, problem, machines, requirements, topology.n, is_pipeline
+    # A learned optimizer adds the first share to every gradient, and the second to every synchronization.
+    optimizer_share, synchronization_share = _optimizer_shares(
+        algorithm, problem, cluster_or_default, requirements, topology.n, is_pipeline
     )
-    optimizer_s = per_synchronization / machines.gradient_rate(topology.n)
-    costs = dataclasses.replace(costs, optimizer_share=per_gradient, optimizer_s=optimizer_s)
+    optimizer_s = synchronization_share / cluster_or_default.gradient_rate(topology.n)
+    costs = dataclasses.replace(costs, optimizer_share=optimizer_share, optimizer_s=optimizer_s)
     if service is not None and uses_opus:
-        check_optical_units(protocol, topology, machines)
+        # The service times each part of the step, so the cluster keeps its speed.
+        check_optical_units(protocol, topology, cluster_or_default)
         service = dataclasses.replace(
-            service, after=service.after + per_gradient, stages=len(costs.stages) or 1
+            service, after=service.after + optimizer_share, stages=len(costs.stages) or 1
         )
-        return dataclasses.replace(costs, service=service), machines
+        return dataclasses.replace(costs, service=service), cluster_or_default
+    # Without a queue at an OPU, scaling the cluster's speed has the same effect as changing the step's work.
+    step_share = optimizer_share + (1.0 if service is None else service.share)
     # The times of pipeline stages are specified separately, and are not adjusted for feedback alignment.
-    share = per_gradient + (1.0 if service is None else service.share)
-    if is_pipeline or share == 1.0:
+    if is_pipeline or step_share == 1.0:
         return costs, cluster
-    return costs, machines.faster(1 / share)
+    return costs, cluster_or_default.faster(1 / step_share)
 
 
 def needs_opus(protocol: Protocol, algorithm: Algorithm, cluster: Cluster) -> bool:
@@ -153,10 +163,11 @@ def _share_of_gradient(
     parameters = parameters_of(problem)
     compute = cluster.compute
     if not isinstance(compute, DeviceTime):
+        # The device is unknown, so the ratio of the FLOPs stands in for the ratio of the times.
         return parameters * cost.flops / product_flops(problem)
     # A DeviceTime with given FLOPs describes no model, but its device still limits the memory bandwidth.
     hardware = device(compute.name)
     flops_per_s = hardware.peak_flops(compute.dtype) * compute.efficiency
-    step_s = cost.seconds(parameters, flops_per_s, hardware.memory_bytes_per_s * MEMORY_FRACTION)
+    optimizer_step_s = cost.seconds(parameters, flops_per_s, hardware.memory_bytes_per_s * MEMORY_FRACTION)
     gradient_s = product_flops(problem) / flops_per_s if is_pipeline else compute.mean_s
-    return step_s / gradient_s
+    return optimizer_step_s / gradient_s

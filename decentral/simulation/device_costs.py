@@ -3,6 +3,9 @@
 The *job* is the cluster's workload. If it names a model, that model's costs replace those of the problem
 being trained. A *resolved* algorithm has all its step sizes. A *service* divides a gradient into computation
 before and after an optional request to an optical processing unit (OPU).
+
+A step's work and memory (``MethodCosts``) determine the fastest *layout*, which is the data, tensor and
+pipeline parallelism among the devices of one worker.
 """
 
 from __future__ import annotations
@@ -99,32 +102,33 @@ def on_devices(
     """
     cluster = environment.cluster_or_default
     costs = environment.costs
-    workers = environment.topology.n
-    _check_hardware(cluster, workers)
+    n_workers = environment.topology.n
+    _check_hardware(cluster, n_workers)
     job = cluster.workload or Job()
     model = job.model or workload_of(problem)
     if job.model is None:
         priced_problem = problem
-        batch = computed_samples(problem)
+        batch_size = computed_samples(problem)
     else:
-        priced_problem = None
+        priced_problem = None  # The helpers below then take their sizes from the job's model.
+        # The default batch must divide evenly among the devices of every worker.
         devices = math.lcm(*(worker.devices for worker in cluster.hardware))
-        batch = job.gradient_batch(devices, workers * algorithm.events_per_update)
+        batch_size = job.gradient_batch(devices, n_workers * algorithm.events_per_update)
 
     # Describe the work and the memory that the algorithm needs from a worker.
-    service, projection = _feedback(algorithm, model, batch, priced_problem)
+    service, projection = _feedback(algorithm, model, batch_size, priced_problem)
     optimizer_cost, _ = optimizer_costs(algorithm)
     has_global_model = bool({"gradient", "batches"} & set(environment.requirements.patterns))
     method = MethodCosts(
         optimizer_bytes=_optimizer_bytes(job, algorithm, resolved, problem),
-        state_shards=workers if getattr(protocol, "shards_state", False) else 1,
+        state_shards=n_workers if getattr(protocol, "shards_state", False) else 1,
         optimizer=optimizer_cost,
         optimizer_steps=algorithm.optimizer_steps if has_global_model else 1 / algorithm.events_per_update,
         gradient_share=1.0 if service is None else service.share,
         projection=projection,
     )
     stages: Sequence[StageWorkload] = ()
-    if costs.stages:
+    if costs.stages:  # Each worker holds one stage of a pipeline.
         stages = model.stages(len(costs.stages)) if job.model else stage_workloads(problem)
         pipeline = protocol if isinstance(protocol, Pipeline) else Pipeline()
         method, job = _as_stage(method, job, model, pipeline, algorithm, stages)
@@ -133,18 +137,18 @@ def on_devices(
         # Concurrent passes share the devices, so a batch occupies its stage for the sum of their times.
         occupancy = pipeline.occupancy
         if job.model is not None:
-            costs = _with_stage_sizes(costs, algorithm, model, batch, job.message_bits or 16)
+            costs = _with_stage_sizes(costs, algorithm, model, batch_size, job.message_bits or 16)
     else:
-        buffers = _message_buffers(protocol, environment)
+        n_buffers = _message_buffers(protocol, environment)
         method = dataclasses.replace(
             method,
             state_bytes=STATE_BYTES * _state_copies(_with_plain_sgd(resolved), priced_problem),
-            buffer_bytes=round(buffers * costs.message_bytes / float(model.trainable_parameters), 3),
+            buffer_bytes=round(n_buffers * costs.message_bytes / float(model.trainable_parameters), 3),
         )
         occupancy = 1.0
 
     # Find the worker's fastest layout, and divide its time between the gradient and the optimizer.
-    step = worker_step(cluster, job, model, batch, method)
+    step = worker_step(cluster, job, model, batch_size, method)
     if stages:
         costs = dataclasses.replace(costs, stage_scales=_stage_scales(stages, step.estimate))
     learned_optimizer_s = float(step.estimate.parts["optimizer"]) if optimizer_cost else 0.0
@@ -230,41 +234,47 @@ def _feedback(
     feedback = as_feedback(algorithm.feedback)
     if feedback is None:
         return None, None
-    if not feedback.is_random:
+    if not feedback.is_random:  # There is no random matrix, and so no projection.
         return feedback.service(None), None
     if problem is not None:
+        # This raises an error unless the model can be split into layers.
         required_stages(problem, f"The feedback {feedback.kind!r}")
-    size = model.projection if problem is None else projection_of(problem)
-    if size is None:
+    projection = model.projection if problem is None else projection_of(problem)
+    if projection is None:
         message = "Feedback alignment needs the widths of the model's layers. Name a transformer or a ResNet."
         raise Conflict("cluster.model", message)
-    task = feedback.optical_task(size.inputs, size.outputs, round(size.vectors * batch))
+    opu_task = feedback.optical_task(projection.inputs, projection.outputs, round(projection.vectors * batch))
     if feedback.matrix == "shared_slice" and isinstance(model, Transformer):
-        size = size._replace(outputs=model.hidden)
-    local_projection = None if task else size
-    return feedback.service(task), local_projection
+        # All layers read the same projected error, so it only needs the width of one layer.
+        projection = projection._replace(outputs=model.hidden)
+    local_projection = None if opu_task else projection
+    return feedback.service(opu_task), local_projection
 
 
 def _optimizer_bytes(job: Job, algorithm: Algorithm, resolved: Algorithm, problem: Problem) -> float:
-    """Return the bytes per parameter of the optimizer's state and of its float32 master copy of the model."""
+    """Return the bytes per parameter of the optimizer's state and of its float32 master copy of the model.
+
+    ``OPTIMIZER_BYTES`` is this size for Adam.
+    """
     if job.optimizer_bytes is not None:
         return job.optimizer_bytes
     optimizer = as_optimizer(getattr(innermost(algorithm), "optimizer", None) or Optimizer())
-    if optimizer.cost:
+    if optimizer.cost:  # Only a learned optimizer has a cost.
         return OPTIMIZER_BYTES + LEARNED_STATE_BYTES
     # Plain SGD is the default of every algorithm, but the models that a cluster names are trained with Adam.
     if job.model is not None and optimizer.kind == "sgd" and optimizer.arguments.get("momentum") is None:
         return OPTIMIZER_BYTES
     if job.model is None:
         # The optimizer's state is what the algorithm stores in addition to its state with plain SGD.
-        copies = _state_copies(resolved, problem) - _state_copies(_with_plain_sgd(resolved), problem)
+        state_copies = _state_copies(resolved, problem) - _state_copies(_with_plain_sgd(resolved), problem)
     else:
+        # The job's model is never built, so the state is measured on a stand-in, with any learning rate.
         if optimizer.has_groups:
             optimizer = as_optimizer(innermost(resolved).optimizer)  # This one knows the sizes of its groups.
         if optimizer.needs_learning_rate:
             optimizer = optimizer.with_learning_rate(1.0)
-        copies = _state_copies(SGD(optimizer), problem=None)
-    return STATE_BYTES * (1 + round(copies, 2))
+        state_copies = _state_copies(SGD(optimizer), problem=None)
+    return STATE_BYTES * (1 + round(state_copies, 2))  # The 1 is the master copy.
 
 
 def _with_plain_sgd(algorithm: Algorithm) -> Algorithm:
@@ -297,10 +307,12 @@ def _as_stage(
 ) -> tuple[MethodCosts, Job]:
     """Restrict a method to the largest of the stages, and fix the layout that the schedule implies."""
     batches_in_flight = protocol.most_in_flight(len(stages))
+    # `reconstruct` is the time to restore activations that were not stored. By default, only PETRA does so.
     if protocol.reconstruct is None:
         recomputes = protocol.schedule == "petra"
     else:
         recomputes = protocol.reconstruct > 0
+    # With weight stashing, a stage keeps every version of its weights that a batch in flight has used.
     keeps_weights = getattr(algorithm, "keep_weights", False)
     if isinstance(algorithm, PETRA):
         keeps_weights = VARIANTS[algorithm.variant].weights != "none" and protocol.schedule == "petra"

@@ -82,13 +82,13 @@ def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -
     advice = ", or ".join(changes)
     if environment is None or environment.cluster is None:
         return f"The steps are probably too large. Try {advice}."
-    # Only edge clocks have the delays for which step_sizes="cluster" corrects.
+    # step_sizes="cluster" corrects only for the delays of exchanges that overlap.
     if algorithm.step_sizes == "paper" and environment.exchanges_overlap:
         return (
             'The likely cause is step_sizes="paper", which assumes that gradients and messages take no time. Use '
             f'step_sizes="cluster", which accounts for delays. Otherwise try {advice}.'
         )
-    if environment.cluster == Cluster():
+    if environment.cluster == Cluster():  # The default cluster has no link delays or faults to blame.
         return f"The steps are probably too large. Try {advice}."
     causes = "delays" if environment.cluster.faults == Faults() else "delays and faults"
     return f"The steps are probably too large for this problem, or for the {causes} of this cluster. Try {advice}."
@@ -127,20 +127,21 @@ def growth(curves: Mapping[str, np.ndarray], progress: np.ndarray, rounding: flo
 
     ``progress`` is each point's share of the run's duration, and ``rounding`` the machine epsilon.
     """
-    early = progress <= 0.25
-    # An error that starts at zero needs time to reach its normal level.
-    early_is_known = progress[early].max(initial=0.0) >= 0.125
+    is_early = progress <= 0.25
+    # An error that starts at zero needs time to reach its normal level, so the first quarter of the run is a
+    # reference only if its second half has an evaluation.
+    has_early_level = progress[is_early].max(initial=0.0) >= 0.125
     for name in error_metrics(curves) or ["consensus_distance"]:
         values = curves[name]
         initial = abs(values[0])
         final = values[-1]
-        early_level = np.abs(values[early]).max(initial=0.0)
+        early_level = np.abs(values[is_early]).max(initial=0.0)
         if name == "consensus_distance":
             # It legitimately rises by any factor between two synchronizations, or during a partition.
             early_level = max(early_level, 1.0)
         # The first test compares with the largest magnitude in the first quarter of the run. It does not depend on units, and
         # is not triggered by an error that settles at a noise floor or drifts slowly.
-        kept_growing = early_is_known and early_level > rounding and final > GROWTH * early_level
+        kept_growing = has_early_level and early_level > rounding and final > GROWTH * early_level
         # The second test compares with the initial value, or with HUGE if that value is nearly zero. It catches an error that
         # exploded early, and works in a run with few evaluations.
         limit = GROWTH * max(initial, 1.0) if initial >= _NEAR_ZERO else HUGE

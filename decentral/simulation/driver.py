@@ -34,6 +34,8 @@ def run_to_end(
     reported_records = len(simulation.recorded)
     # This also detects ranks that have restored different checkpoints.
     ranks.barrier(f"step {simulation.position} of {simulation.name}")
+    # In a collective block, an error on one rank ends the job, since the others would wait for it forever.
+    # Diverged is exempt below, because all ranks raise it together.
     with watchdog.collective():
         simulation.warm_up()
     bar_format = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
@@ -88,7 +90,7 @@ def _divergence_error(run: Simulation) -> Diverged:
     seed_index, worker = divmod(largest_model, run.models)
     replica = run.trace.replicas[seed_index]
     # A finite state can still overflow its loss, which may be a sum of squares.
-    what = "too large for a finite loss" if np.isfinite(magnitudes[largest_model]) else "NaN or infinite"
+    symptom = "too large for a finite loss" if np.isfinite(magnitudes[largest_model]) else "NaN or infinite"
     # The state diverged between the latest record and the next. run.events counts the events before each.
     n_records = len(run.recorded)
     since_s = run.times_s[seed_index, n_records - 1] if n_records else 0.0
@@ -104,7 +106,8 @@ def _divergence_error(run: Simulation) -> Diverged:
         "stage": f"pipeline {worker}",
     }[run.holder]
     message = (
-        f"the state of {owner} (seed {replica.seed}) became {what} between {since_s:.6g} and {time_s:.6g} s. "
+        f"the state of {owner} (seed {replica.seed}) became {symptom} "
+        f"between {since_s:.6g} and {time_s:.6g} s. "
         + remedy(run.algorithms[seed_index], run.environments[seed_index], run.holder)
     )
     if executed_events == 0:

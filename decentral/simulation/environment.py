@@ -83,6 +83,10 @@ def environment_of(
     If the cluster names a model, the sizes are that model's, and ``problem`` may be None. ``stages`` is then the length
     of a pipeline, by default all workers. If the cluster has hardware, the durations are those of a worker's fastest
     layout that fits into memory, and ``TooLarge`` is raised if none does.
+
+    Rates, step sizes, message sizes and durations depend on each other, so the protocol builds the
+    environment again whenever more of them are known. ``traced_algorithm`` is the copy that JAX traces for
+    its message sizes.
     """
     if problem is not None:
         problem = arranged_for(algorithm, problem, topology, stages)
@@ -107,7 +111,7 @@ def environment_of(
         # Without a cluster, only the accuracy of optical methods is simulated.
         if cluster is not None and cluster != Cluster() and needs_opus(protocol, algorithm, cluster):
             check_optical_units(protocol, topology, cluster)
-        cluster = linked(cluster, topology)
+        cluster = linked(cluster, topology)  # The graph's edges may specify latencies and bandwidths.
     if not has_hardware:
         costs, cluster = with_compute_costs(
             protocol, topology, algorithm, problem, requirements, costs, cluster
@@ -115,9 +119,9 @@ def environment_of(
     environment = protocol.environment(topology, requirements, cluster, costs)
     # With time-varying graphs or a mixing matrix, the required communication rate follows from those instead of the topology.
     if environment.worst is not None or environment.schedule is not None:
-        revised = _requirements(algorithm, environment)
-        if revised != requirements:
-            requirements = revised
+        revised_requirements = _requirements(algorithm, environment)
+        if revised_requirements != requirements:
+            requirements = revised_requirements
             environment = protocol.environment(topology, requirements, cluster, costs)
     environment_for = partial(protocol.environment, topology, requirements)
 
@@ -136,7 +140,8 @@ def environment_of(
         costs, cluster = on_devices(protocol, algorithm, traced_algorithm, problem, environment)
         with warnings.catch_warnings(action="ignore"):  # The final rates below issue the warnings.
             environment = environment_for(cluster, costs)
-    elif environment.exchanges_overlap and environment.worst is None:  # The links limit the edge clocks.
+    elif environment.exchanges_overlap and environment.worst is None:
+        # The bandwidth limits how often an edge can exchange messages of this size.
         environment = environment_for(cluster, costs)
     # Communication can also slow the gradients, through optical sketches or by sharing their devices.
     if cluster is not None and isinstance(protocol, ClusterProtocol):

@@ -20,19 +20,23 @@ def evaluation_warning(setup: Setup) -> str | None:
     if problem.samples_per_evaluation is None or not record.evaluate:
         return None
     assert events is not None
-    has_one_model = any(
+    # If any event involves a server, its single model takes the place of the workers' models.
+    has_server_model = any(
         operand.bank == "server" for op in events.ops if events.counts[op.name] for operand in op.operands
     )
-    worker_models = min(record.evaluated_workers(problem), 1 if has_one_model else problem.n_workers)
+    worker_models = min(record.evaluated_workers(problem), 1 if has_server_model else problem.n_workers)
     models = 1 + worker_models  # The average model is always evaluated.
-    samples = len(setup.seeds) * record.number * models * problem.samples_per_evaluation
+    evaluated_samples = len(setup.seeds) * record.number * models * problem.samples_per_evaluation
     trained_samples = float(events.gradients_of_workers.sum()) * problem.samples_per_gradient
-    if not 0 < COST_RATIO * PASSES_PER_GRADIENT * trained_samples <= samples:
+    # Both costs are counted in forward passes of one sample.
+    if not 0 < COST_RATIO * PASSES_PER_GRADIENT * trained_samples <= evaluated_samples:
         return None
-    if not problem.is_slow_to_evaluate(samples):
+    if not problem.is_slow_to_evaluate(evaluated_samples):
         return None
+    cost_ratio = evaluated_samples / (PASSES_PER_GRADIENT * trained_samples)
     return (
-        f"evaluation will take about {samples / (PASSES_PER_GRADIENT * trained_samples):,.0f} times as long as training, because "
-        f"{record.number} records evaluate {samples:,} samples in total and the run trains on {trained_samples:,.0f}. Use fewer "
-        "records, as in Record(count=10), or give the problem a smaller eval_samples."
+        f"evaluation will take about {cost_ratio:,.0f} times as long as training, because "
+        f"{record.number} records evaluate {evaluated_samples:,} samples in total and the run trains on "
+        f"{trained_samples:,.0f}. Use fewer records, as in Record(count=10), or give the problem a smaller "
+        "eval_samples."
     )

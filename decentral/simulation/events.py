@@ -53,15 +53,16 @@ def with_events(setups: Sequence[Setup]) -> list[Setup]:
     This also issues the warnings about the events. With ``constants="realized"``, it derives the step sizes
     again from the rates in the events.
     """
-    generated: dict[Hashable, Setup] = {}
+    # A source is the first setup with a given timing. Later ones reuse its events.
+    source_by_key: dict[Hashable, Setup] = {}
     completed = []
     for setup in setups:
         # A single setup needs no key, and the settings of a user's protocol may be mutable.
         key = _timing_key(setup) if len(setups) > 1 else setup.name
-        is_first = key not in generated
-        source = _generated(setup) if is_first else generated[key]
+        is_first = key not in source_by_key
+        source = _generated(setup) if is_first else source_by_key[key]
         if not source.is_observed:
-            generated[key] = source
+            source_by_key[key] = source
         assert source.events is not None
 
         messages = _warning_messages(setup, source)
@@ -69,6 +70,7 @@ def with_events(setups: Sequence[Setup]) -> list[Setup]:
             warnings.warn(message, RunWarning, stacklevel=4)
         algorithms = setup.algorithms
         if setup.constants == "realized":
+            # `setup.given` is the user's algorithm, whose default step sizes are still unset.
             realized = realized_environments(source.events, setup.environments)
             algorithms = resolve_all((setup.given,) * len(realized), setup.problems, realized)
         else:
@@ -77,11 +79,13 @@ def with_events(setups: Sequence[Setup]) -> list[Setup]:
             warn_of_missing_weights(setup.protocol.trace, algorithms[0])
 
         if is_first:
-            timed = source
+            setup_with_events = source
         else:
-            timed = dataclasses.replace(setup, events=source.events, events_wall_s=0.0)
+            setup_with_events = dataclasses.replace(setup, events=source.events, events_wall_s=0.0)
         completed.append(
-            dataclasses.replace(timed, algorithms=algorithms, trace_name=source.name, warnings=messages)
+            dataclasses.replace(
+                setup_with_events, algorithms=algorithms, trace_name=source.name, warnings=messages
+            )
         )
     return completed
 
@@ -142,7 +146,8 @@ def _with_observed_events(setup: Setup) -> Setup:
     setup = dataclasses.replace(setup, size=setup.checked_size())
     with naming(setup.environments[0].topology.labels):
         traces, diverged_s = observed_traces(setup)
-    events = merge(list(map(_marked, traces, setup.environments)))
+    labeled_traces = list(map(_marked, traces, setup.environments))
+    events = merge(labeled_traces)
     if np.isinf(diverged_s).all():  # No seed diverged.
         require_gradients(events, setup.environments)
     return dataclasses.replace(setup, events=events, diverged_s=diverged_s)
@@ -174,10 +179,13 @@ def _stream_of(setup: Setup) -> Stream:
     for environment, seed in zip(setup.environments, setup.seeds, strict=True):
         source = setup.protocol.stream(environment, setup.stop, seed)
         sources.append(source)
+        # A replica is the metadata of one seed, to which `marked` adds the worker labels and the time unit.
         replicas.append(environment.marked(Replica(seed, source.horizon_s)))
     record = setup.record
+    # Creating the stream runs through all events once, to count them and to locate the evaluations.
     with naming(setup.environments[0].topology.labels):
         stream = Stream(sources, tuple(replicas), record.marks, unequal_samples(setup.problems))
+    # Evaluations may be requested after given numbers of events, which the run must reach.
     if record.events is not None and record.events[-1] > len(stream):
         raise record.beyond(len(stream))
     return stream
@@ -194,10 +202,12 @@ def _marked(trace: Trace, environment: Environment) -> Trace:
 
 def require_gradients(trace: Trace | Stream, environments: Sequence[Environment | None]) -> None:
     """Warn of a seed without gradients, or raise ``NoGradients`` if many were expected."""
-    computed = trace.gradients_of_workers.reshape(len(environments), -1).sum(1)
-    for replica, environment, count in zip(trace.replicas, environments, computed.tolist(), strict=True):
+    gradients_per_seed = trace.gradients_of_workers.reshape(len(environments), -1).sum(1)
+    for replica, environment, n_gradients in zip(
+        trace.replicas, environments, gradients_per_seed.tolist(), strict=True
+    ):
         only_gossips = environment is not None and not environment.gradients_per_s and len(trace) > 0
-        if count or only_gossips:
+        if n_gradients or only_gossips:
             continue
         finding = f"No worker computed a gradient in {replica.horizon_s:.3g} s"
         expected = 0.0 if environment is None else environment.gradients_per_s * replica.horizon_s
@@ -222,7 +232,7 @@ def _collected_warnings() -> Iterator[list[str]]:
     """
     messages = []
     caught = []
-    kinds = set()
+    seen_templates = set()
     failed = True
     try:
         with warnings.catch_warnings(record=True, action="always") as caught:
@@ -233,7 +243,7 @@ def _collected_warnings() -> Iterator[list[str]]:
             if failed or not issubclass(warning.category, UserWarning):
                 warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
                 continue
-            kind = without_numbers(str(warning.message))
-            if kind not in kinds:
-                kinds.add(kind)
+            template = without_numbers(str(warning.message))
+            if template not in seen_templates:
+                seen_templates.add(template)
                 messages.append(str(warning.message))

@@ -69,15 +69,17 @@ class ExtendedRecord(Record):
         """Continue the earlier times up to the horizon, at about their last interval."""
         previous_s = earlier[-2] if len(earlier) > 1 else 0.0
         ends = np.array([previous_s, earlier[-1], horizon_s])
-        spaced = np.linspace
+        evenly_spaced = np.linspace
+        # Logarithmically spaced times have equal intervals between their logarithms.
         if self.spacing == "log" and previous_s > 0:
             ends = np.log(ends)
-            spaced = np.geomspace
+            evenly_spaced = np.geomspace
         last_interval, remaining = np.diff(ends)
-        count = MOST_NEW_RECORDS * self.count
+        n_new_records = MOST_NEW_RECORDS * self.count
         if last_interval:
-            count = min(max(1, round(remaining / last_interval)), count)
-        return spaced(earlier[-1], horizon_s, int(count) + 1)[1:]
+            n_new_records = min(max(1, round(remaining / last_interval)), n_new_records)
+        # The first of these times is dropped, because it is the last of the earlier ones.
+        return evenly_spaced(earlier[-1], horizon_s, int(n_new_records) + 1)[1:]
 
 
 def extended(setup: Setup, earlier_times_s: ArrayLike, earlier: Mapping[str, Any]) -> Setup:

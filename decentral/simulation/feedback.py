@@ -23,6 +23,7 @@ def feedback_keys(trace: Trace, algorithm: Algorithm, keys: jax.Array) -> jax.Ar
     feedback = algorithm.feedback
     if feedback is None:
         return None
+    # If the trace has requests to optical processing units (OPUs), they override `feedback.units`.
     request_codes = [code for code, op in enumerate(trace.ops) if op.name == REQUEST.name]
     if feedback.units == "private" and not request_codes:
         return jax.vmap(lambda key: jax.random.fold_in(key, int(Draw.FEEDBACK)))(keys)
@@ -34,10 +35,11 @@ def feedback_keys(trace: Trace, algorithm: Algorithm, keys: jax.Array) -> jax.Ar
     unit_of_worker = np.zeros(trace.total_workers, np.uint32)  # The first OPU has the shared matrix.
     if request_codes:
         requests = trace.operands[np.isin(trace.op, request_codes)]
-        workers, units = requests[:, :2].T
+        workers, units = requests[:, :2].T  # The operands of a request are (worker, OPU).
         unit_of_worker[workers] = units
         if trace.has_stages:  # The last stage of a pipeline requests the projections of all its stages.
             stages = pipeline_length(trace)
-            unit_of_worker = np.repeat(unit_of_worker[stages - 1 :: stages], stages)
+            unit_of_last_stage = unit_of_worker[stages - 1 :: stages]
+            unit_of_worker = np.repeat(unit_of_last_stage, stages)
     unit_keys = jax.vmap(jax.random.fold_in)(shared_keys, jnp.asarray(unit_of_worker))
     return jnp.where(jnp.asarray(unit_of_worker == 0), shared_keys, unit_keys)

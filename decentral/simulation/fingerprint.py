@@ -128,7 +128,9 @@ def _contents(value: Any, parents: tuple[Any, ...] = ()) -> Iterator[bytes]:
     elif isinstance(value, np.ndarray | jax.Array):
         yield np.asarray(unwrap_keys(value)).tobytes()
     else:
+        # Memory addresses differ between processes.
         yield _ADDRESS.sub("", repr(value)).encode()
+    # The delimiters distinguish different nestings of the same values.
     for part in parts:
         yield from _contents(part, (*parents, value))
         yield b","

@@ -64,18 +64,21 @@ def warn_of_other_constants(setup: Setup, events: Trace | Stream) -> None:
     nothing_was_derived = hyperparameters([setup.given]) == hyperparameters(setup.algorithms[:1])
     if nothing_was_derived:
         return
-    realized = events.realized_topology(environment.time_unit_s, 0)
-    if realized is None or realized.total_rate * events.horizon_s < ENOUGH_EXCHANGES * len(realized.edges):
+    realized_graph = events.realized_topology(environment.time_unit_s, 0)
+    if realized_graph is None or realized_graph.total_rate * events.horizon_s < ENOUGH_EXCHANGES * len(
+        realized_graph.edges
+    ):
         return
     for constant in ("chi_1", "chi_2"):
         assumed = getattr(environment, constant)
-        happened = getattr(realized, constant)
+        realized = getattr(realized_graph, constant)
         # Step sizes on a cluster already account for the expected losses and waits.
         expected = getattr(environment.delayed.expected_topology, constant)
-        if min(abs(happened / assumed - 1), abs(happened / expected - 1)) > RATES_WARNING:
+        if min(abs(realized / assumed - 1), abs(realized / expected - 1)) > RATES_WARNING:
             warnings.warn(
-                f"{setup.name}: {constant} of the realized exchanges is {happened:.3g} time units, but the step sizes assume "
-                f'{assumed:.3g}. To derive them from the realized value, set constants="realized".',
+                f"{setup.name}: {constant} of the realized exchanges is {realized:.3g} time units, "
+                f"but the step sizes assume {assumed:.3g}. "
+                'To derive them from the realized value, set constants="realized".',
                 stacklevel=5,
             )
 

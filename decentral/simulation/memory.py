@@ -74,10 +74,11 @@ def check_memory(
     records = record.number
     events = replicas * expected_events(protocol, stop, environment, n)
     is_streamed = may_stream and can_stream(protocol, record, environment)
-    held_events = min(events, window_events(workers)) if is_streamed else events
+    events_in_memory = min(events, window_events(workers)) if is_streamed else events
     bytes_by_purpose = {
         f"a graph of {n:,} workers": BYTES_PER_WORKER * n,
-        f"{events:.3g} events": BYTES_PER_EVENT * held_events,
+        f"{events:.3g} events": BYTES_PER_EVENT * events_in_memory,
+        # A record also has the float64 time of each worker's last update.
         f"{records:,} records": records * (BYTES_PER_RECORD + 8.0 * workers),
     }
     sequential_bytes = 0.0
@@ -86,12 +87,14 @@ def check_memory(
         params = jax.eval_shape(problem.initial, jax.random.key(0))
         state = jax.eval_shape(algorithm.init, params, jax.random.key(0))
         state_bytes = workers * size_of(state) / problem.workers_per_model
+        # COPIES allows for an array itself, a temporary and a checkpoint.
         if is_batched:
             device_bytes = COPIES * state_bytes
             bytes_by_purpose[f"the state of {workers:,} workers"] = device_bytes
         else:
-            is_one_model = {"gradient", "batches"} & set(environment.requirements.patterns)
-            sequential_bytes = state_bytes / (n if is_one_model else 1) + COPIES * size_of(params)
+            # These bytes enter the returned size, but are left for the executor to check.
+            has_global_model = {"gradient", "batches"} & set(environment.requirements.patterns)
+            sequential_bytes = state_bytes / (n if has_global_model else 1) + COPIES * size_of(params)
         # The problem's own arrays, and the run's.
         bytes_by_purpose["data"] = 2 * data_sets * size_of(problem.shards)
     advice = (

@@ -27,7 +27,7 @@ def no_communication_warning(events: Trace | Stream) -> str | None:
     if events.n_workers == 1 or events.has_stages or not events.gradients_of_workers.any():
         return None
     seeds = len(events.replicas)
-    if isinstance(events, Stream):
+    if isinstance(events, Stream):  # Its counts are totals over all seeds.
         silent_seeds = 0 if any(events.counts.get(op.name) for op in _DELIVERIES) else seeds
     else:
         is_delivery = np.array([op in _DELIVERIES for op in events.ops])[events.op]
@@ -94,6 +94,7 @@ def _overlaps(trace: Trace) -> bool:
         return np.flatnonzero(np.isin(trace.op, [code for code, op in enumerate(trace.ops) if op in wanted]))
 
     started = events(ops.EXCHANGE_START)
+    # In a live run (real processes), each worker begins its side of an exchange with an offer.
     offered = events(ops.OFFER)
     ended = events(ops.EXCHANGE_COMMIT, ops.CANCEL)
     if not len(ended):
@@ -105,7 +106,9 @@ def _overlaps(trace: Trace) -> bool:
     worker = np.concatenate(
         [first_worker[started], second_worker[started], first_worker[offered], first_worker[ended]]
     )
-    change = np.repeat([1, -1], [len(event) - len(ended), len(ended)])
+    # Each beginning adds 1 to its worker's exchanges in flight, and each end subtracts 1.
+    n_beginnings = len(event) - len(ended)
+    change = np.repeat([1, -1], [n_beginnings, len(ended)])
     by_worker_then_event = np.lexsort((event, worker))
     in_flight = _cumsum_per_worker(change[by_worker_then_event], worker[by_worker_then_event])
     # In a live run, the next exchange of a rendezvous can overtake the cancellation of the previous one.

@@ -63,7 +63,11 @@ def _statistics_warnings(
 
 
 def _optimizer_warnings(model: Model, rule: ModelStateRule, algorithm: Algorithm) -> list[str]:
-    """Return warnings about clipping in parts, and about updates that torch.optim would not make."""
+    """Return warnings about clipping in parts, and about updates that torch.optim would not make.
+
+    *Local* parameters stay on their worker, and *shared* ones are communicated. ``TorchGroups`` holds the
+    parameter groups of a converted torch.optim optimizer.
+    """
     messages = []
     algorithm = innermost(algorithm)
     optimizer = getattr(algorithm, "optimizer", None)
@@ -106,6 +110,7 @@ def _pace_of_statistics(events: Trace | Stream) -> float:
     """
     if RECEIVE not in events.ops:
         return 1.0
+    # The first events suffice for an estimate.
     trace = events if isinstance(events, Trace) else next(events.windows()).trace
     stale = [0.0] * trace.total_workers
     fresh = [0.0] * trace.total_workers
@@ -114,12 +119,12 @@ def _pace_of_statistics(events: Trace | Stream) -> float:
     for code, operands in zip(trace.op[examined].tolist(), trace.operands[examined].tolist(), strict=True):
         op = trace.ops[code]
         worker = operands[0]
-        message = (worker // trace.n_workers, operands[1])  # Each seed numbers its own messages.
+        message_key = (worker // trace.n_workers, operands[1])  # Each seed numbers its own messages.
         if op.name == SEND.name:
-            in_flight[message] = (worker, stale[worker])
-        elif op.name == RECEIVE.name and message in in_flight:
-            sender, sent = in_flight.pop(message)
-            stale[worker] = (stale[worker] + sent) / 2
+            in_flight[message_key] = (worker, stale[worker])
+        elif op.name == RECEIVE.name and message_key in in_flight:
+            sender, sent_count = in_flight.pop(message_key)
+            stale[worker] = (stale[worker] + sent_count) / 2
             fresh[worker] = (fresh[worker] + fresh[sender]) / 2
         elif op.gradients and not op.is_group:
             stale[worker] += 1

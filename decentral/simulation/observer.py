@@ -162,15 +162,17 @@ class _SeedObserver:
         """Create the initial states and snapshots, given a trace that has event types but no events."""
         seed = self._setup.seeds[0]
         environment = self._setup.environments[0]
+        # This simulation only supplies an executor and is never run, so its horizon is a placeholder.
         empty = dataclasses.replace(empty, replicas=(environment.marked(Replica(seed, horizon_s=1.0)),))
         # Resets need a copy of the initial states, which other runs should not pay for.
         resets = environment.cluster_or_default.faults.on_return == "reset"
-        expected = [op for op in empty.ops if resets or op != RESET]
-        executor = Simulation(dataclasses.replace(self._setup, events=empty), later_ops=expected).executor
+        expected_ops = [op for op in empty.ops if resets or op != RESET]
+        executor = Simulation(dataclasses.replace(self._setup, events=empty), later_ops=expected_ops).executor
         assert isinstance(executor, SequentialExecutor)
         self._layout = executor.layout
         self._is_started = True
         self._interpreter: EventInterpreter = executor.interpreter
+        # Workers have states if they hold the models, or keep their own beside a server's (`served`).
         self._has_worker_states = self._layout.served or self._layout.holder == "worker"
         # Seeds with the same program and the same array shapes share their routines.
         leaves, structure = jax.tree.flatten(
@@ -178,7 +180,7 @@ class _SeedObserver:
         )
         self._routines = self._shared_routines.setdefault((self._layout.program, structure, *leaves), {})
         self._params = shapes_like(jax.eval_shape(self._layout.program.problem.initial, jax.random.key(0)))
-        # The rounds of an algorithm that may stay silent never read a snapshot.
+        # Only a NodeProtocol reads snapshots. Synchronous rounds merely ask which workers will send.
         if self._has_worker_states and isinstance(self._setup.protocol, NodeProtocol):
             for worker in range(empty.n_workers):
                 self._store_snapshot(0.0, worker)
@@ -228,10 +230,11 @@ class _SeedObserver:
         its number of gradients or has diverged.
         """
         query = (len(events), time_s, worker)
-        number = self._queries
+        query_index = self._queries
         self._queries += 1
-        if number < len(self._observations):
-            earlier_query, answer = self._observations[number]
+        if query_index < len(self._observations):
+            # The protocol was restarted, and repeats a query whose events have already been executed.
+            earlier_query, answer = self._observations[query_index]
             if earlier_query != query:
                 raise ProtocolError(
                     "The protocol behaved differently when it was simulated again with the same seed. Draw random numbers "
@@ -250,7 +253,7 @@ class _SeedObserver:
             self._interpreter.clock.follow(events)
             self._interpreter.advance(0, len(events))
         value = evaluate()
-        if isinstance(self._stop, StopAtGradients):
+        if isinstance(self._stop, StopAtGradients):  # Only such a run can be restarted.
             self._observations.append((query, value))
         return value
 
@@ -280,24 +283,24 @@ class _SeedObserver:
                 if program.model_state is not None:  # Remove the wrapper for non-trainable state.
                     algorithm = algorithm.inner
                     state = state.algorithm
-                # With this factor, the squared distance between any two models that pass the test is finite.
+                # |x - y|^2 <= 4 max(|x|^2, |y|^2), so models that pass this test have a finite distance.
                 is_finite = jnp.isfinite(4 * _squared_norm(algorithm.eval_params(state)))
                 return function(algorithm, state, *values), is_finite
 
-            _, elapsed, _ = self._interpreter.scalar_shapes()
-            state = self._layout.elements["worker"]
-            variants[variant] = Routine(
-                compute, [self._interpreter.context_packing, elapsed, state, *others], {}, self._params
-            )
+            _, elapsed_shape, _ = self._interpreter.scalar_shapes()
+            state_shapes = self._layout.elements["worker"]
+            argument_shapes = [self._interpreter.context_packing, elapsed_shape, state_shapes, *others]
+            variants[variant] = Routine(compute, argument_shapes, consumed={}, params=self._params)
         return variants[variant]
 
     def _run(self, routine: Routine, time_s: float, worker: int, *others: Element) -> Element:
         """Evaluate a routine on a worker's state, or raise ``EndOfEvents`` if that has diverged.
 
-        The caller must release the result.
+        An ``Element`` is a list of buffers in the interpreter's store. The caller must release the result.
         """
         interpreter = self._interpreter
-        elapsed = (time_s - interpreter.clock.written_s["worker"][worker]) / interpreter.clock.unit_s
+        last_update_s = interpreter.clock.written_s["worker"][worker]
+        elapsed = (time_s - last_update_s) / interpreter.clock.unit_s
         state = interpreter.store.elements["worker", worker]
         inputs = [interpreter.context, scalars([elapsed], interpreter.dtype), state, *others]
         result, finite_flag = interpreter.runner.run(routine, inputs, interpreter.placement.of_worker(worker))
@@ -380,14 +383,15 @@ def _identity(value: Any, enclosing: tuple = ()) -> Hashable:
             "ctx.observe(lambda worker, limit: worker.drift > limit, self.limit)."
         )
     if isinstance(value, types.FunctionType):
-        if value in enclosing:
+        if value in enclosing:  # A recursive function captures itself.
             return value.__code__
         cells = (cell.cell_contents for cell in value.__closure__ or ())
-        parts = (*cells, *(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
-        # Only the outermost function is new in every call. Library functions keep caches in their closures.
+        captured_values = (*cells, *(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
+        # A captured function of another module is compared by identity. Unlike the outermost function, it is
+        # not new in every call, and it may keep a mutable cache in its closure.
         if enclosing and value.__globals__ is not enclosing[0].__globals__:
             return value
-        return value.__code__, _identity(parts, (*enclosing, value))
+        return value.__code__, _identity(captured_values, (*enclosing, value))
     if isinstance(value, types.MethodType):
         return _identity((value.__func__, value.__self__), enclosing)
     if isinstance(value, functools.partial):
@@ -398,4 +402,4 @@ def _identity(value: Any, enclosing: tuple = ()) -> Hashable:
         hash(value)
     except TypeError:
         return _Same(value)
-    return type(value), value
+    return type(value), value  # The type separates 1, 1.0 and True, which compare equal.

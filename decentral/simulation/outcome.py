@@ -63,6 +63,7 @@ class RunOutcome:
             self.events = run.events
             self.slots = run.slots
         else:
+            # The simulation's values describe the merged trace, so derive those of this run alone.
             self.trace = member.trace
             self.times_s, self.events = run.record.schedule(self.trace)
             _, slots = assign_slots(self.trace)
@@ -101,20 +102,20 @@ class RunOutcome:
         if not curves:
             return [None] * len(self.trace.replicas)
         # The curves include the initial and the final state, even if no record falls there.
-        before = [0.0] if "initial" in run.unrecorded else []
-        after = [1.0] if "final" in run.unrecorded else []
+        initial_progress = [0.0] if "initial" in run.unrecorded else []
+        final_progress = [1.0] if "final" in run.unrecorded else []
         growths = []
         for index, replica in enumerate(self.trace.replicas):
-            shares = self.times_s[index] / (replica.horizon_s or 1.0)
-            progress = np.concatenate([before, shares, after])
+            record_progress = self.times_s[index] / (replica.horizon_s or 1.0)
+            progress = np.concatenate([initial_progress, record_progress, final_progress])
             seed_curves = {name: values[index] for name, values in curves.items()}
             growths.append(growth(seed_curves, progress, float(np.finfo(run.dtype).eps)))
         if not error_metrics(curves):
             # The consensus distance misses a single model that diverges, and workers that diverge together.
-            sizes = run.executor.magnitudes().reshape(len(run.bad), -1).max(1)[self._replicas]
-            for index in np.flatnonzero(sizes > HUGE):
+            largest_entries = run.executor.magnitudes().reshape(len(run.bad), -1).max(1)[self._replicas]
+            for index in np.flatnonzero(largest_entries > HUGE):
                 growths[index] = growths[index] or Growth(
-                    "the largest entry of the state", np.nan, float(sizes[index])
+                    "the largest entry of the state", np.nan, float(largest_entries[index])
                 )
         return [None if bad else increase for increase, bad in zip(growths, self.bad, strict=True)]
 
@@ -183,6 +184,7 @@ class RunOutcome:
         names = error_metrics(self._error_curves)
         if not names:
             return None
+        # An error that is constant but not zero shows that the global model was never updated.
         errors = self._error_curves[names[0]]
         is_solved = np.abs(errors).max() <= np.finfo(self.run.dtype).eps
         has_changed = np.ptp(errors, axis=1).any()
@@ -200,14 +202,14 @@ class RunOutcome:
         if not self._has_exchanges:
             del metrics["exchanges"]  # A count of zero would wrongly suggest that nothing was sent.
         # Some algorithms compute further gradients for their messages, which are not events of the trace.
-        per_message = self.algorithms[0].gradients_per_message
-        if per_message:
-            metrics["gradients"] = metrics["gradients"] + per_message * metrics["messages"]
-        if "samples" in metrics:
-            metrics["samples"] += per_message * metrics.pop("sent_samples")
+        gradients_per_message = self.algorithms[0].gradients_per_message
+        if gradients_per_message:
+            metrics["gradients"] = metrics["gradients"] + gradients_per_message * metrics["messages"]
+        if "samples" in metrics:  # Samples are counted per event only if the workers' batch sizes differ.
+            metrics["samples"] += gradients_per_message * metrics.pop("sent_samples")
         else:
-            samples = np.array([problem.samples_per_gradient for problem in self.problems])
-            metrics["samples"] = metrics["gradients"] * samples[:, None]
+            samples_per_gradient = np.array([problem.samples_per_gradient for problem in self.problems])
+            metrics["samples"] = metrics["gradients"] * samples_per_gradient[:, None]
         if all(problem.model is not None for problem in self.problems):
             samples_per_epoch = [[problem.samples_per_epoch] for problem in self.problems]
             metrics["epochs"] = metrics["samples"] / samples_per_epoch
@@ -222,7 +224,7 @@ class RunOutcome:
             metrics["messages"] = metrics.pop("messages_sent")
         # Pipelines and servers send messages of several sizes, so their bytes were counted by event type.
         metrics["bytes"] = metrics.pop("activation_bytes", metrics["messages"] * self.run.message_bytes)
-        metrics["bytes"] += metrics.pop("state_bytes", 0)
+        metrics["bytes"] += metrics.pop("state_bytes", 0)  # These are the downloads after outages.
         return metrics
 
     def result(self) -> Result:
@@ -231,6 +233,7 @@ class RunOutcome:
         setup = self.setup
         model_range = slice(self._replicas.start * run.models, self._replicas.stop * run.models)
         layout = run.executor.layout
+        # The result gets functions that return the final states and models on demand.
         get_final_states, get_models = run.executor.final(
             model_range, self.algorithms, run.elapsed_at_end(), layout.among_models(run.members)
         )
@@ -238,11 +241,12 @@ class RunOutcome:
         members = None if run.members is None else run.members[self._replicas]
         get_models = partial(_with_members, get_models, layout.among_models(members))
         if run.program.model_state is not None:
-            states = jax.tree.map(lambda leaf: leaf[self._replicas], run.executor.model_states())
+            # A neural network may also have non-trainable state, such as BatchNorm statistics.
+            model_states = jax.tree.map(lambda leaf: leaf[self._replicas], run.executor.model_states())
             get_models = partial(
                 _with_model_states,
                 get_models,
-                states,
+                model_states,
                 len(self.algorithms),
                 layout.among_model_states(members),
             )
@@ -304,21 +308,21 @@ class RunOutcome:
         money = self._money()
         if money:
             values["cost"] = money | values.get("cost", {})
-        accounts = accounts_of(trace, self.environments) if self.run.stream is None else ()
-        if accounts:
-            values["optical_units"] = [[unit._asdict() for unit in of_seed] for of_seed in accounts]
+        opu_usage = accounts_of(trace, self.environments) if self.run.stream is None else ()
+        if opu_usage:
+            values["optical_units"] = [[unit._asdict() for unit in seed_usage] for seed_usage in opu_usage]
         # Each function computes the entries that its tuple of keys names.
         deferred = {
             ("hyper_parameters",): partial(_hyperparameters, self.algorithms),
             ("problem_hash",): partial(_problem_hash, self.problems),
         }
-        of_events = {("trace_hash",): partial(_trace_hash, trace)}
+        deferred_from_trace = {("trace_hash",): partial(_trace_hash, trace)}
         if has_graph_constants(self.environments[0]):
-            of_events[GRAPH_CONSTANTS] = partial(graph_constants, trace, self.environments)  # type: ignore[index]
+            deferred_from_trace[GRAPH_CONSTANTS] = partial(graph_constants, trace, self.environments)  # type: ignore[index]
         if self.run.record.trace:
-            return Info(values, deferred | of_events | {("timeline",): partial(_timeline, trace)})
+            return Info(values, deferred | deferred_from_trace | {("timeline",): partial(_timeline, trace)})
         # Deferring these would keep the trace in memory.
-        computed_now = dict(Info({}, deferred=of_events))
+        computed_now = dict(Info({}, deferred=deferred_from_trace))
         return Info(values | computed_now, deferred)
 
     @property
@@ -337,15 +341,19 @@ class RunOutcome:
             # Each event is counted at the first record that follows it.
             next_record = np.searchsorted(self.events, np.arange(len(trace)), side="right")
             totals = count_events(trace, next_record, records + 1, unequal_samples(self.problems))
+        # The slice drops the extra column of the events after the last record.
         counts = {name: values.cumsum(-1)[..., :records] for name, values in totals.items()}
         # A model that accumulates gradients is updated only once per events_per_update events.
         updates = counts["updates"] // self.algorithms[0].events_per_update
+        # A pipeline has one row of updates per stage, and these are summed within each replica.
         counts["updates"] = updates.reshape(len(trace.replicas), -1, records).sum(1)
         counts_by_op = counts.pop("ops")
         # A worker fetches another one's state after an outage.
         if FETCH in trace.ops:
             counts["state_bytes"] = counts_by_op[trace.ops.index(FETCH)] * self.run.state_bytes
         if self.run.holder == "stage" or self.run.served:
+            # Here the size of a message depends on its event type. Despite its name, this counter also covers
+            # the messages of servers.
             counts["activation_bytes"] = np.tensordot(np.array(self.run.op_bytes, float), counts_by_op, 1)
         return counts
 
@@ -357,6 +365,7 @@ class RunOutcome:
         if environment is None or cluster is None or not cluster.prices.devices:
             return {}
         sent_bytes = 0.0
+        # The price of traffic depends on its routes, which are arrays (source, target, relative traffic).
         routes = None
         if cluster.prices.traffic_gb is not None:
             sent_bytes = float(self.metrics()["bytes"][:, -1:].sum()) / len(trace.replicas)
@@ -377,14 +386,16 @@ class RunOutcome:
         run = self.run
         trace = self.trace
         environment = self.environments[0]
-        rates = run.rates[self._replicas]
+        relative_gradient_rates = run.rates[self._replicas]
         constants: dict[str, Any] = {
             "workers": trace.n_workers,
             "events": len(trace),
             "counts": trace.counts,
             "message_bytes": run.message_bytes,
             "realized_per_worker_and_s": trace.realized_rates(),
-            "rate_spread": float(rates.std(1).mean()) if trace.gradients_of_workers.any() else None,
+            "rate_spread": float(relative_gradient_rates.std(1).mean())
+            if trace.gradients_of_workers.any()
+            else None,
             "slots_in_flight": self.slots,
             "memory_bytes": self._memory_bytes(),
             "time_unit_s": run.unit_s,
@@ -402,6 +413,7 @@ class RunOutcome:
         if environment is not None:
             constants["assumed_per_worker_and_s"] = self._assumed_rates(environment)
             constants |= self._hardware_entries(environment)
+        # Only learned optimizers have costs.
         if any(optimizer_costs(self.algorithms[0])):
             costs = StepCosts() if environment is None else environment.costs
             constants["optimizer"] = {  # The values are zero if the optimizer's time is not simulated.
@@ -423,7 +435,11 @@ class RunOutcome:
         return entries
 
     def _cluster_entries(self) -> dict[str, float]:
-        """Return the gradient time if it was derived, and the goodput if workers can fail."""
+        """Return the gradient time if it was derived, and the goodput if workers can fail.
+
+        The goodput is the share of applied gradients among those that workers could compute without any
+        pause.
+        """
         entries = {}
         cluster = self.setup.cluster
         if cluster is not None and isinstance(cluster.compute, DeviceTime | MeasuredTime):

@@ -42,11 +42,12 @@ def arranged_for(
             message = f"{name} trains whole models, but the problem is pipelined. Pass the original problem."
             raise Conflict("problem", message, problem.name)
         return problem
-    required_stages(problem, f"The pipeline of {name}")
+    required_stages(problem, f"The pipeline of {name}")  # This raises if the model cannot be split.
     if stages is None and problem.workers_per_model > 1:
         stages = problem.workers_per_model
     if stages is None and isinstance(topology, Topology):
         stages = _longest_pipeline(problem, topology)
+    # Parameter groups can give equal stages different optimizer settings, so each stage needs its own code.
     return problem.pipelined(stages, distinct=as_optimizer(algorithm.optimizer).has_groups)
 
 

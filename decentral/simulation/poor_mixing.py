@@ -3,6 +3,9 @@
 Both graphs are weighted by numbers of exchanges: those that happened, and those that the assumed edge rates predict for the
 number of gradients that the run applied. A run that is merely slow, such as synchronous rounds behind a straggler, therefore
 mixes exactly as assumed.
+
+chi_1 is the inverse of a graph's algebraic connectivity, and chi_2 is half the largest effective resistance
+of an edge. *Edge clocks* are the independent timers with which the protocol ``Poisson`` starts exchanges.
 """
 
 from __future__ import annotations
@@ -47,13 +50,14 @@ def mixing_warning(
         return None
     if trace.has_stages or not any(op.pattern in (EXCHANGE.pattern, MIX.pattern) for op in trace.ops):
         return None
-    gradients = trace.gradients_of_workers.reshape(len(environments), -1).mean(1)
+    gradients_per_worker = trace.gradients_of_workers.reshape(len(environments), -1).mean(1)
     for index, (replica, environment) in enumerate(zip(trace.replicas, environments, strict=True)):
         if not _assumes_fixed_graph(environment):
             continue
         graph = environment.undirected
         gradients_per_s = environment.gradients_per_s
-        duration_s = gradients[index] / gradients_per_s if gradients_per_s else replica.horizon_s
+        # This is how long the applied gradients would have taken at the assumed rate.
+        duration_s = gradients_per_worker[index] / gradients_per_s if gradients_per_s else replica.horizon_s
         duration = duration_s / environment.time_unit_s
         if not duration:
             continue
@@ -128,29 +132,37 @@ def _starved(graph: Topology, realized: sp.csr_matrix, expected: sp.csr_matrix) 
     ``realized`` and ``expected`` are graph Laplacians whose edge weights are the actual and the expected numbers of exchanges.
     """
     names = [str(label) for label in graph.labels or range(graph.n)]
-    had = realized.diagonal()
-    due = expected.diagonal()
-    workers = _below_expectation(had, due)
-    if len(workers) == graph.n:
-        return f"All workers are starved: they had {had.mean():.0f} exchanges on average instead of {due.mean():.0f}."
-    if len(workers):
-        items = [f"{names[k]} ({had[k]:.0f} of {due[k]:.0f})" for k in workers]
+    realized_counts = realized.diagonal()  # The diagonal has each worker's total.
+    expected_counts = expected.diagonal()
+    starved_workers = _below_expectation(realized_counts, expected_counts)
+    if len(starved_workers) == graph.n:
+        return (
+            f"All workers are starved: they had {realized_counts.mean():.0f} exchanges on average "
+            f"instead of {expected_counts.mean():.0f}."
+        )
+    if len(starved_workers):
+        items = [
+            f"{names[k]} ({realized_counts[k]:.0f} of {expected_counts[k]:.0f})" for k in starved_workers
+        ]
         return f"Starved workers, with their realized and expected exchanges: {_listed(items)}."
     # Off its diagonal, a Laplacian has the negated weights of the edges.
     i, j = graph.edges_in_use.T
-    had = -np.asarray(realized[i, j]).ravel()
-    due = -np.asarray(expected[i, j]).ravel()
-    edges = _below_expectation(had, due)
-    if len(edges):
-        items = [f"{names[i[k]]}-{names[j[k]]} ({abs(had[k]):.0f} of {due[k]:.0f})" for k in edges]
+    realized_counts = -np.asarray(realized[i, j]).ravel()
+    expected_counts = -np.asarray(expected[i, j]).ravel()
+    starved_edges = _below_expectation(realized_counts, expected_counts)
+    if len(starved_edges):
+        items = [
+            f"{names[i[k]]}-{names[j[k]]} ({abs(realized_counts[k]):.0f} of {expected_counts[k]:.0f})"
+            for k in starved_edges
+        ]
         return f"Starved edges, with their realized and expected exchanges: {_listed(items)}."
     # No single edge of a dense graph expects enough exchanges to stand out, but a cut does.
     is_on_smaller_side = _smaller_side(realized)
     crosses_cut = is_on_smaller_side[i] != is_on_smaller_side[j]
     cut_off = [names[worker] for worker in np.flatnonzero(is_on_smaller_side)]
     return (
-        f"Workers {_listed(cut_off)} had {abs(had[crosses_cut].sum()):.0f} exchanges with the "
-        f"other workers instead of {due[crosses_cut].sum():.0f}."
+        f"Workers {_listed(cut_off)} had {abs(realized_counts[crosses_cut].sum()):.0f} exchanges with the "
+        f"other workers instead of {expected_counts[crosses_cut].sum():.0f}."
     )
 
 
@@ -208,10 +220,11 @@ def _slow_parts(environment: Environment, protocol: Protocol, seed: int) -> list
     causes = []
     stride = 1 + len(graph.edges_in_use) // _MOST_EDGES
     edges = graph.edges_in_use[::stride]  # A sample suffices, in which each edge counts in both directions.
-    links = LinkTable.between(
-        cluster.links, edges.ravel(), edges[:, ::-1].ravel(), environment.costs.message_bytes, seed
-    )
+    senders = edges.ravel()
+    receivers = edges[:, ::-1].ravel()
+    links = LinkTable.between(cluster.links, senders, receivers, environment.costs.message_bytes, seed)
     delay_s = (links.latency_ns + links.transmission_ns) / 1e9
+    # A link is slow if a round trip takes longer than a gradient, whose time is the time unit.
     if delay_s.max() > environment.time_unit_s / 2:
         pairing = getattr(protocol, "pairing", None)
         if pairing in ("greedy", "released") and delay_s.max() > 2 * delay_s.min():

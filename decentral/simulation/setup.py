@@ -177,6 +177,7 @@ def make_setup(
     ``problems`` and ``topologies`` have one item per seed. ``fields`` are further fields of :class:`Setup`.
     """
     check_choice("constants", constants, CONSTANTS)
+    # A pipeline algorithm needs the model split into stages.
     problems = [arranged_for(algorithm, problem, topologies[0]) for problem in problems]
     chosen_executor = _executor(executor, problems, record, fields.get("devices"))
     protocol_stop = resolved_stop(stop, problems, algorithm)
@@ -184,7 +185,7 @@ def make_setup(
     if starts_differ(problems, fields.get("initial")):
         algorithm = for_unequal_starts(algorithm)
     # Seeds that share their graph and problem share this work, for which JAX has to trace the algorithm.
-    shared: dict[tuple[int, int], Environment] = {}
+    environment_cache: dict[tuple[int, int], Environment] = {}
     environments = []
     for topology, problem, seed in zip(topologies, problems, seeds, strict=True):
         if problem.n_workers != topology.n:
@@ -194,9 +195,9 @@ def make_setup(
             )
             raise Conflict("problem.n_workers", message, problem.n_workers)
         key = id(topology), id(problem)
-        if key not in shared:
-            shared[key] = environment_of(protocol, topology, algorithm, problem, cluster)
-        environments.append(shared[key].for_seed(seed))
+        if key not in environment_cache:
+            environment_cache[key] = environment_of(protocol, topology, algorithm, problem, cluster)
+        environments.append(environment_cache[key].for_seed(seed))
     setup = Setup(
         name=name,
         seeds=tuple(seeds),

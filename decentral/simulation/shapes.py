@@ -100,37 +100,43 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     worker downloads after an outage.
     """
     key = jax.eval_shape(lambda: jax.random.key(0))
-    rule = model_state_rule(problem)
+    state_rule = model_state_rule(problem)
     params = jax.eval_shape(problem.initial, key)
-    executed: Any = algorithm
-    if rule is None:
+    executed_algorithm: Any = algorithm
+    if state_rule is None:  # The problem is not a neural network.
         state = jax.eval_shape(algorithm.init, params, key)
         point = model = params
-        downloaded = algorithm.recovery_state(state)
+        recovery_state = algorithm.recovery_state(state)
     else:
-        if rule.local_parameters is not None or (rule.local_state and problem.workers_per_model > 1):
+        if state_rule.local_parameters is not None or (
+            state_rule.local_state and problem.workers_per_model > 1
+        ):
             _check_trains_local_parameters(algorithm, params, key)
         assert problem.model is not None
-        executed = WithModelState(for_problem(algorithm, problem), rule, problem.model.initial_state())
-        state = jax.eval_shape(executed.init, params, key)
-        point = jax.eval_shape(executed.query_point, state)
-        model = executed.shared(params), executed.sent_state(state.model_state)
-        downloaded = algorithm.recovery_state(state.algorithm), state.model_state
+        executed_algorithm = WithModelState(
+            for_problem(algorithm, problem), state_rule, problem.model.initial_state()
+        )
+        state = jax.eval_shape(executed_algorithm.init, params, key)
+        point = jax.eval_shape(executed_algorithm.query_point, state)
+        model = executed_algorithm.shared(params), executed_algorithm.sent_state(state.model_state)
+        recovery_state = algorithm.recovery_state(state.algorithm), state.model_state
     # Step counters are left out, so that methods which store the same vectors download the same bytes.
     recovery = [
-        leaf for leaf in jax.tree.leaves(downloaded) if leaf.ndim or jnp.issubdtype(leaf.dtype, jnp.inexact)
+        leaf
+        for leaf in jax.tree.leaves(recovery_state)
+        if leaf.ndim or jnp.issubdtype(leaf.dtype, jnp.inexact)
     ]
     shapes = Shapes(params, point, model, state, recovery, message=None)
     defines_message = type(algorithm).message is not Algorithm.message
     if not defines_message:
         return shapes
 
-    message = jax.eval_shape(partial(_first_message, problem, executed), state, key, problem.shards)
-    if rule is not None and message.payload is None:  # The wrapped algorithm has a single global model.
+    message = jax.eval_shape(partial(_first_message, problem, executed_algorithm), state, key, problem.shards)
+    if state_rule is not None and message.payload is None:  # The wrapped algorithm has a single global model.
         message = None
     if isinstance(algorithm, ServerAlgorithm):
-        server = jax.eval_shape(executed.init_server, params, key)
-        reply = jax.eval_shape(partial(_first_reply, executed), server, message, key)
+        server = jax.eval_shape(executed_algorithm.init_server, params, key)
+        reply = jax.eval_shape(partial(_first_reply, executed_algorithm), server, message, key)
         return shapes._replace(message=message, server=server, reply=reply)
     if hasattr(algorithm, "serve"):
         name = type(algorithm).__name__
@@ -229,6 +235,7 @@ def _pipeline_elements(problem: Any, algorithm: Any, state: PyTree) -> dict[str,
     backward pass. ``takes`` and ``gives`` label the shapes of a stage's input and output.
     """
     banks = stage_banks(problem.stages, state)
+    # A bank stacks the states of all stages of one kind, so its first serves as the example.
     elements = jax.tree.map(lambda leaf: leaf[0], banks)
     key = jax.random.key(0)
     count = jnp.uint32(0)
@@ -257,18 +264,19 @@ def _pipeline_elements(problem: Any, algorithm: Any, state: PyTree) -> dict[str,
 
     # An instruction takes the worker and its stage, which are one actor here, then its input buffers, and
     # None for each output buffer. It returns the output buffers last.
-    *hidden, last = problem.stages.shapes
+    *earlier_stages, last = problem.stages.shapes
     actors = {kind: actor(kind) for kind in dict.fromkeys(problem.stages.kinds)}
-    for kind, takes, gives in dict.fromkeys(hidden):
+    for kind, takes, gives in dict.fromkeys(earlier_stages):
         inputs = [elements[f"token:{takes}"]] if takes else []
         results = instructions.forward(actors[kind], actors[kind], *inputs, None, None)
         elements[f"token:{gives}"], elements[f"stash:{kind}"] = results[-2:]
     arguments = (actors[last.kind], actors[last.kind], elements[f"token:{last.takes}"], None)
-    if algorithm.broadcasts_error:
+    if algorithm.broadcasts_error:  # Direct feedback alignment has no backward pass.
         elements[f"stash:{last.kind}"], elements["error"] = instructions.error(*arguments, None)[-2:]
         return elements
+    # `turn` is the forward and backward pass of the last stage. The first stage sends no cotoken.
     elements[f"cotoken:{last.takes}"] = instructions.turn(*arguments)[-1]
-    for kind, takes, gives in reversed(hidden[1:]):
+    for kind, takes, gives in reversed(earlier_stages[1:]):
         if f"cotoken:{takes}" not in elements:
             received = (elements[f"cotoken:{gives}"], elements[f"stash:{kind}"])
             results = instructions.backward(actors[kind], actors[kind], *received, None)

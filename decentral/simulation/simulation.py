@@ -108,6 +108,7 @@ class Simulation:
         """Describe the run for its executor, without allocating any state."""
         trace = self.trace
         self.per_problem = len(set(map(id, self.problems))) > 1
+        # Hyperparameters that differ between the seeds get a leading seed axis.
         algorithm, hyperparameters_differ = stack_algorithms(self.algorithms, self.dtype)
         self.program = self._program(hyperparameters_differ, is_batched, later_ops)
         self.served = any(op.pattern == SYNC.pattern for op in trace.ops)
@@ -126,6 +127,7 @@ class Simulation:
         self.element_bytes = {bank: size_of(element) for bank, element in self.elements.items()}
         self._set_sent_bytes(shapes)
 
+        # `start` creates the initial states, and `targets` has the held-out data and the optima for metrics.
         self.start = Start(trace, self.problems, self.program, self.models, self.served, self.setup.initial)
         self.context = self._context(algorithm, self._shards(is_batched), exchange_weights, update_weights)
         self.rates = relative_rates(trace, self.models)
@@ -155,9 +157,11 @@ class Simulation:
         """Return the static configuration that determines the compiled code."""
         trace = self.trace
         problem = self.problems[0]
+        # Event types that never occur need no code, and neither do markers, which change no state.
         executed_ops = tuple(
             op.name for op in trace.ops if (trace.counts[op.name] or op in later_ops) and not op.is_mark
         )
+        # This rule says how non-trainable state, such as BatchNorm statistics, is averaged.
         state_rule = model_state_rule(problem, trace.persistent["server"])
         if state_rule is not None:
             state_rule = state_rule._replace(is_live=self.setup.is_live)
@@ -167,14 +171,14 @@ class Simulation:
             # The seeds share the code of the stages, but each reads the data of its own problem.
             check_same_stages(self.problems)
             seed_problems = tuple(self.problems)
-        persistent = tuple(persistent_banks(trace))
+        state_banks = tuple(persistent_banks(trace))  # These hold the workers, servers and stages.
         return Program(
             problem,
             trace.ops,
             executed_ops,
             hyperparameters_differ,
             trace.n_workers,
-            persistent,
+            state_banks,
             state_rule,
             seed_problems,
         )
@@ -190,28 +194,34 @@ class Simulation:
         return "worker", self.trace.n_workers
 
     def _set_sent_bytes(self, shapes: Shapes) -> None:
-        """Set the sizes on the wire, which are those of the cluster's workload if it has one."""
+        """Set the sizes on the wire, which are those of the cluster's workload if it has one.
+
+        ``state_bytes`` is a worker's download after an outage, and ``op_bytes`` has the bytes that one event
+        of each type sends.
+        """
         environment = self.environments[0]
         if environment is None or environment.cluster_or_default.workload is None:
             self.message_bytes = size_of(shapes.model if shapes.message is None else shapes.message)
             self.state_bytes = size_of(shapes.recovery)
             # These buffers hold both the outgoing and the incoming message, of which only one is sent.
-            sent_bytes = {"pair": size_of(shapes.message), "reply": size_of(shapes.reply)}
+            sent_bytes_by_bank = {"pair": size_of(shapes.message), "reply": size_of(shapes.reply)}
         else:
             costs = environment.costs
             self.message_bytes = costs.message_bytes
             self.state_bytes = costs.state_bytes
-            sent_bytes = {
+            sent_bytes_by_bank = {
                 "pair": costs.message_bytes,
                 "message": costs.message_bytes,
                 "reply": costs.reply_bytes,
                 "error": costs.error_bytes,
             }
-            for stage, (forward, backward) in zip(costs.stages, costs.activation_bytes, strict=False):
+            for stage, (forward_bytes, backward_bytes) in zip(
+                costs.stages, costs.activation_bytes, strict=False
+            ):
                 # A token is an activation, and a cotoken is its gradient.
-                sent_bytes[f"token:{stage.gives}"] = forward
-                sent_bytes[f"cotoken:{stage.gives}"] = backward
-        self.op_bytes = [_wire_bytes(op, self.element_bytes | sent_bytes) for op in self.trace.ops]
+                sent_bytes_by_bank[f"token:{stage.gives}"] = forward_bytes
+                sent_bytes_by_bank[f"cotoken:{stage.gives}"] = backward_bytes
+        self.op_bytes = [_wire_bytes(op, self.element_bytes | sent_bytes_by_bank) for op in self.trace.ops]
 
     def _shards(self, is_batched: bool) -> PyTree:
         if not is_batched and self.program.model_state is not None:
@@ -231,12 +241,14 @@ class Simulation:
         keys = self.start.keys_of([jax.random.key(replica.seed or 0) for replica in trace.replicas])
         replica_of, worker_in_replica = np.divmod(np.arange(trace.total_workers), trace.n_workers)
         n_shards = jax.tree.leaves(problem.shards)[0].shape[0]  # This is 1 if all workers share their data.
-        shard_of = np.minimum(worker_in_replica // problem.workers_per_model, n_shards - 1)
+        model_of = worker_in_replica // problem.workers_per_model  # A pipeline's stages share one model.
+        shard_of = np.minimum(model_of, n_shards - 1)
         if self.per_problem:
             # The data shards of the seeds are concatenated.
             shard_of += replica_of * n_shards
 
         has_one_optimizer = self.holder == "server" and not self.served
+        # These factors weight workers by their share of the data, or correct for their unequal speeds.
         scales = worker_scales(
             self.program, trace, self.problems, self.algorithms[0], has_one_optimizer=has_one_optimizer
         )
@@ -488,20 +500,22 @@ class Simulation:
 
         If the runs differ, load nothing and return a phrase that says how, such as ``"their problem"``.
         """
-        records = max((len(arrays[key]) for key in arrays if key.startswith("metric_")), default=0)
-        if not 0 < records <= len(self.events):
+        # Each array "metric_*" has one row per evaluation of the shorter run.
+        n_records = max((len(arrays[key]) for key in arrays if key.startswith("metric_")), default=0)
+        if not 0 < n_records <= len(self.events):
             return "their records"
         # Move to the window of the shorter run's last evaluation, and compare the runs up to there.
-        while self.window.first_barrier + len(self.window.barriers) < records:
+        while self.window.first_barrier + len(self.window.barriers) < n_records:
             self.next_window()
-        difference = self.fingerprint(int(self.events[records - 1])).difference(arrays)
+        difference = self.fingerprint(int(self.events[n_records - 1])).difference(arrays)
         if difference:
             if self.window_number > 0:  # Rewind to the first window.
                 self._begin()
             return difference
+        # The shorter run's final state is not the final state of this run, so its metrics are dropped.
         final_metrics = [key for key in arrays if key.startswith("final_")]
         self._load(LazyArrays.merge(arrays, without=final_metrics), grow=True)
-        last_executed_piece = [piece.barrier for piece in self.pieces].index(records - 1)
+        last_executed_piece = [piece.barrier for piece in self.pieces].index(n_records - 1)
         self.position = last_executed_piece + 1
         return ""
 

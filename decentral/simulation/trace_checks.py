@@ -73,6 +73,7 @@ def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> Non
             f"pass. Use an algorithm that does, such as {example}."
         )
         raise Conflict("algorithm", message, name)
+    # `trace.banks` must have these sizes. Each stage has one worker in every pipeline.
     workers_per_kind = {f"stage:{stage.kind}": 0 for stage in stages}
     for stage in stages:
         workers_per_kind[f"stage:{stage.kind}"] += trace.n_workers // len(stages)

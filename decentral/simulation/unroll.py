@@ -119,6 +119,7 @@ class Unroll:
         events_before_record = simulation.events
         # If several records follow the same event, the last of them ends the chunk.
         is_last = np.diff(events_before_record, append=-1) != 0
+        # Records of the initial state end no chunk.
         chunk_ends = np.flatnonzero(is_last & (events_before_record > 0) & (simulation.times_s.max(0) > 0))
         if not chunk_ends.size:
             message = (
@@ -130,10 +131,10 @@ class Unroll:
         elapsed = np.stack([simulation.elapsed_at(int(end)) for end in chunk_ends])
         row_indices, section_indices = _frames(plan, chunk_ends)
         # One extra row and one extra section serve as padding.
-        sections = len(plan.section_rows) - 1
+        n_sections = len(plan.section_rows) - 1
         dtype = simulation.dtype
         rows = plan.rows(0, plan.n_rows, plan.n_rows + 1, dtype)
-        groups = plan.group_rows(0, sections, sections + 1, dtype) if self.program.active_groups() else {}
+        groups = plan.group_rows(0, n_sections, n_sections + 1, dtype) if self.program.active_groups() else {}
         members = [
             self._executor.layout.among_models(simulation.members_after(events_before_record[end]))
             for end in chunk_ends
@@ -170,6 +171,7 @@ class Unroll:
         context = self._context(algorithm, moment)
 
         def frame(banks, step):
+            # Both map event types to their inputs, and are empty if the run has no such events.
             rows, groups = step
             if rows and jax.tree.leaves(rows)[0].shape[0] == 1:  # A single row needs no loop.
                 banks = row_step(self.program, banks, jax.tree.map(lambda column: column[0], rows), context)
@@ -184,9 +186,9 @@ class Unroll:
         def piece(banks, frames):
             return lax.scan(frame, banks, frames)[0]
 
-        banks = lax.scan(
+        banks, _ = lax.scan(
             lambda state, frames: (piece(state, frames), None), moment.banks, (chunk.rows, chunk.groups)
-        )[0]
+        )
         return moment._replace(banks=banks)
 
     def models(self, algorithm: Any, moment: Moment, chunk: Chunk) -> Any:
@@ -224,44 +226,49 @@ class Unroll:
             moment = self.advance(algorithm, moment, chunk)
             return moment, measured(moment.banks, chunk)
 
-        return lax.scan(run_chunk, moment, self.chunks)[1]
+        _, metric_per_chunk = lax.scan(run_chunk, moment, self.chunks)
+        return metric_per_chunk
 
     def _model_metrics(
         self, banks: Banks, elapsed: jax.Array, context: ExecutionContext, targets: Targets
     ) -> dict[str, jax.Array]:
         """Compute the metrics of a run that trains a model, with one value per seed."""
         layout = self._executor.layout
-        record = state_recorder(
+        measure_states = state_recorder(
             self.program, layout.holder, layout.per_problem, self.simulation.record.evaluate
         )
-        distances, models = record(banks, elapsed, context, targets)
-        metrics = dict(zip(distances.names, jnp.concatenate(distances.values), strict=True))
+        # These metrics need no data. `models` has the parameters to evaluate, or is None if that is turned
+        # off.
+        state_metrics, models = measure_states(banks, elapsed, context, targets)
+        metrics = dict(zip(state_metrics.names, jnp.concatenate(state_metrics.values), strict=True))
         if models is None:
             return metrics
-        states = self._model_states(banks)
+        non_trainable_states = self._model_states(banks)
 
-        def of_seed(problem: Any, seed: int) -> dict[str, jax.Array]:
+        def evaluate_seed(problem: Any, seed: int) -> dict[str, jax.Array]:
             """Evaluate a seed's average model, and the models of the workers in ``targets.recorded``."""
             seed_models, state, members = jax.tree.map(
-                lambda leaf: leaf[seed], (models, states, targets.members)
+                lambda leaf: leaf[seed], (models, non_trainable_states, targets.members)
             )
             evaluate = problem.evaluator.traced_metrics
-            of_mean = evaluate(seed_models.mean, _mean_state(state, members), problem.evaluated_splits())
+            mean_model_metrics = evaluate(
+                seed_models.mean, _mean_state(state, members), problem.evaluated_splits()
+            )
             if not targets.recorded.size:
-                return of_mean
+                return mean_model_metrics
             if layout.holder == "worker":
                 state = jax.tree.map(lambda leaf: leaf[targets.recorded[seed]], state)
             else:
                 # The models do not belong to single workers, so each gets the mean non-trainable state.
                 count = targets.recorded.shape[1]
                 state = jax.tree.map(lambda leaf: jnp.stack([leaf] * count), _mean_state(state, members))
-            of_workers = evaluate(
+            worker_metrics = evaluate(
                 seed_models.recorded, state, problem.evaluated_splits(of_workers=True), is_stacked=True
             )
-            return with_worker_metrics(of_mean, of_workers, seed_models.is_up)
+            return with_worker_metrics(mean_model_metrics, worker_metrics, seed_models.is_up)
 
-        of_seeds = [of_seed(problem, seed) for seed, problem in enumerate(layout.problems)]
-        return metrics | jax.tree.map(lambda *values: jnp.stack(values), *of_seeds)
+        metrics_per_seed = [evaluate_seed(problem, seed) for seed, problem in enumerate(layout.problems)]
+        return metrics | jax.tree.map(lambda *values: jnp.stack(values), *metrics_per_seed)
 
     def _model_states(self, banks: Banks) -> Any:
         """Return the non-trainable states, with the leading axes ``(seeds, holders)``."""
@@ -295,6 +302,7 @@ def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     The shapes are ``(chunks, pieces, frames, rows)`` and ``(chunks, pieces, frames)``, as in :class:`Chunk`. An index one
     past the end marks padding.
     """
+    # `segment_sections[e + 1]` is the first section after the evaluation e.
     section_bounds = [0, *plan.segment_sections[ends + 1].tolist()]
     chunks = list(itertools.pairwise(section_bounds))
     used = slice(0, section_bounds[-1])
@@ -306,18 +314,21 @@ def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     frames_for_rows = (rows_per_section + rows_per_frame - 1) // rows_per_frame
     frames_per_section = np.maximum(frames_for_rows, has_group)
     frames_per_chunk = [int(frames_per_section[first:last].sum()) for first, last in chunks]
+    # Checkpoints every sqrt(N) of N frames minimize the memory of the backward pass.
     checkpoint_interval = max(1, math.isqrt(sum(frames_per_chunk)))
     pieces = math.ceil(max(frames_per_chunk) / checkpoint_interval)
     frames_per_piece = math.ceil(max(frames_per_chunk) / pieces)
 
+    # Both arrays start as padding. The frames of a chunk are split into pieces only at the end.
     rows = np.full((len(chunks), pieces * frames_per_piece, rows_per_frame), plan.n_rows, np.int64)
     sections = np.full(rows.shape[:2], len(rows_per_section), np.int64)
     for chunk, (first, last) in enumerate(chunks):
         frame = 0
         for section in range(first, last):
-            view = rows[chunk, frame : frame + frames_per_section[section]].reshape(-1)
+            # Writing to this flat view fills the section's frames in `rows`.
+            section_view = rows[chunk, frame : frame + frames_per_section[section]].reshape(-1)
             first_row, end_row = plan.section_rows[section : section + 2]
-            view[: end_row - first_row] = np.arange(first_row, end_row)
+            section_view[: end_row - first_row] = np.arange(first_row, end_row)
             frame += int(frames_per_section[section])
             if has_group[section]:
                 sections[chunk, frame - 1] = section

@@ -60,6 +60,7 @@ def _setting_warnings(components: Components, environment: Environment) -> dict[
     messages: dict[str, str | None] = dict.fromkeys(values_and_defaults)
     for path, component in components_by_path.items():
         for name, (reason, is_used) in getattr(component, "needs", {}).items():
+            # A name with a dot is already a full key, which may belong to another component.
             key = name if "." in name else f"{path}.{name}"
             value, default = values_and_defaults.get(key, (None, None))
             if _differ(value, default) and not is_used(component, environment):

@@ -37,11 +37,11 @@ def with_objective_weights(trace: Trace, weights: np.ndarray | None) -> Trace:
     The second operand of an averaging event selects a *table* in ``trace.groups``, with one entry (sender,
     weight) per participant. ``weights`` covers the workers of all replicas, that is, of all seeds.
     """
-    code = next((code for code, op in enumerate(trace.ops) if op.pattern == AVERAGE.pattern), None)
-    if weights is None or code is None:
+    average_code = next((code for code, op in enumerate(trace.ops) if op.pattern == AVERAGE.pattern), None)
+    if weights is None or average_code is None:
         return trace
     # Replicas may share a table of participants, but weigh them differently. So each gets a copy, after the originals.
-    average_events = np.flatnonzero(trace.op == code)
+    average_events = np.flatnonzero(trace.op == average_code)
     n_originals = len(trace.groups)
     # Encode each pair (replica, table) as one integer, to find the distinct pairs.
     uses = (
@@ -55,12 +55,12 @@ def with_objective_weights(trace: Trace, weights: np.ndarray | None) -> Trace:
     # Reweight the entries of each copy, and keep their sum.
     table_of_entry = np.repeat(np.arange(len(groups)), groups.sizes)
     first_worker = trace.n_workers * np.concatenate([np.zeros(n_originals, np.int64), replica_of_copy])
+    # Senders are numbered within their replica, whereas `weights` numbers the workers of all replicas.
     reweighted = groups.weight * weights[first_worker[table_of_entry] + groups.sender]
     old_sums = np.bincount(table_of_entry, groups.weight, len(groups))
     new_sums = np.bincount(table_of_entry, reweighted, len(groups))
-    weight = np.where(
-        table_of_entry >= n_originals, reweighted * (old_sums / new_sums)[table_of_entry], groups.weight
-    )
+    is_in_copy = table_of_entry >= n_originals
+    weight = np.where(is_in_copy, reweighted * (old_sums / new_sums)[table_of_entry], groups.weight)
     operands = trace.operands.copy()
     operands[average_events, 1] = n_originals + copy_of_average
     return dataclasses.replace(trace, operands=operands, groups=dataclasses.replace(groups, weight=weight))
@@ -94,16 +94,19 @@ def step_weights(
     if len(asynchronous) < len(environments):
         return None, None
     pairs = list(zip(algorithms, asynchronous, strict=True))
-    exchanges = [algorithm.exchange_weights(environment) for algorithm, environment in pairs]
-    updates = [algorithm.update_weights(environment) for algorithm, environment in pairs]
+    exchange_weights_per_seed = [algorithm.exchange_weights(environment) for algorithm, environment in pairs]
+    update_weights_per_seed = [algorithm.update_weights(environment) for algorithm, environment in pairs]
     n = asynchronous[0].topology.n
-    of_edges = None
-    of_workers = None
-    if any(weights is not None for weights in exchanges):
-        of_edges = EdgeWeights.of(
-            n, [environment.undirected.edges for environment in asynchronous], exchanges, dtype
+    exchange_weights = None
+    update_weights = None
+    if any(weights is not None for weights in exchange_weights_per_seed):
+        exchange_weights = EdgeWeights.of(
+            n,
+            [environment.undirected.edges for environment in asynchronous],
+            exchange_weights_per_seed,
+            dtype,
         )
-    if any(weights is not None for weights in updates):
-        filled = [np.ones(n) if weights is None else weights for weights in updates]
-        of_workers = jnp.asarray(np.concatenate(filled), dtype)
-    return of_edges, of_workers
+    if any(weights is not None for weights in update_weights_per_seed):
+        filled = [np.ones(n) if weights is None else weights for weights in update_weights_per_seed]
+        update_weights = jnp.asarray(np.concatenate(filled), dtype)
+    return exchange_weights, update_weights

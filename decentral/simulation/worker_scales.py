@@ -58,22 +58,26 @@ def worker_scales(
     *,
     has_one_optimizer: bool,
 ) -> WorkerScales:
-    """Return the factors of a run, or raise an error if its optimizer would undo them."""
+    """Return the factors of a run, or raise an error if its optimizer would undo them.
+
+    ``program.occurs`` names the event types that the run executes, and ``active_groups`` are its collectives.
+    """
     inner = innermost(algorithm)
     problem = problems[0]
     gradient_scales = None
     # An average over all workers applies the objective's weights itself.
     if program.occurs and all(op.pattern != AVERAGE.pattern for op in program.active_groups()):
         gradient_scales = worker_weights(problems, trace.n_workers)
-    # An optimizer can undo unequal weights only if it sees the gradients of single workers.
+    # An optimizer can undo unequal weights only if it sees the gradients of single workers, as an
+    # asynchronous parameter server does in a `push`.
     averages_before_optimizer = has_one_optimizer and PUSH.name not in program.occurs
     if gradient_scales is not None and np.ptp(gradient_scales) and not averages_before_optimizer:
         _check_sample_weights(inner, problem, has_one_optimizer)
 
     step_scales = None
     if algorithm.rescale == "realized_rate":
-        counts = trace.gradients_of_workers.reshape(len(trace.replicas), -1)
-        inverse_rates = (counts.mean(1, keepdims=True) / np.maximum(counts, 1)).ravel()
+        gradient_counts = trace.gradients_of_workers.reshape(len(trace.replicas), -1)
+        inverse_rates = (gradient_counts.mean(1, keepdims=True) / np.maximum(gradient_counts, 1)).ravel()
         if _steps_with_optimizer(inner, problem) and not _averages_accumulators(inner, problem):
             step_scales = inverse_rates
         else:
