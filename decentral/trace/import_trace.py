@@ -176,16 +176,16 @@ def read_log(path: str | os.PathLike[str], n_workers: int | None = None) -> tupl
     events = _EventBuilder()
     for number, cells in enumerate(zip(*(columns[name].tolist() for name in _COLUMNS), strict=True)):
         row = _Row(number, *cells)
-        if number > 0 or row.op != "start":
+        if number > 0 or row.op != "start":  # A leading `start` row only sets the origin of time.
             events.add(row)
-    names = [name for name in OPS if name in set(events.op)]
+    used_op_names = [name for name in OPS if name in set(events.op)]
     duration_s = np.array(events.duration_s)
     trace = Trace.from_arrays(
         events.time_s,
         np.array(events.op, "U16"),
-        np.array(events.operands, np.int64).reshape(-1, 4),
+        np.array(events.operands, np.int64).reshape(-1, 4),  # Every event is padded to four operands.
         n_workers=n_workers,
-        ops=names or ("gradient", "exchange"),
+        ops=used_op_names or ("gradient", "exchange"),
         duration_s=duration_s if duration_s.any() else None,
     )
     return trace, start_s
@@ -202,18 +202,19 @@ def _from_beginning(columns: dict[str, np.ndarray]) -> tuple[np.ndarray, float]:
     if not len(cells):
         return time_s, 0.0
     # Subtract before rounding, because a Unix time in float64 has no digits left for nanoseconds.
-    exact = np.array(list(map(Decimal, cells.tolist())), object) if cells.dtype.kind in "UO" else time_s
-    since_s = (exact - exact[0]).astype(np.float64)
-    is_invalid = np.diff(since_s, prepend=0.0) < 0
+    is_text = cells.dtype.kind in "UO"
+    exact_s = np.array(list(map(Decimal, cells.tolist())), object) if is_text else time_s
+    since_first_row_s = (exact_s - exact_s[0]).astype(np.float64)
+    is_invalid = np.diff(since_first_row_s, prepend=0.0) < 0
     if is_invalid.any():
         row = int(is_invalid.argmax())
         message = f"The time {time_s[row]} is earlier than the preceding time {time_s[row - 1]}."
         raise Conflict("time_s", f"{message} {_at(row)} Sort the rows by time.")
     # Without a `start` row, the log begins with its earliest activity, which may precede the first event.
-    earlier_s = 0.0
+    lead_s = 0.0
     if columns["op"][0] != "start":
-        earlier_s = float(np.nanmax(columns["duration_s"] - since_s, initial=0.0))
-    return since_s + earlier_s, float(time_s[0]) - earlier_s
+        lead_s = float(np.nanmax(columns["duration_s"] - since_first_row_s, initial=0.0))
+    return since_first_row_s + lead_s, float(time_s[0]) - lead_s
 
 
 @dataclass
@@ -267,6 +268,7 @@ class _EventBuilder:
         """Append the event of the next row."""
         op = _checked_op(row)
         banks = _banks(op)
+        # The order is: the worker, its peer or server, the slot that the event continues, and new slots.
         operands = [row.worker]
         if banks.count("worker") > 1:
             operands.append(row.peer)
@@ -281,7 +283,7 @@ class _EventBuilder:
             operands.append(self._open(row, op, row.worker, row.peer))
         if op == EXCHANGE_START:  # The peer has a slot too.
             operands.append(self._open(row, op, row.peer, row.worker))
-        if "unit" in banks:
+        if "unit" in banks:  # The column `id` holds the index of an optical processing unit.
             operands.append(int(_integers(np.array([row.id]), "id", empty=None)[0]))
         if not math.isnan(row.duration_s):
             duration_s = row.duration_s
@@ -349,6 +351,7 @@ def _checked_op(row: _Row) -> Op:
         raise InvalidInput("op", row.op, "an event type of the log format", advice)
     op = _ROW_OPS[row.op]
     banks = _banks(op)
+    # Without an ID, the rows of a message can be matched only by its two workers.
     needs_peer = banks.count("worker") > 1 or (_MESSAGES.intersection(banks) and not row.id)
     if needs_peer and row.peer < 0:
         message = f"An event of the type {row.op} involves a second worker."
@@ -407,11 +410,11 @@ def _count_workers(worker: np.ndarray, peer: np.ndarray, n_workers: int | None) 
         return n_workers
     present = np.unique(np.concatenate([worker, peer, [-1]]))[1:]  # Drop the -1 that marks a missing peer.
     if len(present) <= highest:
-        gap = int(np.flatnonzero(present != np.arange(len(present)))[0])
+        first_missing = int(np.flatnonzero(present != np.arange(len(present)))[0])
         raise Conflict(
             "worker",
-            f"The log has worker indices up to {highest}, but worker {gap} never occurs. Number the workers from 0 without gaps, "
-            "or pass n_workers if some workers have no events.",
+            f"The log has worker indices up to {highest}, but worker {first_missing} never occurs. "
+            "Number the workers from 0 without gaps, or pass n_workers if some workers have no events.",
         )
     return highest + 1
 
@@ -555,20 +558,20 @@ def _rows(trace: Trace) -> Iterator[Sequence]:
     """Yield one CSV row for each event of a trace."""
     # Each event has a list of one duration, or an empty list if the trace has none.
     durations = np.empty((len(trace), 0)) if trace.duration_s is None else trace.duration_s[:, None]
-    ids: dict[tuple[str, int], int] = {}  # The two slots of an exchange share one id.
+    row_id_of_slot: dict[tuple[str, int], int] = {}  # The two slots of an exchange share one id.
     columns = (trace.time_s.tolist(), trace.op.tolist(), trace.operands.tolist(), durations.tolist())
     for time_s, code, operands, duration_s in zip(*columns, strict=True):
         op = trace.ops[code]
-        # An operand's bank is its kind. A slot is a gradient, message or optical unit, and gives the row its
-        # id.
-        elements = list(zip(_banks(op), operands, strict=False))
-        workers = [index for bank, index in elements if bank == "worker"]
-        slots = [(bank, index) for bank, index in elements if bank not in ("worker", "server")]
+        # An operand's bank is its kind. A slot (a gradient, message or optical unit) gives the row its id.
+        banks_and_indices = list(zip(_banks(op), operands, strict=False))
+        workers = [index for bank, index in banks_and_indices if bank == "worker"]
+        slots = [(bank, index) for bank, index in banks_and_indices if bank not in ("worker", "server")]
         identifier = ""
         if slots:
             _, first_id = slots[0]
             if op.opens_slots:
-                ids.update((slot, first_id) for slot in slots)
-            identifier = ids.get(slots[0], first_id)
+                # Later rows that use any of these slots must repeat this row's id.
+                row_id_of_slot.update((slot, first_id) for slot in slots)
+            identifier = row_id_of_slot.get(slots[0], first_id)
         peer = workers[1] if len(workers) > 1 else ""
         yield time_s, op.name, workers[0], peer, identifier, *duration_s

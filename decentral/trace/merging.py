@@ -71,6 +71,7 @@ def joined(parts: Sequence[Trace]) -> Trace:
     if any(part.lag_s is not None for part in parts):
         lags_s = [np.zeros(len(part)) if part.lag_s is None else part.lag_s for part in parts]
         columns["lag_s"] = np.concatenate(lags_s)
+    # Durations are dropped unless every part has them.
     whole = dataclasses.replace(parts[0], **{"duration_s": None} | columns)
     if not has_groups:
         return whole
@@ -78,8 +79,8 @@ def joined(parts: Sequence[Trace]) -> Trace:
     # A group event (an all-reduce or mixing step) has an operand that indexes its table of participants. The
     # tables are concatenated, so these indices shift by the number of tables in earlier parts.
     table_offsets = np.cumsum([0, *(len(part.groups) for part in parts[:-1])])
-    group_events = [int(bank_mask(part, "group").sum()) for part in parts]
-    whole.operands[bank_mask(whole, "group")] += np.repeat(table_offsets, group_events)
+    group_events_per_part = [int(bank_mask(part, "group").sum()) for part in parts]
+    whole.operands[bank_mask(whole, "group")] += np.repeat(table_offsets, group_events_per_part)
     groups = _joined_groups([part.groups for part in parts])
     return with_own_tables(dataclasses.replace(whole, groups=groups))
 

@@ -583,14 +583,21 @@ def feedback_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
         if output_shape:
             ops.append(_forward(shape))
         else:
-            read_only = Operand(f"stage:{kind}", writes=False)
+            read_only_stage = Operand(f"stage:{kind}", writes=False)
             error = _opens("error")
-            operands = (_OWNER, read_only, _closes(f"token:{input_shape}"), _opens(f"stash:{kind}"), error)
+            operands = (
+                _OWNER,
+                read_only_stage,
+                _closes(f"token:{input_shape}"),
+                _opens(f"stash:{kind}"),
+                error,
+            )
             ops.append(_stage_op(f"error:{kind}", operands, messages=len(stages) - 1))
             ops.append(_stage_op(f"release:{kind}", (_OWNER, _closes("error", reads=False))))
-        reads = Operand("error", writes=False), _closes(f"stash:{kind}")
-        operands = (_OWNER, Operand(f"stage:{kind}"), *reads)
-        ops.append(_stage_op(f"update:{kind}", operands, gradients=int(not output_shape)))
+        update_inputs = Operand("error", writes=False), _closes(f"stash:{kind}")
+        operands = (_OWNER, Operand(f"stage:{kind}"), *update_inputs)
+        is_last_stage = not output_shape
+        ops.append(_stage_op(f"update:{kind}", operands, gradients=int(is_last_stage)))
         ops.append(_stage_exchange(kind))
     return tuple(ops)
 
@@ -640,6 +647,7 @@ def read_op(entry: dict) -> Op:
     # Files in a format older than version 2 do not store the numbers of gradients and messages of an event.
     arguments = entry["name"], operands, entry.get("gradients", 0), entry.get("messages", 0)
     built_in = OPS.get(entry["name"])
+    # Pipeline ops are named "instruction:kind" after a model's stages, so OPS cannot list them.
     if built_in is None and entry["name"].partition(":")[0] in STAGE_INSTRUCTIONS:
         return _stage_op(*arguments)
     if built_in is None:

@@ -71,6 +71,7 @@ class SlotBook:
             role = slot_roles(window.ops, operands.shape[1], bank)
             if bank not in self._banks:
                 self._banks[bank] = _empty_tables(n_free_lists)
+            # This rewrites `operands` in place, and returns the allocator's state for the next part.
             invalid_event, self.sizes[bank], self._banks[bank] = _allocate(
                 window.op, window.replica_of_event, role, operands, self.sizes.get(bank, 0), self._banks[bank]
             )
@@ -115,18 +116,19 @@ def _allocate(op, replica, role, operands, size, tables):
         free_list = replica[event] if first_free.size > 1 else 0
         key_offset = np.int64(replica[event]) << 32
         # An event opens its slots before it closes any, so that it never reuses a slot that it frees.
-        for closes in (False, True):
+        for is_closing_pass in (False, True):
             for position in range(operands.shape[1]):
                 access = role[op[event], position]
-                if access < 0 or (access >= _CLOSES) != closes:
+                if access < 0 or (access >= _CLOSES) != is_closing_pass:
                     continue
                 key = key_offset + operands[event, position]
                 bucket = _find(keys, key)
                 opens = (access & _OPENS) != 0
                 is_new = keys[bucket] < 0
-                if is_new != opens:
+                if is_new != opens:  # The event opens an ID that is in use, or uses one that is not open.
                     return event, size, (keys, slots, next_free, first_free)
                 if opens:
+                    # Reuse the most recently freed slot, or else add a new one.
                     slot = first_free[free_list]
                     if slot >= 0:
                         first_free[free_list] = next_free[slot]
@@ -134,6 +136,7 @@ def _allocate(op, replica, role, operands, size, tables):
                         slot = size
                         size += 1
                         if size > next_free.size:
+                            # Double the capacity. An entry is set only when its slot is freed.
                             next_free = np.append(next_free, next_free)
                     keys[bucket] = key
                     slots[bucket] = slot
@@ -143,7 +146,7 @@ def _allocate(op, replica, role, operands, size, tables):
                         keys, slots = _grown(keys, slots)
                 else:
                     slot = slots[bucket]
-                    if closes:
+                    if is_closing_pass:
                         next_free[slot] = first_free[free_list]
                         first_free[free_list] = slot
                         _remove(keys, slots, bucket)

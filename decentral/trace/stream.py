@@ -122,7 +122,7 @@ class Stream:
         self._length = 0
         self.totals: dict[str, np.ndarray] = {}
         self.events = np.zeros(len(points.values), np.int64)
-        self.gradients_of_workers = np.zeros(1, np.int64)
+        self.gradients_of_workers = np.zeros(1, np.int64)  # The first sum broadcasts it to all workers.
         self.pair_counts = PairCounts()
         self.group_entries: dict[str, int] = {}
         self._read(points)
@@ -141,13 +141,11 @@ class Stream:
         first_pieces = []
         mark_times_s = []
         for piece in _interleaved(self._sources, self.replicas):
-            # Keep the first pieces as the sample. Gradients count toward its size, as one all-reduce may hold
-            # many.
+            # The first pieces form the sample. Gradients count toward its size, as an all-reduce holds many.
             if self.gradients_of_workers.sum() + self._length < 2 * sampled_events(piece.total_workers):
                 first_pieces.append(piece)
             if marks.kind == "events":
-                # A mark after m events has the time of the m-th event. self._length events precede this
-                # piece.
+                # A mark after m events has the time of the m-th one. self._length events precede this piece.
                 is_in_piece = (marks.values > self._length) & (marks.values <= self._length + len(piece))
                 mark_times_s.append(piece.time_s[marks.values[is_in_piece] - self._length - 1])
             self._count(piece, marks)
@@ -162,6 +160,7 @@ class Stream:
             for hasher, replica in zip(hashers, self.replicas, strict=True)
         )
         if marks.kind == "events":
+            # Marks before the first event lie in no piece, and have the time 0.
             at_zero = np.zeros(int((marks.values == 0).sum()))
             times_s = np.concatenate([at_zero, *mark_times_s])
             self.times_s = np.broadcast_to(times_s, (len(self.replicas), len(times_s)))
@@ -252,7 +251,7 @@ class Stream:
         pending: list[Trace] = []
         pieces = _interleaved(self._sources, self.replicas)
         n_generated = 0
-        for number, (first_event, end_event) in enumerate(
+        for window_index, (first_event, end_event) in enumerate(
             zip(boundaries[:-1].tolist(), boundaries[1:].tolist(), strict=True)
         ):
             while n_generated < end_event or not pending:
@@ -261,8 +260,8 @@ class Stream:
             available = joined(pending)
             # Events beyond this window's end are kept for the next one.
             pending = [available.part(end_event - first_event, None)] if n_generated > end_event else []
-            points = np.flatnonzero(window_of_point == number)
-            first_point = int(points[0]) if points.size else int((window_of_point < number).sum())
+            points = np.flatnonzero(window_of_point == window_index)
+            first_point = int(points[0]) if points.size else int((window_of_point < window_index).sum())
             events_before_points = self.events[points] - first_event
             yield Window(
                 available.part(0, end_event - first_event), first_event, events_before_points, first_point
@@ -282,14 +281,14 @@ def _interleaved(sources: Sequence[Source], replicas: tuple[Replica, ...]) -> It
         keys = [part.time_s if part.one_horizon else part.progress for part in pending]
         # An unfinished replica may have more events from its last key on, so only earlier events are ready.
         last_keys = {index: keys[index][-1] if len(keys[index]) else -np.inf for index in unfinished}
-        border = min(last_keys.values())
-        ready = [int(np.searchsorted(key, border, side="left")) for key in keys]
-        yield in_order([part.part(0, count) for part, count in zip(pending, ready, strict=True)])
+        earliest_last_key = min(last_keys.values())
+        ready_counts = [int(np.searchsorted(key, earliest_last_key, side="left")) for key in keys]
+        yield in_order([part.part(0, count) for part, count in zip(pending, ready_counts, strict=True)])
 
-        pending = [part.part(count, None) for part, count in zip(pending, ready, strict=True)]
+        pending = [part.part(count, None) for part, count in zip(pending, ready_counts, strict=True)]
         # Generate more events of the replicas that hold the others back.
         for index, last_key in last_keys.items():
-            if last_key == border:
+            if last_key == earliest_last_key:
                 piece = next(generators[index], None)
                 if piece is None:
                     unfinished.remove(index)
@@ -320,31 +319,34 @@ def count_events(
 
     def summed(category: np.ndarray, n_categories: int, values: np.ndarray | None = None) -> np.ndarray:
         """Sum the events' values, or count the events, by category and segment."""
-        flat = category.astype(np.int64) * segments + segment
+        bin_of_event = category.astype(np.int64) * segments + segment
         return (
-            np.bincount(flat, values, n_categories * segments).astype(float).reshape(n_categories, segments)
+            np.bincount(bin_of_event, values, n_categories * segments)
+            .astype(float)
+            .reshape(n_categories, segments)
         )
 
     replica = trace.replica_of_event
     replicas = len(trace.replicas)
     is_update = np.minimum(trace.gradients_of_events, 1)
     if trace.has_stages:
-        updates = summed(trace.operands[:, 0], trace.total_workers, is_update)
+        worker_of_event = trace.operands[:, 0]
+        updates = summed(worker_of_event, trace.total_workers, is_update)
     else:
         updates = summed(replica, replicas, is_update)
     op_and_replica = trace.op.astype(np.int64) * replicas + replica
-    ops = summed(op_and_replica, len(trace.ops) * replicas).reshape(-1, replicas, segments)
+    op_counts = summed(op_and_replica, len(trace.ops) * replicas).reshape(-1, replicas, segments)
     is_exchange = np.array([op.pattern == EXCHANGE.pattern for op in trace.ops])
     totals = {
-        "ops": ops,
+        "ops": op_counts,
         "gradients": summed(replica, replicas, trace.gradients_of_events),
         "updates": updates,
-        "exchanges": ops[is_exchange].sum(0),
+        "exchanges": op_counts[is_exchange].sum(0),
         "messages": summed(replica, replicas, trace.messages_of_events),
     }
     if samples is None:
         return totals
-    event, worker = trace.applied
+    event, worker = trace.applied  # Both have one entry per applied gradient.
     sent_samples = np.zeros(len(trace))
     for code, op in enumerate(trace.ops):
         # An exchange may carry the gradients of its two workers, unless it is between stages.

@@ -129,7 +129,9 @@ def read_profiles(path: Path, n_workers: int | None = None) -> tuple[Trace, floa
         events = list(_profiled(steps, start_s))
         # The events leave out the time before the first kernel and after the last all-reduce. Both belong to every step, so
         # the trace begins that much earlier and lasts as long as the profiled steps.
-        start_s = min(start_s, max(event.time_s for event in events) - min(map(_elapsed_s, steps)))
+        end_s = max(event.time_s for event in events)
+        profiled_s = min(map(_elapsed_s, steps))
+        start_s = min(start_s, end_s - profiled_s)
         trace = _trace(events, len(profiles), start_s)
     if n_workers not in (None, trace.n_workers):
         raise InvalidInput("n_workers", n_workers, f"{trace.n_workers}, the number of ranks in {path}")
@@ -257,9 +259,9 @@ def _steps(profile: _Profile) -> dict[str, _Step]:
     for annotation, first, last in zip(
         annotations_of_steps, first_spans, [*first_spans[1:], None], strict=False
     ):
-        inside = spans[first:last]
-        all_reduces_s = _all_reduces_s(inside, rank_name)
-        compute_s = [(span.start_s, span.end_s) for span in inside if _is_computation(span, place)]
+        step_spans = spans[first:last]
+        all_reduces_s = _all_reduces_s(step_spans, rank_name)
+        compute_s = [(span.start_s, span.end_s) for span in step_spans if _is_computation(span, place)]
         if compute_s:
             host_s = np.array([annotation.start_s, annotation.end_s])
             steps[annotation.name] = _Step(np.array(compute_s), all_reduces_s, host_s)
@@ -278,7 +280,7 @@ def _is_computation(span: _Span, place: str) -> bool:
 
 def _all_reduces_s(spans: Sequence[_Span], rank_name: str) -> np.ndarray:
     """Return the start and end of each gradient all-reduce of a step, and reject other parallelism."""
-    backward_s = next((span.start_s for span in spans if span.name.startswith("autograd::")), -math.inf)
+    backward_start_s = next((span.start_s for span in spans if span.name.startswith("autograd::")), -math.inf)
     intervals_s = []
     for span in spans:
         if not _COLLECTIVE.match(span.name):
@@ -289,7 +291,7 @@ def _all_reduces_s(spans: Sequence[_Span], rank_name: str) -> np.ndarray:
         if not re.search("(?i)all_?reduce", span.name):
             message = f"The profile contains the collective {span.name!r}, which is not an all-reduce."
             raise Conflict(rank_name, f"{message} {_DATA_PARALLEL}", got=span.name)
-        if span.launched_s < backward_s:
+        if span.launched_s < backward_start_s:
             raise Conflict(
                 rank_name,
                 "The profile contains an all-reduce before the backward pass. Such an all-reduce cannot be an "
@@ -316,20 +318,23 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
         {name: len(step.all_reduces_s) for name, step in rank_steps.items()} for rank_steps in steps
     ]
     has_all_reduces = any(all_reduce_counts[0].values())
+    # If no process group states the number of ranks, count the files. An all-reduce implies at least two.
     fewest_ranks = 2 if has_all_reduces else 1
     n_ranks = max(group_sizes, default=max(len(profiles), fewest_ranks))
     _check_ranks([profile.rank for profile in profiles], n_ranks, all_reduce_counts)
 
-    ends_s = [
+    all_reduce_ends_s = [
         np.concatenate([step.all_reduces_s[:, 1] for step in rank_steps.values()]) for rank_steps in steps
     ]
     aligned = []
     starts_s = []
     for rank, profile in enumerate(profiles):
-        behind_s = profile.zero_s - profiles[0].zero_s
+        clock_offset_s = profile.zero_s - profiles[0].zero_s
         if has_all_reduces:
-            behind_s = np.median(ends_s[0] - ends_s[rank])
-        aligned.append([_Step(*(times_s + behind_s for times_s in step)) for step in steps[rank].values()])
+            clock_offset_s = np.median(all_reduce_ends_s[0] - all_reduce_ends_s[rank])
+        aligned.append(
+            [_Step(*(times_s + clock_offset_s for times_s in step)) for step in steps[rank].values()]
+        )
         first_step = aligned[rank][0]
         starts_s.append(first_step.compute_s.min())
     return aligned, float(min(starts_s))
@@ -382,12 +387,13 @@ def _profiled(steps: list[list[_Step]], start_s: float) -> Iterator[_Event]:
         all_reduces_s = np.array([step.all_reduces_s for step in rank_steps])
         # The rank that arrived last did not wait, so the shortest duration of an all-reduce is its transfer time.
         last_rank = (all_reduces_s[..., 1] - all_reduces_s[..., 0]).argmin(0)
-        transfers_s = all_reduces_s[last_rank, np.arange(len(last_rank))]
-        ready_s = max(previous_end_s)
-        averaged_s = transfers_s.max(initial=ready_s)
-        transfers_s = transfers_s.clip(ready_s, None)
-        total_transfer_s = _union_length_s(transfers_s, ready_s, averaged_s)
+        transfer_intervals_s = all_reduces_s[last_rank, np.arange(len(last_rank))]
+        step_start_s = max(previous_end_s)
+        averaging_end_s = transfer_intervals_s.max(initial=step_start_s)
+        transfer_intervals_s = transfer_intervals_s.clip(step_start_s, None)
+        total_transfer_s = _union_length_s(transfer_intervals_s, step_start_s, averaging_end_s)
         for rank, step in enumerate(rank_steps):
+            # If the previous averaging ends after the middle of this step, the step did not wait for it.
             midpoint_s = (step.compute_s.min() + step.compute_s.max()) / 2
             if previous_end_s[rank] > midpoint_s:
                 raise Conflict(
@@ -396,16 +402,20 @@ def _profiled(steps: list[list[_Step]], start_s: float) -> Iterator[_Event]:
                     "so profile a run in which each step waits for its all-reduces.",
                 )
             # Kernels that run after the last all-reduce of a step count toward the gradient of the next step.
-            compute_s = np.concatenate([carried_over_s[rank], step.compute_s])
-            until_s = averaged_s if transfers_s.size else compute_s.max()
-            busy_s = _union_length_s(compute_s, previous_end_s[rank], until_s)
-            active_s = np.concatenate([compute_s, transfers_s, step.all_reduces_s])
+            compute_intervals_s = np.concatenate([carried_over_s[rank], step.compute_s])
+            until_s = averaging_end_s if transfer_intervals_s.size else compute_intervals_s.max()
+            busy_s = _union_length_s(compute_intervals_s, previous_end_s[rank], until_s)
+            active_intervals_s = np.concatenate(
+                [compute_intervals_s, transfer_intervals_s, step.all_reduces_s]
+            )
             # The gradient ends when the rank would have finished without communication: at the averaging, minus the time spent
             # in all-reduces without computing. Time in which the GPU waits for the host is not subtracted. The gradient's
             # duration is the total time in which the rank's kernels ran.
-            end_s = until_s - max(_union_length_s(active_s, previous_end_s[rank], until_s) - busy_s, 0)
+            active_s = _union_length_s(active_intervals_s, previous_end_s[rank], until_s)
+            exposed_communication_s = max(active_s - busy_s, 0)
+            end_s = until_s - exposed_communication_s
             yield _Event(max(end_s, previous_end_s[rank]), GRADIENT, [rank], busy_s)
             previous_end_s[rank] = until_s
-            carried_over_s[rank] = compute_s[compute_s[:, 1] > until_s]
-        if transfers_s.size:
-            yield _Event(averaged_s, AVERAGE, range(len(steps)), total_transfer_s)
+            carried_over_s[rank] = compute_intervals_s[compute_intervals_s[:, 1] > until_s]
+        if transfer_intervals_s.size:
+            yield _Event(averaging_end_s, AVERAGE, range(len(steps)), total_transfer_s)

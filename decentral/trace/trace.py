@@ -349,20 +349,20 @@ class Trace:
         for position, operand in enumerate(op.operands):
             column = operands[:, position]
             limit, allowed = self._operand_limit(operand.bank)
-            wrong = np.flatnonzero((column < 0) | (column >= limit))
-            if wrong.size:
-                event = int(rows[wrong[0]])
+            out_of_range = np.flatnonzero((column < 0) | (column >= limit))
+            if out_of_range.size:
+                event = int(rows[out_of_range[0]])
                 raise InvalidInput(
                     f"operands of {op.name}",
-                    int(column[wrong[0]]),
+                    int(column[out_of_range[0]]),
                     allowed,
                     f"This value is in event {event}.",
                 )
-            for other in range(position):
-                same = np.flatnonzero(column == operands[:, other])
-                if op.operands[other].bank == operand.bank and same.size:
-                    event = int(rows[same[0]])
-                    element = int(column[same[0]])
+            for earlier_position in range(position):
+                duplicates = np.flatnonzero(column == operands[:, earlier_position])
+                if op.operands[earlier_position].bank == operand.bank and duplicates.size:
+                    event = int(rows[duplicates[0]])
+                    element = int(column[duplicates[0]])
                     raise Conflict(
                         f"operands of {op.name}",
                         f"Event {event} lists {operand.bank} {element} twice, but the participants of an event must be "
@@ -439,7 +439,7 @@ class Trace:
                 events_of_op = np.flatnonzero(self.op == code)
                 events.append(events_of_op)
                 workers.append(self.operands[events_of_op, 0])
-            elif op.is_reduction:
+            elif op.is_reduction:  # An all-reduce applies one gradient per entry of its table.
                 events_of_op = np.flatnonzero(self.op == code)
                 tables = self.operands[events_of_op, len(op.operands) - 1]
                 event = np.repeat(events_of_op, self.groups.sizes[tables])
@@ -785,20 +785,21 @@ class PairCounts:
 
     def add(self, piece: Trace) -> None:
         """Count the exchanges and mixing steps of the next piece of the trace."""
-        counted = [(self.pairs, self.times)]
+        pairs_and_counts = [(self.pairs, self.times)]
         exchange_pairs = {}
         for code, op in enumerate(piece.ops):
             if op.pattern == EXCHANGE.pattern:
                 pairs = _pair_codes(piece.ends_of_exchanges(np.flatnonzero(piece.op == code)))
                 exchange_pairs[code] = pairs
-                counted.append((pairs, np.ones(len(pairs))))
+                pairs_and_counts.append((pairs, np.ones(len(pairs))))
             elif op.pattern == MIX.pattern:
-                counted.append(_mixing_exchanges(piece, np.flatnonzero(piece.op == code)))
+                pairs_and_counts.append(_mixing_exchanges(piece, np.flatnonzero(piece.op == code)))
         # An exchange has two messages, so each lost one takes back half an exchange.
-        lost = self._lost_messages(piece, exchange_pairs)
-        counted.append((lost, np.full(len(lost), -0.5)))
+        lost_pairs = self._lost_messages(piece, exchange_pairs)
+        pairs_and_counts.append((lost_pairs, np.full(len(lost_pairs), -0.5)))
 
-        pairs, times = (np.concatenate(column) for column in zip(*counted, strict=True))
+        # Sum the old and the new counts of each distinct pair.
+        pairs, times = (np.concatenate(column) for column in zip(*pairs_and_counts, strict=True))
         self.pairs, pair_index = np.unique(pairs, return_inverse=True)
         self.times = np.bincount(pair_index, times, len(self.pairs))
 
@@ -807,15 +808,16 @@ class PairCounts:
 
         ``exchange_pairs`` maps the code of each exchange op to the pairs of its events.
         """
-        exchanges = [piece.ops[code] for code in exchange_pairs]
+        exchange_ops = [piece.ops[code] for code in exchange_pairs]
+        # `sent.slot` is the operand that holds a message in flight, or -1 if the message arrives at once.
         message_banks = sorted(
-            {op.operands[sent.slot].bank for op in exchanges for sent in op.sends if sent.slot >= 0}
+            {op.operands[sent.slot].bank for op in exchange_ops for sent in op.sends if sent.slot >= 0}
         )
         # Each message in flight is a column (key, pair), whose key encodes its replica, bank and ID.
         # self._open carries these columns from one piece to the next.
         opened = [self._open]
-        lost = [np.zeros(0, np.int64)]
-        delivered = [np.zeros(0, np.int64)]
+        lost_keys = [np.zeros(0, np.int64)]
+        delivered_keys = [np.zeros(0, np.int64)]
         for code, op in enumerate(piece.ops):
             for position, operand in enumerate(op.operands):
                 if operand.bank not in message_banks:
@@ -827,14 +829,14 @@ class PairCounts:
                 if code in exchange_pairs:
                     opened.append(np.stack([keys, exchange_pairs[code]]))
                 elif operand.closes and op.discards:
-                    lost.append(keys)
+                    lost_keys.append(keys)
                 elif operand.closes:
-                    delivered.append(keys)
+                    delivered_keys.append(keys)
 
         messages = np.concatenate(opened, axis=1)
         keys, pairs = messages
-        is_lost = np.isin(keys, np.concatenate(lost))
-        is_delivered = np.isin(keys, np.concatenate(delivered))
+        is_lost = np.isin(keys, np.concatenate(lost_keys))
+        is_delivered = np.isin(keys, np.concatenate(delivered_keys))
         self._open = messages[:, ~is_lost & ~is_delivered]
         return pairs[is_lost]
 
@@ -874,10 +876,12 @@ def _mixing_exchanges(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.
     replica, table = np.divmod(keys, max(1, len(groups)))
     sizes = groups.sizes[table]
     entry = groups.entries_of(table)
-    ends = np.stack([groups.receiver[entry], groups.sender[entry]], 1).astype(np.int64)
-    ends += np.repeat(replica * trace.n_workers, sizes)[:, None]
-    is_message = ends[:, 0] != ends[:, 1]
-    return _pair_codes(ends)[is_message], np.repeat(uses / 2, sizes)[is_message]
+    worker_pairs = np.stack([groups.receiver[entry], groups.sender[entry]], 1).astype(np.int64)
+    # Tables number the workers within a replica, but pairs number them across all replicas.
+    worker_pairs += np.repeat(replica * trace.n_workers, sizes)[:, None]
+    # A worker's weight for its own model needs no message.
+    is_message = worker_pairs[:, 0] != worker_pairs[:, 1]
+    return _pair_codes(worker_pairs)[is_message], np.repeat(uses / 2, sizes)[is_message]
 
 
 class ColumnHash:
