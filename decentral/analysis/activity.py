@@ -306,8 +306,8 @@ def _request_times_s(trace: Trace) -> np.ndarray:
     event_start_s, _ = spans_s(trace)
     sent_s = event_start_s[requests]
     # A request sent before the latest start belongs to a gradient that a crash ended. 0.5 ns allow for rounding.
-    matches = (worker[latest_start] == worker[requests]) & (sent_s + 5e-10 >= started_s)
-    np.minimum.at(request_s, latest_start[matches], np.maximum(sent_s, started_s)[matches])
+    belongs_to_start = (worker[latest_start] == worker[requests]) & (sent_s + 5e-10 >= started_s)
+    np.minimum.at(request_s, latest_start[belongs_to_start], np.maximum(sent_s, started_s)[belongs_to_start])
     return request_s
 
 
@@ -317,18 +317,22 @@ def gradients_of_groups(trace: Trace, slots: Slots) -> Intervals:
     boundaries_s = np.concatenate([[0.0], trace.actual_time_s[reductions]])
 
     def previous_reduction_s(events: np.ndarray) -> np.ndarray:
+        """Return the end of the last all-reduce before each event, or 0 if there is none."""
         return boundaries_s[np.searchsorted(reductions, events)]
 
-    # All gradients of one worker in one all-reduce form one interval.
+    # All gradients of one worker in one all-reduce form one interval, whose key encodes (event, worker).
     event, entry = members(trace, reductions)
-    keys, interval = np.unique(event * trace.n_workers + trace.groups.sender[entry], return_inverse=True)
-    duration_s = np.bincount(interval, trace.groups.duration_s[entry], keys.size)
+    keys, interval_of_entry = np.unique(
+        event * trace.n_workers + trace.groups.sender[entry], return_inverse=True
+    )
+    duration_s = np.bincount(interval_of_entry, trace.groups.duration_s[entry], keys.size)
     event, worker = np.divmod(keys, trace.n_workers)
 
     # A worker starts when the previous all-reduce ends, or earlier if it could not finish in time otherwise.
-    reduced_s = trace.actual_time_s[event]
-    start_s = np.maximum(np.minimum(previous_reduction_s(event), reduced_s - duration_s), 0)
-    start_s = np.where(duration_s > 0, start_s, reduced_s)
+    reduction_end_s = trace.actual_time_s[event]
+    start_s = np.maximum(np.minimum(previous_reduction_s(event), reduction_end_s - duration_s), 0)
+    # A gradient without a duration is placed at its all-reduce.
+    start_s = np.where(duration_s > 0, start_s, reduction_end_s)
 
     # If an earlier event read the parameters, computation overlaps with the all-reduces. The worker then
     # computes back to back, starting between that event and the all-reduce before it.
@@ -410,9 +414,10 @@ def _instant_messages(trace: Trace, slots: Slots) -> Iterator[Intervals]:
     """Yield the messages that are sent and received within one event, such as an exchange."""
     start_s, end_s = spans_s(trace)
     # A worker that pulls parameters waits until its computation starts.
-    pulled_s = trace.actual_time_s.copy()
-    pulls = slots.where(where(trace, lambda op: op.has_computation)[slots.used] & (slots.used >= 0))
-    pulled_s[pulls.put] = np.maximum(start_s[pulls.used], trace.actual_time_s[pulls.put])
+    pull_end_s = trace.actual_time_s.copy()
+    is_used_by_computation = where(trace, lambda op: op.has_computation)[slots.used] & (slots.used >= 0)
+    pulls = slots.where(is_used_by_computation)
+    pull_end_s[pulls.put] = np.maximum(start_s[pulls.used], trace.actual_time_s[pulls.put])
     for code, op in enumerate(trace.ops):
         events = np.flatnonzero(trace.op == code)
         for message in op.sends:
@@ -426,7 +431,7 @@ def _instant_messages(trace: Trace, slots: Slots) -> Iterator[Intervals]:
                 instant_s = end_s[events] if is_upload else start_s[events]
                 span_s = (instant_s, instant_s)
             elif op.opens_slots:  # The worker pulls parameters.
-                span_s = (trace.actual_time_s[events], pulled_s[events])
+                span_s = (trace.actual_time_s[events], pull_end_s[events])
             else:
                 span_s = (start_s[events], end_s[events])
             worker = sender if is_upload else receiver
@@ -469,19 +474,21 @@ def _served_by(trace: Trace, unit: int, requests: np.ndarray, serves: np.ndarray
     # The operands of both ops are (worker, OPU).
     requests = requests[trace.operands[requests, 1] == unit]
     serves = serves[trace.operands[serves, 1] == unit]
-    finished = serves.size
-    if finished > requests.size:
+    n_finished = serves.size
+    if n_finished > requests.size:
         raise Conflict(
             "trace",
-            f"In this trace, optical processing unit {unit} completes {finished} requests, but receives only "
-            f"{requests.size}. Each 'serve' event needs an earlier 'request' event at the same unit.",
+            f"In this trace, optical processing unit {unit} completes {n_finished} requests, but "
+            f"receives only {requests.size}. "
+            "Each 'serve' event needs an earlier 'request' event at the same unit.",
         )
     event_start_s, event_end_s = spans_s(trace)
-    unknown_s = np.full(requests.size - finished, np.inf)
+    unknown_s = np.full(requests.size - n_finished, np.inf)
     start_s = np.append(event_start_s[serves], unknown_s)
     end_s = np.append(event_end_s[serves], unknown_s)
-    if finished < requests.size:  # The next request is being served.
-        start_s[finished] = end_s[finished - 1] if finished else 0.0
+    if n_finished < requests.size:
+        # The next request is being served. It started when the previous one ended, unless it arrived later.
+        start_s[n_finished] = end_s[n_finished - 1] if n_finished else 0.0
     asked_s = trace.actual_time_s[requests]
     return Served(
         event=requests,

@@ -110,6 +110,7 @@ def slots_of(trace: Trace, *kinds: str) -> Slots:
     accesses = _accesses(trace, kinds)
     latest_open = _latest_true_index(accesses.opens)
     uses = np.flatnonzero(~accesses.opens)
+    # A use is invalid if no opening precedes it, or if the latest one is that of another slot.
     is_unopened = (latest_open[uses] < 0) | (accesses.slot[latest_open[uses]] != accesses.slot[uses])
     if is_unopened.any():
         first = int(accesses.event[uses[is_unopened]].min())
@@ -118,6 +119,7 @@ def slots_of(trace: Trace, *kinds: str) -> Slots:
             f"Event {first} ({trace.ops[trace.op[first]].name}) uses a gradient or message that no earlier event has started. "
             "Check the ID of the gradient or message in this event's row of trace.operands.",
         )
+    # An access is the last one to its value if an opening, or nothing, follows it.
     is_last_access = np.ones_like(accesses.opens)
     is_last_access[:-1] = accesses.opens[1:]
     # A value still waits at the end of the run if its last access does not close the slot.

@@ -169,32 +169,33 @@ def _check_step_time(trace: Trace, times_s: np.ndarray, exposed_s: np.ndarray) -
 
     ``times_s`` has the shape ``(steps, workers)``.
     """
-    steps = int(trace.gradients_of_workers.max())
-    averages = trace.counts.get(AVERAGE.name, 0)
-    local_steps = len(times_s)
-    if averages:
-        local_steps = min(max(steps // averages, 1), local_steps)
+    n_steps = int(trace.gradients_of_workers.max())
+    n_averages = trace.counts.get(AVERAGE.name, 0)
+    local_steps = len(times_s)  # Without averages, the whole run is one round.
+    if n_averages:
+        local_steps = min(max(n_steps // n_averages, 1), local_steps)
     # A round sums each worker's `local_steps` consecutive steps, and lasts as long as the largest sum.
     rounds_s = np.add.reduceat(times_s, np.arange(0, len(times_s), local_steps)).max(axis=1)
-    network_s = exposed_s.sum() / steps
-    fitted_s = rounds_s.sum() / len(times_s) + network_s
-    measured_s = trace.time_s[-1] / steps
+    network_per_step_s = exposed_s.sum() / n_steps
+    fitted_s = rounds_s.sum() / len(times_s) + network_per_step_s
+    measured_s = trace.time_s[-1] / n_steps
+    # A single slow step, such as a warm-up, can distort the mean even if the fit matches the trace.
     slowest_s = times_s.max(axis=1)
-    median_s = np.median(slowest_s) + network_s
-    outliers = slowest_s + network_s > 3 * median_s
+    median_s = np.median(slowest_s) + network_per_step_s
+    is_outlier = slowest_s + network_per_step_s > 3 * median_s
     if abs(fitted_s / measured_s - 1) > STEP_TOLERANCE:
         warnings.warn(
             f"A step takes {fitted_s:.3g} s on the fitted cluster, but {measured_s:.3g} s in the trace. The fit assumes that "
             "all workers take part in every step and average at regular intervals.",
             stacklevel=3,
         )
-    elif outliers.sum() == 1 and fitted_s > 1.25 * median_s:
+    elif is_outlier.sum() == 1 and fitted_s > 1.25 * median_s:
         warnings.warn(
             f"One step took {slowest_s.max():.3g} s, which raises the mean step time of the fitted cluster to "
             f"{fitted_s:.3g} s from a median of {median_s:.3g} s. If it was a warm-up, profile later steps or more of them.",
             stacklevel=3,
         )
-    interval = f" with an average every {local_steps} steps" if averages and local_steps > 1 else ""
+    interval = f" with an average every {local_steps} steps" if n_averages and local_steps > 1 else ""
     return (
         f"A step takes {fitted_s:.3g} s{interval} (measured: {measured_s:.3g} s). Compute times include the wait for the host."
         "\nCommunication that overlapped with computation is left out, so simulate with overlap = 0."
@@ -213,7 +214,8 @@ def _fit_links(trace: Trace, intervals: Activity, exposed_s: np.ndarray | None) 
 def _fit_to_messages(trace: Trace, sent: Intervals) -> _FittedLinks:
     """Give each link the mean transit time of its messages."""
     n = trace.n_workers
-    link = np.maximum(sent.sender, 0) * n + np.maximum(sent.receiver, 0)  # The server is at worker 0.
+    # A link is an index into a flat (n, n) matrix. The server, whose index is negative, is at worker 0.
+    link = np.maximum(sent.sender, 0) * n + np.maximum(sent.receiver, 0)
     transit_s = sent.end_s - sent.start_s
     counts = np.bincount(link, minlength=n * n)
     total_s = np.bincount(link, transit_s, n * n)
@@ -221,6 +223,7 @@ def _fit_to_messages(trace: Trace, sent: Intervals) -> _FittedLinks:
     variation = (transit_s - mean_s[link]).std() / transit_s.mean()
     # An exchange waits for the later of its two messages, which mean times alone would underestimate.
     latency_s = mean_s.reshape(n, n) + _wait_for_the_later_s(trace, mean_s.reshape(n, n))
+    # The file has a zero diagonal, and a separate latency between worker 0 and the server that it hosts.
     toml = f'[links]\nkind = "table"\nsame_latency_s = {latency_s[0, 0]:.6g}\n'
     toml += f"latency_s = {_table(latency_s * (1 - np.eye(n)))}\n\n"
     description = (
@@ -238,10 +241,11 @@ def _fit_to_messages(trace: Trace, sent: Intervals) -> _FittedLinks:
 def _fit_to_collectives(trace: Trace, intervals: Activity, exposed_s: np.ndarray | None) -> _FittedLinks:
     """Give all links the mean time per hop of a ring. ``exposed_s`` replaces the full durations."""
     is_collective = where(trace, lambda op: op.is_group and op.pattern != MIX.pattern)
-    senders = np.bincount(intervals.communication.event, minlength=len(trace))[is_collective]
+    # A collective has one communication interval per participant.
+    n_participants = np.bincount(intervals.communication.event, minlength=len(trace))[is_collective]
     is_gather = where(trace, lambda op: op == GATHER)[is_collective]
     # An all-gather goes around the ring once, and an all-reduce twice.
-    hops = np.where(is_gather, 1, 2) * (senders - 1)
+    hops = np.where(is_gather, 1, 2) * (n_participants - 1)
     if any(op.sends for op in trace.ops):  # Single messages beside collectives indicate a server.
         # A server's step lasts as long as the transfer of its last gradient.
         hops = np.ones_like(hops)
@@ -250,10 +254,10 @@ def _fit_to_collectives(trace: Trace, intervals: Activity, exposed_s: np.ndarray
         return _FittedLinks("", description)
     if exposed_s is None:
         exposed_s = trace.duration_s[is_collective]
-    took_s = exposed_s[hops > 0]
-    latency_s = took_s.sum() / hops[hops > 0].sum()
+    durations_s = exposed_s[hops > 0]
+    latency_s = durations_s.sum() / hops[hops > 0].sum()
     description = (
-        f"Measured {len(took_s):,} collectives with a mean duration of {took_s.mean():.3g} s. "
+        f"Measured {len(durations_s):,} collectives with a mean duration of {durations_s.mean():.3g} s. "
         f"Assuming a ring all-reduce, this is {latency_s:.3g} s per hop."
     )
     return _FittedLinks(f"[links]\nlatency_s = {latency_s:.6g}\n\n", f"{description}\n{_CAVEAT}")

@@ -61,10 +61,9 @@ def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> Lin
     """
     seed = trace.replicas[0].seed or 0
     is_mix = where(trace, lambda op: op.pattern == MIX.pattern)
-    # Messages that belong to no known link are only counted, such as those of collectives and state
-    # downloads.
-    omitted = int(trace.messages_of_events[where(trace, lambda op: op.is_group) & ~is_mix].sum())
-    omitted += trace.counts.get(FETCH.name, 0)
+    # Messages on no known link, such as those of collectives and state downloads, are only counted.
+    n_omitted = int(trace.messages_of_events[where(trace, lambda op: op.is_group) & ~is_mix].sum())
+    n_omitted += trace.counts.get(FETCH.name, 0)
     # Single messages are listed one by one, and those of mixing steps as counts per link.
     sent = activity(trace).messages
     sent = sent.where(
@@ -79,7 +78,8 @@ def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> Lin
         table = protocol.links(environment, seed)
         sender, receiver = _with_server_nodes(trace, table, sender, receiver, sent.event)
     else:
-        # Pairs and mixing matrices need not follow the topology. Messages of a recorded server or pipeline have unknown sizes.
+        # Random pairs and mixing matrices need not follow the topology, so the links come from the messages.
+        # Those of a replayed server or pipeline have unknown sizes, and are omitted.
         has_known_size = (sender != SERVER) & (receiver != SERVER) & (not trace.has_stages)
         table = _table_of(
             np.append((sender << 32 | receiver)[has_known_size], mixing_keys), environment, seed
@@ -90,12 +90,14 @@ def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> Lin
     # Sum the messages of each link. The link keys are sorted, so a search gives the index of a link.
     link_keys, rows = _distinct_links(table)
     is_on_link = np.isin(keys, link_keys)
-    omitted += int(counts[~is_on_link].sum())
-    messages = np.bincount(np.searchsorted(link_keys, keys[is_on_link]), counts[is_on_link], len(rows))
-    bytes_per_s = messages * table.message_bytes[rows] / (trace.horizon_s or math.inf)
+    n_omitted += int(counts[~is_on_link].sum())
+    messages_per_link = np.bincount(
+        np.searchsorted(link_keys, keys[is_on_link]), counts[is_on_link], len(rows)
+    )
+    bytes_per_s = messages_per_link * table.message_bytes[rows] / (trace.horizon_s or math.inf)
     utilization, nic_utilization = _utilization(table, rows, bytes_per_s, trace.n_workers)
     return LinkLoad(
-        table.source[rows], table.target[rows], bytes_per_s, utilization, nic_utilization, omitted
+        table.source[rows], table.target[rows], bytes_per_s, utilization, nic_utilization, n_omitted
     )
 
 
@@ -116,17 +118,20 @@ def _utilization(
     capacity = table.capacity_bytes_per_s
     is_limited = resources != NO_RESOURCE
     # Several links may share a resource, which carries the sum of their traffic.
-    carried = np.bincount(resources[is_limited], np.repeat(bytes_per_s, is_limited.sum(1)), len(capacity))
+    carried_bytes_per_s = np.bincount(
+        resources[is_limited], np.repeat(bytes_per_s, is_limited.sum(1)), len(capacity)
+    )
     utilization = np.full(resources.shape, np.nan)
-    utilization[is_limited] = (carried / capacity)[resources[is_limited]]
+    utilization[is_limited] = (carried_bytes_per_s / capacity)[resources[is_limited]]
     source = table.source[rows]
     target = table.target[rows]
-    nodes = max(n_workers, source.max(initial=0) + 1, target.max(initial=0) + 1)
-    nic_utilization = np.full(nodes, np.nan)
+    n_nodes = max(n_workers, source.max(initial=0) + 1, target.max(initial=0) + 1)
+    nic_utilization = np.full(n_nodes, np.nan)
     # A NIC reports its busier direction. fmax ignores the NaN of an unlimited resource.
-    np.fmax.at(nic_utilization, source, utilization[:, 1])
-    np.fmax.at(nic_utilization, target, utilization[:, 2])
-    return utilization[:, 0], nic_utilization
+    link_utilization, sender_utilization, receiver_utilization = utilization.T
+    np.fmax.at(nic_utilization, source, sender_utilization)
+    np.fmax.at(nic_utilization, target, receiver_utilization)
+    return link_utilization, nic_utilization
 
 
 def traffic_routes(
@@ -193,12 +198,14 @@ def _with_server_nodes(
     is_upload = receiver == SERVER
     is_download = sender == SERVER
     global_server = n
-    server_of = np.full(n, global_server)
-    uplinks = (table.source < n) & (table.target >= n)
-    server_of[table.source[uplinks]] = table.target[uplinks]
+    # A worker's server is the one to which it has a link, which may be a regional server.
+    server_of_worker = np.full(n, global_server)
+    is_uplink = (table.source < n) & (table.target >= n)
+    server_of_worker[table.source[is_uplink]] = table.target[is_uplink]
     worker = np.where(is_download, receiver, sender)
+    # The client is the end of a message that uploads or downloads.
     client = worker
-    server = server_of[worker]
+    server = server_of_worker[worker]
     if trace.persistent["server"] > 1:
         # The trace attributes messages between a regional server and the global one to a worker of the region.
         is_relayed = np.isin(event, _relay_events(trace))

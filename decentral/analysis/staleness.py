@@ -152,15 +152,19 @@ def _server_steps(trace: Trace) -> np.ndarray:
     workers = trace.operands[syncs, 0]
     downloads = events_of(trace, DOWNLOAD)
     if downloads.size:
-        # A sampled worker has the model of its latest download, which is newer than its previous message.
+        # With client sampling, a worker has the model of its latest download, not of its latest reply.
         # The added key -1 gives every search a predecessor.
         download_keys = np.sort(np.append(sort_keys(trace, trace.operands[downloads, 0], downloads), -1))
         sync_keys = sort_keys(trace, workers, syncs)
-        events_since_download = sync_keys - download_keys[np.searchsorted(download_keys, sync_keys) - 1]
+        latest_download_keys = download_keys[np.searchsorted(download_keys, sync_keys) - 1]
+        # Two keys of the same worker differ by the distance between their events.
+        events_since_download = sync_keys - latest_download_keys
         latest_download = syncs - events_since_download
         syncs_before_download = np.searchsorted(syncs, latest_download)
         return np.arange(syncs.size) - syncs_before_download
+    # Without downloads, a worker got its model in the reply to its previous message.
     steps = np.zeros(syncs.size, np.int64)
+    # The slice allows for a trace whose events have only one operand.
     for server in np.unique(trace.operands[syncs, 1:2]):
         at_server = trace.operands[syncs, 1] == server
         steps[at_server] = _gaps_between_repeats(workers[at_server])

@@ -187,6 +187,7 @@ class _Cell(NamedTuple):
 
 def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
     """Return the heading and the cells of a column, with one unit and one number format."""
+    # Cells with a finite number become pairs (mean, half-width or None), and are formatted together.
     means = [_finite_mean(value) for value in values]
     interval_of_row = {row: pair for row, pair in enumerate(means) if pair is not None}
     largest = max((abs(mean) for mean, _ in interval_of_row.values()), default=0.0)
@@ -196,6 +197,7 @@ def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
     ]
     text_of_row = dict(zip(interval_of_row, _common_format(scaled), strict=True))
     suffix = f" ({unit})" if unit else ""
+    # The heading may already end in the unit, which must not appear twice.
     cells = [_Cell(format_value(column.heading.removesuffix(suffix) + suffix))]
     for row, value in enumerate(values):
         is_best = isinstance(value, Mapping) and bool(value.get("best"))
@@ -223,19 +225,21 @@ def _finite_mean(value: Value) -> tuple[float, float | None] | None:
 
 def _common_format(pairs: Sequence[tuple[float, float | None]]) -> list[str]:
     """Format the pairs of a column as ``mean ± half-width``, all with the same decimals."""
-    sizes = [max(abs(mean), half_width or 0.0) for mean, half_width in pairs if mean or half_width]
-    smallest = min(sizes, default=1.0)
-    largest = max(sizes, default=1.0)
+    magnitudes = [max(abs(mean), half_width or 0.0) for mean, half_width in pairs if mean or half_width]
+    smallest = min(magnitudes, default=1.0)
+    largest = max(magnitudes, default=1.0)
+    # Integers are written in full while float64 holds them exactly. The flag "z" prints -0 as 0.
     if largest < 1e15 and all(mean.is_integer() and not half_width for mean, half_width in pairs):
         mean_format = half_width_format = "z.0f"
     elif smallest < 1e-4 or not 1e-3 <= largest < 1e7 or largest > 1e6 * smallest:
+        # Very small, very large or widely spread values need scientific notation.
         mean_format = "z.3e"
         half_width_format = ".1e"
     else:
         # The largest value gets at most six significant digits, unless the smallest would then have fewer than two.
-        limit = max(_decimals(largest, 6), _decimals(smallest, 2))
-        useful = max(_useful_decimals(mean, half_width) for mean, half_width in pairs)
-        mean_format = half_width_format = f"z.{min(limit, useful)}f"
+        max_decimals = max(_decimals(largest, 6), _decimals(smallest, 2))
+        useful_decimals = max(_useful_decimals(mean, half_width) for mean, half_width in pairs)
+        mean_format = half_width_format = f"z.{min(max_decimals, useful_decimals)}f"
     texts = []
     for mean, half_width in pairs:
         text = format(mean, mean_format)
@@ -294,9 +298,10 @@ def _latex(rows: Sequence[Sequence[_Cell]]) -> str:
         }
         return re.sub(r"[\\~^&%$#_{}²[*]", lambda match: special.get(match[0], "\\" + match[0]), text)
 
-    def source(cell: _Cell) -> str:
+    def cell_to_latex(cell: _Cell) -> str:
         if not cell.is_number:
             return escape(cell.text) or "--"
+        # An exponent such as "e-07" becomes a power of ten.
         text = re.sub(r"e([+-]\d+)", lambda match: rf" \times 10^{{{int(match[1])}}}", cell.text)
         text = text.replace("±", r"\pm")
         return rf"$\mathbf{{{text}}}$" if cell.is_best else f"${text}$"
@@ -306,7 +311,7 @@ def _latex(rows: Sequence[Sequence[_Cell]]) -> str:
         r"\toprule",
         " & ".join(escape(cell.text) for cell in rows[0]) + r" \\",
         r"\midrule",
-        *(" & ".join(map(source, row)) + r" \\" for row in rows[1:]),
+        *(" & ".join(map(cell_to_latex, row)) + r" \\" for row in rows[1:]),
         r"\bottomrule",
         r"\end{tabular}",
     ]
