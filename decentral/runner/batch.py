@@ -2,6 +2,9 @@
 
 Runs can be batched if they differ only in numeric values. Each run gets an ordinary run folder, and the manifest of a failed
 run contains the error.
+
+A *setup* holds the inputs of one algorithm of a run. ``together`` merges setups into one simulation, and
+``outcomes`` splits that simulation into one part per setup again.
 """
 
 from __future__ import annotations
@@ -117,7 +120,7 @@ def _run_merged(
 ) -> dict[str, str]:
     """Compute and write the runs that can be batched, and return error messages by run id.
 
-    A run gets no folder if it resembles no other run or if it fails.
+    A run gets no folder if it fails or cannot be batched with another. The caller then computes it alone.
 
     ``runs`` is the parent of the run folders. A batch is computed as a whole, but only the runs in
     ``missing`` are written.
@@ -126,7 +129,8 @@ def _run_merged(
     setups: dict[str, list[Setup]] = {}
     manifests: dict[str, dict[str, Any]] = {}
     errors: dict[str, str] = {}
-    with precision(next(iter(specs.values()))):
+    first_spec = next(iter(specs.values()))
+    with precision(first_spec):
         for run_id, spec in specs.items():
             try:
                 manifests[run_id] = new_manifest(spec.name, command_line, **fingerprints(spec))
@@ -136,24 +140,26 @@ def _run_merged(
                 errors[run_id] = described(error)
 
         batching_keys = {run_id: [kind_of(setup) for setup in setups[run_id]] for run_id in setups}
-        for members in group_by_kind(batching_keys):
-            if len(members) < 2 or not set(members) & set(missing):
+        for batch_ids in group_by_kind(batching_keys):
+            if len(batch_ids) < 2 or not set(batch_ids) & set(missing):
                 continue
             try:
-                checkpoint_folder = folders.no_link(folders.no_link(runs.parent / "checkpoint") / members[0])
+                # A batch's checkpoints are named after its first run. no_link rejects symbolic links.
+                checkpoint_root = folders.no_link(runs.parent / "checkpoint")
+                checkpoint_folder = folders.no_link(checkpoint_root / batch_ids[0])
                 results = _run_batch(
-                    {run_id: setups[run_id] for run_id in members}, manifests, checkpoint_folder
+                    {run_id: setups[run_id] for run_id in batch_ids}, manifests, checkpoint_folder
                 )
                 for run_id in results:
                     if run_id not in missing:
                         continue
-                    manifests[run_id]["merged_with"] = [other for other in members if other != run_id]
+                    manifests[run_id]["merged_with"] = [other for other in batch_ids if other != run_id]
                     _write_member(
                         runs / run_id, manifests[run_id], specs[run_id], setups[run_id], results[run_id]
                     )
                 shutil.rmtree(checkpoint_folder, ignore_errors=True)
             except Exception as error:
-                errors |= dict.fromkeys(members, described(error))
+                errors |= dict.fromkeys(batch_ids, described(error))
     return errors
 
 
@@ -167,7 +173,8 @@ def _run_batch(
     checkpoint_folder.mkdir(parents=True, exist_ok=True)
     checkpoints = Checkpoints(checkpoint_folder)
     results: dict[str, list[Result]] = {run_id: [] for run_id in setups}
-    failed: set[str] = set()
+    non_finite_ids: set[str] = set()
+    # Each batch holds the setups of one algorithm, one from every run.
     for batch in zip(*setups.values(), strict=True):
         simulation = together(batch, batch[0].name)
         try:
@@ -176,18 +183,19 @@ def _run_batch(
             # The checkpoint is damaged, and a part of it may have been loaded, so the batch starts again.
             simulation = together(batch, batch[0].name)
         run_to_end(simulation, after_step=partial(checkpoints.after_step, simulation))
-        shared_wall_s = {stage: value / len(batch) for stage, value in simulation.wall_s.items()}
+        # The runs split the wall time evenly, except for "timeline", the generation of their own events.
+        wall_s_per_run = {stage: value / len(batch) for stage, value in simulation.wall_s.items()}
         for run_id, outcome in zip(setups, outcomes(simulation, batch), strict=True):
-            run_wall_s = shared_wall_s | {"timeline": outcome.setup.events_wall_s}
+            run_wall_s = wall_s_per_run | {"timeline": outcome.setup.events_wall_s}
             results[run_id].append(dataclasses.replace(outcome.result(), wall_s=run_wall_s))
             if outcome.warning:
                 message = str(outcome.warning)
                 manifests[run_id]["warnings"].append(message)
                 manifests[run_id]["warning_kinds"][message] = warning_kind(type(outcome.warning))
             if outcome.bad.any():
-                failed.add(run_id)
+                non_finite_ids.add(run_id)
         simulation = outcome = None  # Its state is freed before the next one is allocated.
-    return {run_id: results[run_id] for run_id in results if run_id not in failed}
+    return {run_id: results[run_id] for run_id in results if run_id not in non_finite_ids}
 
 
 def _write_member(

@@ -76,6 +76,7 @@ class Checkpoints:
         if not path.exists():
             return False
         arrays = read_checkpoint(path)
+        # There are two executors, the sequential and the batched one.
         if ranks.count() > 1 and not is_sequential(arrays):
             message = (
                 f"The batched executor wrote {path}, and it cannot use several ranks. Resume the run in a single "

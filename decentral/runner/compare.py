@@ -126,15 +126,20 @@ def compare(
     chosen_seeds = check_seeds(seeds)
     graph = as_topology(topology, chosen_seeds[0], workers_of(problem))
     objective = as_problem(problem, chosen_seeds[0], graph.n)
-    machines = as_cluster(cluster, graph.n, graph_used=uses_cluster_graph(topology))
+    resolved_cluster = as_cluster(cluster, graph.n, graph_used=uses_cluster_graph(topology))
 
-    entries = _labeled(algorithms)
-    names = {label: label for label in entries} if out is None else folders.file_names(list(entries))
+    labeled_algorithms = _labeled(algorithms)
+    file_names = (
+        {label: label for label in labeled_algorithms}
+        if out is None
+        else folders.file_names(list(labeled_algorithms))
+    )
     methods = {}
-    for label, (algorithm, own_protocol) in entries.items():
-        chosen_protocol = protocol_for(algorithm, graph.n, machines, protocol, own_protocol)
-        methods[label] = Method(names[label], algorithm, chosen_protocol, constants)
+    for label, (algorithm, own_protocol) in labeled_algorithms.items():
+        chosen_protocol = protocol_for(algorithm, graph.n, resolved_cluster, protocol, own_protocol)
+        methods[label] = Method(file_names[label], algorithm, chosen_protocol, constants)
 
+    # With the objects wrapped as a spec, they run through the same code as a TOML file.
     spec = ObjectSpec(
         name="comparison",
         topology=PerSeed(topology, graph, graph.n),
@@ -142,7 +147,7 @@ def compare(
         algorithm=tuple(methods.values()),
         stop=as_stop(stop),
         record=as_record(record),
-        cluster=machines,
+        cluster=resolved_cluster,
         tune=None if tune is None else _as_tune(tune, methods),
         devices=as_devices(devices),
         seed=chosen_seeds[0],
@@ -157,14 +162,17 @@ def compare(
     return run_spec(
         spec,
         None if out is None else Destination(out, overwrite),
-        {"kind": folders.SAVED, "titles": {name: label for label, name in names.items()}},
+        {"kind": folders.SAVED, "titles": {name: label for label, name in file_names.items()}},
         progress=progress,
         callbacks=as_callbacks(callback),
     )
 
 
 def _labeled(algorithms: Any) -> dict[str, tuple[Algorithm, Any]]:
-    """Return each algorithm with its protocol, if it was given one, by its label."""
+    """Return each algorithm with its protocol, if it was given one, by its label.
+
+    The algorithms of a list are labeled by their kind, and repetitions are numbered, as in "gossip (2)".
+    """
     if isinstance(algorithms, Algorithm | str):
         algorithms = [algorithms]
     if not isinstance(algorithms, Sequence | Mapping) or not algorithms:
@@ -173,13 +181,14 @@ def _labeled(algorithms: Any) -> dict[str, tuple[Algorithm, Any]]:
         )
     if isinstance(algorithms, Mapping):
         return {str(label): _with_protocol(entry) for label, entry in algorithms.items()}
-    kinds = {cls: kind for kind, cls in ALGORITHMS.items()}
+    kind_of_class = {cls: kind for kind, cls in ALGORITHMS.items()}
     occurrences = Counter[str]()
     entries = {}
     for entry in algorithms:
         algorithm, protocol = _with_protocol(entry)
-        as_given = entry[0] if isinstance(entry, tuple | list) else entry
-        kind = method_name(as_given) or kinds.get(type(algorithm), type(algorithm).__name__)
+        # A method that was selected by name keeps that name, instead of the kind of its class.
+        user_algorithm = entry[0] if isinstance(entry, tuple | list) else entry
+        kind = method_name(user_algorithm) or kind_of_class.get(type(algorithm), type(algorithm).__name__)
         occurrences[kind] += 1
         label = kind if occurrences[kind] == 1 else f"{kind} ({occurrences[kind]})"
         entries[label] = (algorithm, protocol)
@@ -193,27 +202,39 @@ def _with_protocol(entry: Any) -> tuple[Algorithm, Any]:
 
 
 def _as_tune(tune: Any, methods: Mapping[str, Method]) -> Tune:
-    """Convert the argument ``tune`` to a search in which each algorithm has its own lists."""
+    """Convert the argument ``tune`` to a search in which each algorithm has its own lists.
+
+    ``tune`` mixes options of the search with lists of values to try. The key of a list is ``SETTING`` for all
+    algorithms, or ``LABEL.SETTING`` for one. ``methods`` holds the algorithms by label.
+    """
     if not isinstance(tune, Mapping) or tune.keys() <= set(_SEARCH_OPTIONS):
         raise InvalidInput("tune", tune, "the values to try, such as {'learning_rate': [0.001, 0.01, 0.1]}")
     options = {key: value for key, value in tune.items() if key in _SEARCH_OPTIONS}
     shared_lists = {}
-    own_lists = {}
+    single_algorithm_lists = {}
     grid = {str(key): value for key, value in tune.items() if key not in options}
     for key, values in flat(grid):
-        labels, setting = addressed(key.removeprefix("algorithm."), list(methods), f"tune.{key}", values)
-        full_keys = {label: _full_key(methods[label], setting) for label in labels}
+        addressed_labels, setting = addressed(
+            key.removeprefix("algorithm."), list(methods), f"tune.{key}", values
+        )
+        full_keys = {label: _full_key(methods[label], setting) for label in addressed_labels}
         # If no algorithm has the setting, the check of the grids reports it with the valid names.
-        owners = [label for label in labels if methods[label].has_setting(full_keys[label])] or labels
+        tuned_labels = [
+            label for label in addressed_labels if methods[label].has_setting(full_keys[label])
+        ] or addressed_labels
         # A list for a single algorithm overrides a list for all of them.
-        lists = own_lists if len(labels) == 1 else shared_lists
-        for label in owners:
+        lists = single_algorithm_lists if len(addressed_labels) == 1 else shared_lists
+        for label in tuned_labels:
             lists[f"{methods[label].name}.{full_keys[label]}"] = _plain_values(f"tune.{key}", values)
-    return Tune(shared_lists | own_lists, **options)
+    return Tune(shared_lists | single_algorithm_lists, **options)
 
 
 def _full_key(method: Method, key: str) -> str:
-    """Return the dotted key of a setting, which may belong to the optimizer or to a wrapped algorithm."""
+    """Return the dotted key of a setting, which may belong to the optimizer or to a wrapped algorithm.
+
+    For example, ``learning_rate`` may become ``inner.optimizer.learning_rate``. An unknown key is returned
+    unchanged.
+    """
     if method.has_setting(key) or key.startswith("protocol."):
         return key
     inner = getattr(method.algorithm, "inner", None)
@@ -221,6 +242,7 @@ def _full_key(method: Method, key: str) -> str:
         wrapped = dataclasses.replace(method, algorithm=inner)
         inner_key = _full_key(wrapped, key)
         return f"inner.{inner_key}" if wrapped.has_setting(inner_key) else key
+    # An outer optimizer whose learning rate is still unset takes precedence over the workers' optimizer.
     outer = method.value_of("outer_optimizer")
     if key == "learning_rate" and isinstance(outer, Optimizer) and outer.needs_learning_rate:
         return "outer_optimizer.learning_rate"

@@ -46,8 +46,10 @@ def interruptible() -> Iterator[Callable[[str], None]]:
             previous_hook(dropped)
 
     sys.unraisablehook = on_unraisable
+    # The thread that handles Ctrl-C (see `listening`) reads the hints of all open blocks from this list.
     _resume_hints.append(hints)
     try:
+        # In a job with several ranks, the watchdog ends the process, so it needs the hint too.
         with watchdog.on_failure(lambda failure: hints[-1] if hints else ""):
             yield hints.append
     except KeyboardInterrupt:
@@ -55,6 +57,7 @@ def interruptible() -> Iterator[Callable[[str], None]]:
             raise Interrupted(f"Interrupted. {hints[-1]}") from None
         raise
     finally:
+        # list.remove compares by value, so it could remove the equal hints of another block.
         _resume_hints[:] = (other for other in _resume_hints if other is not hints)
         sys.unraisablehook = previous_hook
 
@@ -71,9 +74,10 @@ def listening() -> Iterator[threading.Event]:
 
     def wait() -> None:
         signal.sigwait({signal.SIGINT})
-        watchdog.stop_job(signal.SIGINT)
+        watchdog.stop_job(signal.SIGINT)  # With several ranks, this ends the job and never returns.
         pressed.set()
-        if any(_resume_hints):
+        is_resumable = any(_resume_hints)
+        if is_resumable:
             # SIGUSR1 raises KeyboardInterrupt in the main thread, and wakes it if it is waiting.
             signal.pthread_kill(main_thread, signal.SIGUSR1)
             timer = threading.Timer(GRACE_S, end)
@@ -92,6 +96,7 @@ def listening() -> Iterator[threading.Event]:
     try:
         yield pressed
     finally:
+        # A late Ctrl-C must not raise KeyboardInterrupt outside of the block.
         if hasattr(signal, "SIGUSR1"):
             signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 

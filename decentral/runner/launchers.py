@@ -90,7 +90,7 @@ def run_tasks(
     """Call ``"module:name"`` for each task, and yield keys and results as they complete.
 
     Submitted entries are removed from ``tasks``, and the caller may add more while it iterates.
-    A task is retried if its process dies.
+    At most ``at_once`` tasks are submitted at a time. A task is retried if its process dies.
     """
     pending: dict[Any, tuple[Any, tuple]] = {}  # The key and the arguments of each future.
     tries = Counter[Any]()
@@ -142,6 +142,7 @@ def perform(caller: dict[str, Any], function: str, *arguments: Any) -> TaskResul
     ``caller`` describes the process that submitted the task, and ``function`` has the form ``"module:name"``.
     """
     try:
+        # The variables that limit the number of threads must be set before JAX is imported.
         if "jax" not in sys.modules:
             for name, value in ONE_THREAD.items():
                 os.environ.setdefault(name, value)
@@ -189,20 +190,20 @@ def launcher_from(launcher: str | Launcher, folder: Path) -> Iterator[tuple[Laun
     name, _, options = launcher.partition("?")
     kind, _, detail = name.partition(":")
     arguments = {key: _value(value) for key, value in parse_qsl(options, keep_blank_values=True)}
-    at_once = arguments.pop("jobs", 8)
-    has_count = detail.isdecimal() and int(detail) > 0
+    submitit_jobs = arguments.pop("jobs", 8)
+    has_process_count = detail.isdecimal() and int(detail) > 0
     if launcher == "inline":
         yield _Inline(), 1
-    elif kind == "spawn" and not options and (not detail or has_count):
+    elif kind == "spawn" and not options and (not detail or has_process_count):
         gpus = visible_gpus()
-        count = int(detail) if detail else _default_process_count(gpus)
-        with contextlib.closing(_LocalWorkers(count, gpus)) as processes:
-            yield processes, count
+        process_count = int(detail) if detail else _default_process_count(gpus)
+        with contextlib.closing(_LocalWorkers(process_count, gpus)) as processes:
+            yield processes, process_count
     elif kind == "dask" and "://" in detail and not options:
         with _dask(detail) as client:
             yield client, math.inf
-    elif name == "submitit" and isinstance(at_once, int) and at_once > 0:
-        yield _submitit(arguments, folder), at_once
+    elif name == "submitit" and isinstance(submitit_jobs, int) and submitit_jobs > 0:
+        yield _submitit(arguments, folder), submitit_jobs
     else:
         raise InvalidInput("launcher", launcher, f"a name in one of these forms: {FORMS}")
 
@@ -252,6 +253,7 @@ class _LocalWorkers:
         """Run a task in an idle worker process, or start a new process if none is idle."""
         import loky
 
+        # A process's number selects its GPU. If its last task has an exception, the process has died.
         busy_numbers = set()
         for worker, task in self._last_task.items():
             if not task.done():
@@ -315,12 +317,13 @@ def _submitit(arguments: dict[str, Any], folder: Path) -> Any:
     """Return a submitit executor with the given options, whose files go into a new subfolder."""
     submitit = _installed("submitit", "The submitit launcher")
     # submitit unpickles result files whose names can be guessed, so it must not use a directory that existed before.
-    fresh = folder.absolute() / uuid.uuid4().hex
-    python = f"{shlex.quote(sys.executable)} -P"  # SLURM may be configured not to export PYTHONSAFEPATH.
+    job_folder = folder.absolute() / uuid.uuid4().hex
+    # -P keeps the working directory out of sys.path, even if SLURM does not export PYTHONSAFEPATH.
+    python_command = f"{shlex.quote(sys.executable)} -P"
     expects_slurm = "cluster" not in arguments and any(key.startswith("slurm_") for key in arguments)
     try:
         launcher = submitit.AutoExecutor(
-            str(fresh), cluster=arguments.pop("cluster", None), slurm_python=python
+            str(job_folder), cluster=arguments.pop("cluster", None), slurm_python=python_command
         )
         launcher.update_parameters(**arguments)
     except (NameError, TypeError, ValueError, RuntimeError) as error:

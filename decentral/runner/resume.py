@@ -1,4 +1,10 @@
-"""Resuming an interrupted run from its checkpoints, and extending a finished run to a later stop."""
+"""Resuming an interrupted run from its checkpoints, and extending a finished run to a later stop.
+
+A *setup* holds the inputs of one algorithm's simulation. A result's ``place`` is its location in a run
+folder, if it has one, and its ``session`` holds the parts that exist only in memory. The manifest's list
+``extended`` has one entry per extension, which describes the shorter run. ``starts_extension`` is true if a
+finished run gets a later stop now, and false if an interrupted run or extension is resumed.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +125,7 @@ def resume(
         return _extend_in_memory(run, stop, progress, callbacks)
     path = _folder_of(run)
     _require_resumable(path, stop)
-    with interruptible() as on_interrupt, locked_for_job(path):
+    with interruptible() as set_resume_hint, locked_for_job(path):
         _require_resumable(path, stop)  # Another process may have changed the run before it was locked.
         manifest = folders.read_manifest(path)
         writer = RunWriter(path, manifest)
@@ -128,18 +134,19 @@ def resume(
             precision(manifest.get("flags", {}).get("x64") is True),
             loggers.opened(log, path) as open_loggers,
         ):
-            spec, tuning = _unchanged_spec(writer)
-            advice = how_to_continue(writer) + flags(spec.as_dict())
+            spec, partial_tuning = _unchanged_spec(writer)
+            resume_hint = how_to_continue(writer) + flags(spec.as_dict())
             if stop is None:
-                on_interrupt(advice)
+                set_resume_hint(resume_hint)
             else:
                 spec = _extend(writer, spec, stop)
 
+            # If tuning was interrupted, the setups and simulations can be built only after it has finished.
             trials = None
             setups = []
             simulations = None
-            if tuning is not None:
-                trials = trial_setups(_as_executed(spec, manifest), tuning)
+            if partial_tuning is not None:
+                trials = trial_setups(_as_executed(spec, manifest), partial_tuning)
             else:
                 setups = _setups(writer, spec, starts_extension=stop is not None)
                 simulations = _restored(writer, setups, starts_extension=stop is not None)
@@ -151,10 +158,10 @@ def resume(
             if log:
                 manifest["log"] = list(dict.fromkeys([*folders.logs_of(manifest), *log]))
             with writer.recording_status(), explaining_failures(writer):
-                on_interrupt(advice)
+                set_resume_hint(resume_hint)
                 writer.update()
                 if trials is not None:
-                    spec = tuned(spec, trials, tuning or {}, writer, progress=progress)
+                    spec = tuned(spec, trials, partial_tuning or {}, writer, progress=progress)
                     setups = checked_setups(_as_executed(spec, manifest))
                 _update_inputs(writer, spec, setups, just_tuned=trials is not None)
                 if simulations is None:
@@ -166,10 +173,10 @@ def resume(
                     progress=progress,
                     callbacks=[*open_loggers, *callbacks],
                 )
-    finished = stored(results, path, plot=plot)
+    comparison = stored(results, path, plot=plot)
     if isinstance(run, Result) and run.place:
-        return finished[run.place.algorithm]
-    return finished
+        return comparison[run.place.algorithm]
+    return comparison
 
 
 def _prepare_folder(writer: RunWriter, setups: Sequence[Setup], *, starts_extension: bool) -> None:
@@ -218,8 +225,11 @@ def _extend_in_memory(
         )
     _require_later(stop, setup.given_stop)
     assert stop is not None
+    # The stop may be a budget of data, which becomes a number of gradients. `setup.given` and
+    # `setup.given_stop` are the algorithm and the stop as the user gave them.
     protocol_stop = resolved_stop(stop, setup.problems, setup.given)
     setup = dataclasses.replace(setup, stop=protocol_stop, given_stop=stop, name=result.name)
+    # The longer run must still fit into memory.
     setup = dataclasses.replace(setup, size=setup.checked_size())
     with precision(setup.problems[0].dtype == "float64"):
         return run_setup(setup, progress=progress, callback=callbacks, resume_from=result)
@@ -258,7 +268,7 @@ def _require_resumable(path: Path, stop: AnyStop | None) -> None:
             f"{path} holds results of Python objects, so it has no spec to resume from. To extend one, call "
             f'decentral.simulate with a later stop and resume_from=decentral.load("{path}")[NAME].'
         )
-    if "kind" in manifest:
+    if "kind" in manifest:  # The manifest of an ordinary run has no kind.
         raise conflict(f"{path} holds a {manifest['kind']}, but this function resumes only simulated runs.")
     if is_finished and stop is None:
         raise conflict(
@@ -270,6 +280,7 @@ def _require_resumable(path: Path, stop: AnyStop | None) -> None:
             f"The run in {path} cannot be extended because it has not finished. Finish it first with "
             f"'decentral resume {path}'.{folders.before_extension_advice(path, manifest)}"
         )
+    # The runs of a sweep are in SWEEP/runs/ID.
     if stop is not None and is_sweep(path.resolve().parent.parent):
         raise conflict(
             f"The run in {path} cannot be extended because it belongs to a sweep, which identifies its runs by their specs. "
@@ -302,6 +313,7 @@ def _unchanged_spec(writer: RunWriter) -> tuple[Spec, dict[str, Any] | None]:
         spec = _load_unedited_spec(path, manifest)
         tuning = None
     else:
+        # spec.toml is written only after tuning. Until then, tuning.json holds the spec.
         record = folders.read_json(path / "tuning.json", "tuning")
         spec = validate(record.get("spec", {}), str(path / "tuning.json"))
         tuning = record.get("algorithms", {})
@@ -349,6 +361,7 @@ def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
     _require_later(stop, spec.stop_object())
     tables = spec.as_dict()
     results = RunFolder(writer.path).results
+    # The longer run keeps the evaluation times of the shorter one, so the manifest must remember them.
     with files.blaming(writer.path / "summary.json", "summary", advice=folders.DAMAGED):
         shorter_runs = {
             name: {
@@ -360,25 +373,26 @@ def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
         }
     for name in shorter_runs:
         # Step sizes are in spec.toml if all seeds share them. Otherwise they are derived again, and the run restarts.
-        has_shared_steps = isinstance(results[name].info.get("hyper_parameters"), dict)
-        if spec.constants_of(name) == "realized" and has_shared_steps:
+        seeds_share_step_sizes = isinstance(results[name].info.get("hyper_parameters"), dict)
+        is_derived_from_events = spec.constants_of(name) == "realized"
+        if is_derived_from_events and seeds_share_step_sizes:
             warnings.warn(
                 f"{name}: the extension keeps the step sizes in spec.toml, which follow from the events of the shorter run. "
                 "A new run with the later stop would derive its own.",
                 RunWarning,
                 stacklevel=3,
             )
-    kind = next(kind for kind, stop_class in STOPS.items() if isinstance(stop, stop_class))
-    new_stop = {"kind": kind, **dataclasses.asdict(stop)}
+    stop_kind = next(stop_kind for stop_kind, stop_class in STOPS.items() if isinstance(stop, stop_class))
+    new_stop = {"kind": stop_kind, **dataclasses.asdict(stop)}
     longer_spec = validate(tables | {"stop": new_stop}, str(writer.path))
-    entry = {
+    extension = {
         "stop": tables["stop"],
         "new_stop": new_stop,
         "spec_hash": writer.manifest["spec_hash"],
         "algorithms": shorter_runs,
     }
     writer.manifest |= {
-        "extended": [*writer.manifest.get("extended", []), entry],
+        "extended": [*writer.manifest.get("extended", []), extension],
         **fingerprints(longer_spec),
     }
     return longer_spec
@@ -402,6 +416,7 @@ def _setups(writer: RunWriter, spec: Spec, *, starts_extension: bool) -> list[Se
     manifest = writer.manifest
     setups = build_setups(_as_executed(spec, manifest), may_stream=spec.devices is None)
     if manifest.get("extended"):
+        # An extended run keeps the evaluation times of the run that it continues.
         with files.blaming(writer.path / "manifest.json", "manifest", advice=folders.DAMAGED):
             shorter_runs = [manifest["extended"][-1]["algorithms"][setup.name] for setup in setups]
             setups = [
@@ -425,7 +440,8 @@ def _setups(writer: RunWriter, spec: Spec, *, starts_extension: bool) -> list[Se
 def _restored(writer: RunWriter, setups: Sequence[Setup], *, starts_extension: bool) -> Iterator[Simulation]:
     """Restore the simulations on demand, from checkpoints or from a shorter run's final states.
 
-    The files are checked and the first simulation is restored immediately.
+    The files are checked and the first simulation is restored immediately, so that a damaged run is rejected
+    before its folder is changed. A simulation with neither kind of file starts from the beginning.
     """
     path = writer.path
     checkpoints = Checkpoints(path / "checkpoint")

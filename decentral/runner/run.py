@@ -1,4 +1,8 @@
-"""Execution of the run that a spec describes. The results are written to a run folder."""
+"""Execution of the run that a spec describes. The results are written to a run folder.
+
+A *setup* holds the inputs of one algorithm's simulation, and a *trial* is a run that tunes hyperparameters. A
+*record* is one evaluation of the metrics. A result's ``session`` holds the parts that exist only in memory.
+"""
 
 from __future__ import annotations
 
@@ -173,7 +177,7 @@ def run_spec(
             lambda: folders.require_free(destination.out, destination.overwrite), "the start of a run"
         )
     with contextlib.ExitStack() as stack:
-        on_interrupt = stack.enter_context(interruptible())
+        set_resume_hint = stack.enter_context(interruptible())
         stack.enter_context(precision(spec.dtype == "float64"))
         manifest = _manifest(spec, destination, manifest_entries)
         stack.enter_context(keeping_warnings(manifest))
@@ -199,8 +203,9 @@ def run_spec(
             )
             stack.enter_context(explaining_failures(writer))
             import_flags = "" if live else flags(spec.as_dict())
-            on_interrupt(how_to_continue(writer) + import_flags)
+            set_resume_hint(how_to_continue(writer) + import_flags)
 
+        # Tuning and live runs write to the run folder, so their simulations can be built only now.
         if trials is not None:
             spec = tuned(spec, trials, done={}, writer=writer, progress=progress)
             setups = checked_setups(spec, live)
@@ -211,8 +216,8 @@ def run_spec(
             simulations = simulations_of(setups, tolerant=spec.survives_divergence)
         if writer is not None:
             write_inputs(writer, spec, setups)
-            opened = stack.enter_context(loggers.opened(manifest.get("log", ()), writer.path))
-            callbacks = [*opened, *callbacks]
+            open_loggers = stack.enter_context(loggers.opened(manifest.get("log", ()), writer.path))
+            callbacks = [*open_loggers, *callbacks]
         checkpoint_every_s = None if destination is None else destination.checkpoint_every_s
         results = execute(writer, simulations, checkpoint_every_s, progress=progress, callbacks=callbacks)
     if writer is None or destination is None:
@@ -287,7 +292,7 @@ def execute(
         checkpoints = Checkpoints(writer.path / "checkpoint", checkpoint_every_s)
     results = []
     for simulation in simulations:
-        record = simulation.record
+        record_options = simulation.record
         if writer is None:
             result = run_to_end(simulation, progress=progress, callback=callbacks)
         else:
@@ -298,13 +303,15 @@ def execute(
             warnings.warn(warning, stacklevel=4)
         del simulation  # Its state is freed before the next one is allocated.
         if writer is not None:
-            writer.write_result(result, record.final)
+            writer.write_result(result, record_options.final)
+            # A stored run is extended from its folder, so the result can release its checkpoint.
             assert result.session is not None
             result = dataclasses.replace(result, session=dataclasses.replace(result.session, checkpoint=None))
         # A large state stays in memory only if a checkpoint was requested and no folder holds it.
-        if writer is not None or record.final != "checkpoint":
+        if writer is not None or record_options.final != "checkpoint":
             result = without_large_state(result)
         results.append(result)
+    # The times to the target come last, because the default target depends on all results.
     results = with_target(results, results[0].session.setup.record)
     if writer is not None:
         writer.write_summary(results)
@@ -319,22 +326,22 @@ def _run_one(
     callbacks: Sequence[Callback],
 ) -> Result:
     """Run one simulation with checkpoints, and keep its stored metrics up to date, also if it fails."""
-    outcome = RunOutcome(simulation)
+    outcome = RunOutcome(simulation)  # This view reads the metrics that have been recorded so far.
     written_records = 0
-    due_s = 0.0
+    next_write_s = 0.0
 
     def after_step() -> None:
-        nonlocal written_records, due_s
+        nonlocal written_records, next_write_s
         if checkpoints is not None:
             checkpoints.after_step(simulation)
         began_s = time.perf_counter()
         # Other processes can load the run while it is in progress.
-        if len(simulation.recorded) > written_records and began_s >= due_s:
+        if len(simulation.recorded) > written_records and began_s >= next_write_s:
             writer.write_metrics(simulation.name, outcome.metrics())
             ended_s = time.perf_counter()
             written_records = len(simulation.recorded)
             # Writing takes at most about a twentieth of the time.
-            due_s = ended_s + max(METRICS_EVERY_S, 20 * (ended_s - began_s))
+            next_write_s = ended_s + max(METRICS_EVERY_S, 20 * (ended_s - began_s))
 
     try:
         return run_to_end(simulation, progress=progress, callback=callbacks, after_step=after_step)

@@ -40,25 +40,31 @@ def next_batch(
 
     Each choice lowers the uncertainty around it before the next (GP-BUCB: Desautels, Krause and Burdick,
     JMLR 2014). The last batch explores less. A failed trial has an infinite loss.
+
+    ``shape`` has the number of values of each hyperparameter, and a point is a tuple of indices into them.
     """
     grid = np.indices(shape).reshape(len(shape), -1).T  # The shape is (points, hyperparameters).
-    visited = [int(np.ravel_multi_index(index, shape)) for index in tried]
+    visited_rows = [int(np.ravel_multi_index(index, shape)) for index in tried]
     scores = _standardized(np.asarray(losses, float))
-    scaled = grid / np.maximum(_LENGTH_SCALE * np.array(shape), 1.5)
+    # The kernel's length scale is a fixed fraction of each axis, but at least 1.5 grid steps.
+    length_scales = np.maximum(_LENGTH_SCALE * np.array(shape), 1.5)
+    coordinates = grid / length_scales
     exploration = 0.5 if is_last else 2.0
     chosen: list[Index] = []
     mean = None
-    for _ in range(min(count, len(grid) - len(visited))):
+    for _ in range(min(count, len(grid) - len(visited_rows))):
         # Compute the posterior of a Gaussian process with unit prior variance at every point.
-        covariance = _covariance(scaled[visited], scaled)
-        weights = np.linalg.solve(covariance[:, visited] + _NOISE_VARIANCE * np.eye(len(visited)), covariance)
+        covariance = _covariance(coordinates[visited_rows], coordinates)  # The shape is (visited, points).
+        noisy_gram = covariance[:, visited_rows] + _NOISE_VARIANCE * np.eye(len(visited_rows))
+        weights = np.linalg.solve(noisy_gram, covariance)
         if mean is None:  # The points of this batch have no results yet, so they change only the variance.
             mean = scores @ weights
         variance = np.maximum(1 - (covariance * weights).sum(0), 0)
-        bound = mean - exploration * np.sqrt(variance)
-        bound[visited] = np.inf
-        visited.append(int(np.argmin(bound.round(9))))  # Rounding makes ties independent of the processor.
-        chosen.append(tuple(grid[visited[-1]].tolist()))
+        lower_bound = mean - exploration * np.sqrt(variance)
+        lower_bound[visited_rows] = np.inf
+        # Rounding makes ties independent of the processor.
+        visited_rows.append(int(np.argmin(lower_bound.round(9))))
+        chosen.append(tuple(grid[visited_rows[-1]].tolist()))
     return chosen
 
 

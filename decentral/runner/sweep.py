@@ -6,6 +6,9 @@ and stored in ``sweep.json``. One task computes a group as a single batched simu
 a run folder for each of its runs.
 
 In ``sweep.json``, a run has an ``id``, a ``group``, and under ``set`` its changes to the spec ``source``.
+
+A plan's ``record`` is the new contents of that file, ``before`` is the old contents or None, and ``todo``
+lists the ids of the runs to compute. ``at_once`` is the maximum number of tasks that are submitted at a time.
 """
 
 from __future__ import annotations
@@ -194,6 +197,7 @@ def _computed(plan: SweepPlan, launcher: Launcher, at_once: float) -> Iterator[d
     runs = plan.record["runs"]
     sweep_dir = str(folder.absolute())
     newest_group = max(run["group"] for run in runs)
+    # There is one task per group. Its value holds the arguments of run_group.
     tasks = {run["group"]: (sweep_dir, run["group"]) for run in runs if run["id"] in plan.todo}
     for group, result in run_tasks(launcher, at_once, f"{__name__}:run_group", tasks):
         members = [run for run in runs if run["group"] == group]
@@ -204,7 +208,9 @@ def _computed(plan: SweepPlan, launcher: Launcher, at_once: float) -> Iterator[d
                 newest_group += 1
                 run["group"] = newest_group
                 tasks[newest_group] = (sweep_dir, newest_group)  # run_tasks picks up new entries.
+            # Tasks look up their runs in this file, so it must list the new groups.
             folders.write_json(folder / FILE, plan.record)
+            # The retried runs are yielded when their own tasks end.
             members = [run for run in members if run not in missing]
         else:
             for run in missing:

@@ -1,6 +1,9 @@
 """The planning of a sweep: which runs it has, which are missing, and which are computed together.
 
 A *point* holds the settings of one run by dotted key. A *group* is a set of runs that one task computes.
+
+``tables`` is the base spec as plain TOML data, and the *record* is the contents of ``sweep.json``. It stores
+that spec under ``source``, and the point of each run under ``set``.
 """
 
 from __future__ import annotations
@@ -86,11 +89,11 @@ class SweepPlan:
                     events_to_do += events
             row["status"] = "to do" if run_id in self.todo else self.status[run_id]
             rows[run_id] = row
-        status = list(self.status.values())
+        statuses = list(self.status.values())
         caveat = ", not counting tuning" if any(spec.tune for spec in self.specs.values()) else ""
         return comparison_table(rows, first="run") + (
-            f"{len(status)} runs: {status.count('finished')} finished, {status.count('failed')} failed, {len(self.todo)} to do "
-            f"({events_to_do:,.0f} expected events{caveat})\n"
+            f"{len(statuses)} runs: {statuses.count('finished')} finished, {statuses.count('failed')} failed, "
+            f"{len(self.todo)} to do ({events_to_do:,.0f} expected events{caveat})\n"
         )
 
 
@@ -106,7 +109,11 @@ def plan_sweep(
     retry: bool = False,
     command_line: list[str] | None = None,
 ) -> SweepPlan:
-    """Validate a sweep and find the runs to compute, without running or writing anything."""
+    """Validate a sweep and find the runs to compute, without running or writing anything.
+
+    ``axes`` has the values to try by dotted key, and ``draws`` samples that many points instead of taking all
+    combinations. ``points`` lists settings explicitly. With ``retry``, failed runs are computed again.
+    """
     ranks.require_one_process("A sweep")
     tables = read_tables(source, smoke=smoke)
     if seeds is not None:
@@ -114,14 +121,14 @@ def plan_sweep(
     seed = tables.get("seed", 0)
     if not isinstance(seed, int) or seed < 0:
         seed = 0  # The validation of each run reports the invalid seed.
-    requested = points_of(axes or {}, listed=points, draws=draws, seed=seed)
+    requested_points = points_of(axes or {}, listed=points, draws=draws, seed=seed)
     folder = Path(out) if out is not None else Path("runs") / f"{tables.get('name')}-sweep"
-    before = _record_of(folder, tables)
-    earlier_runs = before["runs"] if before else []
+    earlier_record = _record_of(folder, tables)
+    earlier_runs = earlier_record["runs"] if earlier_record else []
     earlier_groups = {run["id"]: run["group"] for run in earlier_runs}
 
-    where = "spec" if isinstance(source, Mapping) else str(source)
-    runs = _check_runs(tables, requested, folder, earlier_groups, where)
+    name_in_errors = "spec" if isinstance(source, Mapping) else str(source)
+    runs = _check_runs(tables, requested_points, folder, earlier_groups, name_in_errors)
     _warn_of_measurements(runs.specs)
     new_specs = {run_id: spec for run_id, spec in runs.specs.items() if run_id not in earlier_groups}
     new_groups = _groups(new_specs, runs.sizes, earlier_groups)
@@ -136,12 +143,14 @@ def plan_sweep(
         "name": next(iter(runs.specs.values())).name,
         "source": tables,
         "search": search,
-        "provenance": before["provenance"] if before else provenance(command_line, device=False),
+        "provenance": earlier_record["provenance"]
+        if earlier_record
+        else provenance(command_line, device=False),
         "runs": _run_entries(earlier_runs, runs.points, new_groups),
     }
     to_compute = ("missing", "failed") if retry else ("missing",)
     todo = tuple(run_id for run_id, status in runs.status.items() if status in to_compute)
-    return SweepPlan(folder, record, before, runs.specs, runs.sizes, runs.status, todo, runs.warned)
+    return SweepPlan(folder, record, earlier_record, runs.specs, runs.sizes, runs.status, todo, runs.warned)
 
 
 @dataclass
@@ -163,13 +172,13 @@ def _check_runs(
     Warnings are shown at once. Errors are raised together, with ``where`` as the name of the spec.
     """
     runs = _CheckedRuns()
-    shared = Shared()
+    build_cache = Shared()
     points_by_error: dict[str, list[Point]] = {}
     for point in points:
         try:
-            at_point = changed(tables, point)
-            check_not_tuned(at_point, point)
-            spec = validate(at_point)
+            run_tables = changed(tables, point)
+            check_not_tuned(run_tables, point)
+            spec = validate(run_tables)
             run_id = source_hash(spec)[:ID_DIGITS]
             if run_id in runs.specs:  # Two points describe the same run.
                 continue
@@ -177,11 +186,12 @@ def _check_runs(
             runs.specs[run_id] = spec
             runs.points[run_id] = point
             if run_id not in earlier_ids or runs.status[run_id] != "finished":
-                captured: dict[str, Any] = {}
-                with keeping_warnings(captured, aloud=False), precision(spec):
-                    runs.sizes[run_id] = _sizes(spec, shared)
-                show_warnings(run_id, point, captured, runs.warned)
+                captured_warnings: dict[str, Any] = {}
+                with keeping_warnings(captured_warnings, aloud=False), precision(spec):
+                    runs.sizes[run_id] = _sizes(spec, build_cache)
+                show_warnings(run_id, point, captured_warnings, runs.warned)
         except InvalidInput as error:
+            # InvalidInputs bundles several messages as `problems`.
             for message in getattr(error, "problems", [str(error)]):
                 points_by_error.setdefault(message, []).append(point)
     if points_by_error:
@@ -274,6 +284,7 @@ def _record_of(folder: Path, tables: Mapping[str, Any]) -> dict[str, Any] | None
         return None
     record = read(folder)
     stored = record["source"]
+    # The round trip through JSON gives the values the same types as the stored ones.
     requested = json.loads(json.dumps(tables, default=str))
     differing = [key for key in stored | requested if stored.get(key) != requested.get(key)]
     if differing:

@@ -5,6 +5,10 @@ better, and -1 otherwise.
 
 Trials that differ only in numeric values are replicas of one simulation. On a given seed, they see the same mini-batches and
 compute times. Trials that differ in the structure of the algorithm, such as its compressor, run one after another.
+
+A search runs in *rounds*, each of which tries several points. A finished trial is a dict with its point
+(``values``), its ``final`` metric per seed, and its ``score``, the mean of that metric or of the time to the
+target. The value of a failed seed is None, and so is the score then. ``Shared`` caches graphs and problems.
 """
 
 from __future__ import annotations
@@ -71,21 +75,25 @@ def _trials_spec(spec: Spec, trials: Mapping[str, Sequence[Point]]) -> Spec:
 
 def _set_up(spec: Spec, trials: Mapping[str, list[Point]], shared: Shared) -> dict[str, Trials]:
     """Generate the events of each algorithm's trials, and group the trials into batches."""
+    # This spec lists each trial as a separate algorithm, under the name that _title gives it.
     trials_spec = _trials_spec(spec, trials)
     # Every trial would repeat the warnings that the final run with the chosen values issues anyway.
     with warnings.catch_warnings(action="ignore", category=RunWarning):
         setups = {setup.name: setup for setup in _with_gradients(build_setups(trials_spec, shared))}
-    prepared = {}
-    for name, tried in trials.items():
-        titles = [_title(name, point) for point in tried]
-        batching_keys = {title: kind_of(setups[title]) for title in titles if title in setups}
-        batches = [[setups[title] for title in group] for group in group_by_kind(batching_keys)]
-        prepared[name] = Trials(tried, batches, shared)
+    rounds = {}
+    for name, trial_points in trials.items():
+        trial_names = [_title(name, point) for point in trial_points]
+        # A trial that completes no gradient has no setup.
+        batching_keys = {
+            trial_name: kind_of(setups[trial_name]) for trial_name in trial_names if trial_name in setups
+        }
+        batches = [[setups[trial_name] for trial_name in group] for group in group_by_kind(batching_keys)]
+        rounds[name] = Trials(trial_points, batches, shared)
         for batch in batches:
             replicas = len(batch) * trials_spec.seeds
             data_sets = replicas if trials_spec.drawn_per_seed("problem") else 1
             batch[0].checked_size(replicas, data_sets)  # This rejects a batch that does not fit into memory.
-    return prepared
+    return rounds
 
 
 def _with_gradients(setups: Sequence[Setup]) -> list[Setup]:
@@ -121,17 +129,25 @@ def _next_points(spec: Spec, name: str, trials: Sequence[Mapping[str, Any]], sig
     if tune.trials is None:  # A full grid search tries all points in its first round.
         return [] if trials else points(grid)
     # A Bayesian search starts with fixed points, and then chooses by the results so far.
-    planned = _initial_points(spec, name, tune.trials)[len(trials) :]
-    if planned:
-        return planned[:BATCH_SIZE]
-    tried = [tuple(grid[key].index(value) for key, value in trial["values"].items()) for trial in trials]
+    untried_initial_points = _initial_points(spec, name, tune.trials)[len(trials) :]
+    if untried_initial_points:
+        return untried_initial_points[:BATCH_SIZE]
+    tried_indices = [
+        tuple(grid[key].index(value) for key, value in trial["values"].items()) for trial in trials
+    ]
     if tune.target is not None:
         sign = 1  # A shorter time to the target is always better.
     losses = [math.inf if trial["score"] is None else sign * trial["score"] for trial in trials]
     shape = [len(values) for values in grid.values()]
-    left = tune.trials - len(trials)
-    chosen = next_batch(shape, tried, losses, min(BATCH_SIZE, left), is_last=left <= BATCH_SIZE)
-    return [_point_at(grid, index) for index in chosen]
+    remaining_trials = tune.trials - len(trials)
+    next_indices = next_batch(
+        shape,
+        tried_indices,
+        losses,
+        min(BATCH_SIZE, remaining_trials),
+        is_last=remaining_trials <= BATCH_SIZE,
+    )
+    return [_point_at(grid, index) for index in next_indices]
 
 
 def _point_at(grid: Mapping[str, list], index: Index) -> Point:
@@ -148,6 +164,7 @@ def trial_setups(spec: Spec, done: Iterable[str] = ()) -> dict[str, Trials]:
 
     A full grid search has only one round.
     """
+    # The sign has no effect as long as there are no results.
     first_points = {name: _next_points(spec, name, trials=[], sign=1) for name in spec.grids()}
     first_rounds = _set_up(spec, first_points, Shared())
     for name, trials in first_rounds.items():
@@ -155,7 +172,8 @@ def trial_setups(spec: Spec, done: Iterable[str] = ()) -> dict[str, Trials]:
             with_events(build_setups(_trials_spec(spec, {name: trials.points}), trials.shared))
     pending = {name: trials for name, trials in first_rounds.items() if name not in done}
     tune = _tune_of(spec)
-    if pending:  # A simulation checks more than a setup does, and no folder exists yet.
+    if pending:
+        # Building one simulation reveals further invalid settings before the run folder is created.
         name, trials = next(iter(pending.items()))
         recorded_metrics = together(trials.batches[0], name).metric_names()
         deciding(tune, spec.record_object(), recorded_metrics)  # This rejects an unknown tuning metric.
@@ -172,7 +190,8 @@ def tuned(
 ) -> Spec:
     """Tune the algorithms, and return the spec with their best values.
 
-    ``tuning.json`` is updated after each algorithm. ``done`` holds its earlier entries.
+    ``trials`` has the first round of each algorithm that remains to be tuned. ``tuning.json`` is updated
+    after each algorithm, so that an interrupted run can resume. ``done`` holds its earlier entries.
     """
     if trials:
         # If the gradient time was measured, all trials and the final run use the same measurement.
@@ -193,8 +212,8 @@ def tuned(
             writer.manifest["tuning_wall_s"] = {name: entry["wall_s"] for name, entry in entries.items()}
 
     save()
-    for name, first in trials.items():
-        entries[name] = tune_algorithm(spec, name, first, progress=progress)
+    for name, first_round in trials.items():
+        entries[name] = tune_algorithm(spec, name, first_round, progress=progress)
         save()
     return spec.at({name: entries[name]["chosen"] for name in spec.grids()})
 
@@ -226,7 +245,10 @@ def _measure(outcome: RunOutcome, metric: str, target: float | None, side: str) 
 
 
 def tune_algorithm(spec: Spec, name: str, first: Trials, *, progress: bool | None = False) -> dict[str, Any]:
-    """Run an algorithm's trials, choose the best, and return its entry in ``tuning.json``."""
+    """Run an algorithm's trials, choose the best, and return its entry in ``tuning.json``.
+
+    ``first`` is the first round of trials. It warns if a chosen value lies on the edge of the grid.
+    """
     began_s = time.perf_counter()
     tune = _tune_of(spec)
     trials, metric, direction = _run_trials(spec, name, first, progress)
@@ -238,15 +260,15 @@ def tune_algorithm(spec: Spec, name: str, first: Trials, *, progress: bool | Non
             "Try smaller step sizes."
         )
     if best["score"] is None:
-        what = "diverged" if tune.target is None else f"did not reach {metric} {tune.target:g}"
+        failure = "diverged" if tune.target is None else f"did not reach {metric} {tune.target:g}"
         warnings.warn(
-            f"{name}: every tried point of the tuning grid {what} on at least one seed.", stacklevel=2
+            f"{name}: every tried point of the tuning grid {failure} on at least one seed.", stacklevel=2
         )
     chosen = best["values"]
     edges = on_edge(spec.grids()[name], chosen)
-    for key, end in edges.items():
+    for key, extreme in edges.items():
         warnings.warn(
-            f"{name}: the best {key}, {chosen[key]:g}, is the {end} value that was tried, so the optimum may be outside the "
+            f"{name}: the best {key}, {chosen[key]:g}, is the {extreme} value that was tried, so the optimum may be outside the "
             f"grid. Extend its list in tune before you draw conclusions from this run.",
             GridEdgeWarning,
             stacklevel=2,
@@ -267,26 +289,30 @@ def _run_trials(
 ) -> tuple[list[dict[str, Any]], str, str]:
     """Run all rounds of a search, and return its trials, its metric and the metric's direction."""
     tune = _tune_of(spec)
-    failed = {"final": [None] * tune.seeds, "score": None}
+    failed_result = {"final": [None] * tune.seeds, "score": None}
     if tune.target is not None:
-        failed["time_to_target_s"] = [None] * tune.seeds
-    # The batches of a search adopt the shapes of the first, because compiling takes longer than running.
-    shapes = None if tune.trials is None else BatchShapes()
+        failed_result["time_to_target_s"] = [None] * tune.seeds
+    # The batches of a Bayesian search reuse the array shapes of the first, and so its compiled program,
+    # because compiling takes longer than running.
+    is_full_grid = tune.trials is None
+    compiled_shapes = None if is_full_grid else BatchShapes()
     metric = direction = ""
     trials: list[dict[str, Any]] = []
     current_round = first_round
     while True:
         # A trial that completes no gradient is in no batch, and counts as failed.
-        measured = {_title(name, point): failed for point in current_round.points}
+        results_by_title = {_title(name, point): failed_result for point in current_round.points}
         for batch in current_round.batches:
-            simulation = together(batch, f"tuning {name}", shapes)
+            simulation = together(batch, f"tuning {name}", compiled_shapes)
             metric, direction = deciding(tune, spec.record_object(), simulation.metric_names())
             run_to_end(simulation, progress=progress)
             for outcome in outcomes(simulation, batch):
-                measured[outcome.setup.name] = _measure(outcome, metric, tune.target, direction)
-            if shapes is not None and isinstance(simulation.executor, BatchedExecutor):
-                shapes = simulation.executor.shapes
-        trials += [{"values": point, **measured[_title(name, point)]} for point in current_round.points]
+                results_by_title[outcome.setup.name] = _measure(outcome, metric, tune.target, direction)
+            if compiled_shapes is not None and isinstance(simulation.executor, BatchedExecutor):
+                compiled_shapes = simulation.executor.shapes
+        trials += [
+            {"values": point, **results_by_title[_title(name, point)]} for point in current_round.points
+        ]
 
         next_points = _next_points(spec, name, trials, sign=1 if direction == "below" else -1)
         if not next_points:
