@@ -1,6 +1,10 @@
 """Construction of the graphs, problems, rates and step sizes of a spec. All errors are reported in one message.
 
 To that end, ``_call_all`` takes functions by the prefix of their error messages, and returns their results.
+
+A ``Setup`` holds the inputs of one algorithm's simulation, with a problem, an algorithm and an environment
+per seed. ``shared`` caches what several runs have in common. With ``may_stream``, the events may be generated
+piece by piece instead of being held in memory.
 """
 
 from __future__ import annotations
@@ -132,17 +136,17 @@ def build_setups(
     """Return one ``Setup`` per algorithm, without events, or raise all errors together.
 
     With ``dry``, all seeds reuse the first seed's graph and problem. Such setups serve to check the spec
-    and to estimate its memory, but must not be run.
+    and to estimate its memory, but must not be run. ``check_unused`` warns of settings without effect.
     """
     shared = shared or Shared()
     algorithms = spec.algorithms()
     protocols = spec.protocols()
     _call_all(spec, {_NO_PREFIX: [partial(_check_size, spec, may_stream)]})
-    data_sets = spec.seeds if spec.drawn_per_seed("problem") else 1
-    topologies, problems = _topologies_and_problems(spec, shared, data_sets, dry)
-    grids = spec.grids()
+    n_data_sets = spec.seeds if spec.drawn_per_seed("problem") else 1
+    topologies, problems = _topologies_and_problems(spec, shared, n_data_sets, dry)
+    tuning_grids = spec.grids()
 
-    def checked(name: str) -> Setup:
+    def checked_setup(name: str) -> Setup:
         setup = make_setup(
             name,
             problems,
@@ -154,17 +158,17 @@ def build_setups(
             record=spec.record_object(),
             seeds=spec.seed_list,
             constants=spec.constants_of(name),
-            data_sets=data_sets,
+            data_sets=n_data_sets,
             may_stream=may_stream,
             devices=spec.devices_object(),
             executor=spec.executor or "auto",
             initial=spec.initial_params(),
-            tuned={key: spec.value_of(name, key) for key in grids.get(name, ())},
+            tuned={key: spec.value_of(name, key) for key in tuning_grids.get(name, ())},
         )
         check_update(problems[0], setup.algorithms[0])
         return setup
 
-    setups = _call_all(spec, {f"algorithm {name}: ": [partial(checked, name)] for name in algorithms})
+    setups = _call_all(spec, {f"algorithm {name}: ": [partial(checked_setup, name)] for name in algorithms})
     _call_all(spec, {_NO_PREFIX: [partial(_check_metrics, spec, shared, setup) for setup in setups]})
     if check_unused:
         warn_of_unused(
@@ -210,7 +214,8 @@ def _check_size(spec: Spec, may_stream: bool) -> None:
     stop = spec.stop_object()
     cluster = spec.cluster_object()
     times_need_problem = cluster is not None and (cluster.hardware or cluster.compute.needs_problem)
-    if not isinstance(stop, Stop) or times_need_problem:
+    is_data_budget = not isinstance(stop, Stop)
+    if is_data_budget or times_need_problem:
         return  # The number of events depends on the problem, and is checked with it.
     pair = named("path", n=2)  # Its event rates per worker are a lower bound on those of the real graph.
     for name, algorithm in spec.algorithms().items():
@@ -255,6 +260,7 @@ def _check_metrics(spec: Spec, shared: Shared, setup: Setup) -> None:
             replay_setup(empty_trace, problem, algorithm, environment=environment, record=plain_record)
         ).metric_names()
 
+    # The key holds what decides which metrics exist, so that similar runs share one simulation.
     cache_key = (
         "metrics",
         id(problem),
@@ -266,7 +272,7 @@ def _check_metrics(spec: Spec, shared: Shared, setup: Setup) -> None:
     recorded = shared.built(cache_key, recorded_names)
     record.check_target(recorded)
     if tune is not None:
-        deciding(tune, record, recorded)
+        deciding(tune, record, recorded)  # This rejects a tuning metric that is not recorded.
 
 
 def _call_all(spec: Spec, calls: Mapping[str, Sequence[Callable[[], Any]]]) -> list[Any]:

@@ -37,7 +37,8 @@ def source_hash(spec: Spec) -> str:
     protocols = spec.protocols()
     cluster = _canonical(spec.cluster_object())  # This is [kind, arguments].
     if getattr(spec.cluster, "file", None):
-        cluster[0] = None  # Existing run folders have the hash of a cluster file without a kind.
+        # The kind is left out for a cluster file, so that the hashes in existing run folders stay valid.
+        cluster[0] = None
     settings = [
         cluster,
         spec.stop_object(),
@@ -62,6 +63,7 @@ def _canonical(value: Any) -> Any:
     An object becomes ``[kind, arguments]``, and an array becomes its hash.
     """
     if isinstance(value, Mapping):
+        # _contents recurses, and also replaces a path by the hashes of its files.
         return {str(key): _contents(str(key), item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [_canonical(item) for item in value]
@@ -70,7 +72,7 @@ def _canonical(value: Any) -> Any:
     if isinstance(value, Optimizer | LearningRateSchedule):
         kind = value.kind
         arguments = value.arguments
-        build = (SCHEDULES | optimizers())[value.kind]
+        constructor = (SCHEDULES | optimizers())[value.kind]
     elif dataclasses.is_dataclass(value):
         arguments = {
             field.name: getattr(value, field.name)
@@ -78,14 +80,18 @@ def _canonical(value: Any) -> Any:
             if field.init and field.name not in ("warnings", "notes")
         }
         kind = _registered_kind(type(value))
-        build = type(value)
+        constructor = type(value)
     else:
         return int(value) if isinstance(value, float) and value.is_integer() else value
-    plain = _canonical(arguments)
-    defaults = _defaults(build)
+    plain_arguments = _canonical(arguments)
+    defaults = _defaults(constructor)
     return [
         kind,
-        {name: item for name, item in plain.items() if item is not None and item != defaults.get(name)},
+        {
+            name: item
+            for name, item in plain_arguments.items()
+            if item is not None and item != defaults.get(name)
+        },
     ]
 
 

@@ -33,6 +33,7 @@ def input_hashes(tables: Mapping[str, Any]) -> dict[str, str]:
         if os.path.isfile(path):
             # The code that uses the file reports what is wrong with it.
             with contextlib.suppress(InvalidInput):
+                # The new key is arbitrary, because all strings in the settings are searched for paths.
                 settings[f"files of {table}"] = read_cluster(path).paths
     return hashes_under("", settings)
 
@@ -46,6 +47,7 @@ def hashes_under(key: str, value: Any) -> dict[str, str]:
         if path in hashes:
             continue
         status = os.stat(path)
+        # The size and the modification time are part of the key under which the hash is cached.
         hashes[path] = _file_hash(os.path.abspath(path), status.st_size, status.st_mtime_ns)
         if path.endswith(".toml"):
             # The code that uses the file reports what is wrong with it.
@@ -69,10 +71,13 @@ def require_same_inputs(tables: Mapping[str, Any], before: Mapping[str, str]) ->
 
 
 def _paths(key: str, value: Any) -> Iterator[str]:
-    """Yield the existing files in a setting, including those directly inside a folder."""
+    """Yield the existing files in a setting, including those directly inside a folder.
+
+    ``key`` is the name of the setting. It helps to decide whether a string is meant as a path.
+    """
     if isinstance(value, Mapping):
-        for inner, item in value.items():
-            yield from _paths(str(inner), item)
+        for item_key, item in value.items():
+            yield from _paths(str(item_key), item)
     elif isinstance(value, list | tuple):
         for item in value:
             yield from _paths(key, item)
@@ -81,8 +86,10 @@ def _paths(key: str, value: Any) -> Iterator[str]:
             yield value
         # A word such as "digits" is not a path merely because a folder has that name.
         elif (key.endswith(("path", "dir", "directory", "folder")) or "/" in value) and os.path.isdir(value):
-            inside = (os.path.join(value, name) for name in sorted(os.listdir(value)) if name[0] != ".")
-            yield from filter(os.path.isfile, inside)
+            visible_entries = (
+                os.path.join(value, name) for name in sorted(os.listdir(value)) if name[0] != "."
+            )
+            yield from filter(os.path.isfile, visible_entries)
 
 
 @cache

@@ -97,9 +97,11 @@ def _replaced(component: Any, values: Mapping[str, Any], where: str) -> Any:
     if isinstance(component, Optimizer | optax.GradientTransformation | optax.MultiSteps):
         component = _tunable_optimizer(component, where)
     settings = _settings(component)
+    # These two classes take arbitrary keyword arguments, and check them themselves.
     accepts_new_keys = isinstance(component, Optimizer | LearningRateSchedule)
     changes = {}
-    for name in dict.fromkeys(key.partition(".")[0] for key in values):
+    top_level_names = dict.fromkeys(key.partition(".")[0] for key in values)
+    for name in top_level_names:
         if not settings:
             raise Conflict(
                 f"{where}.{name}", f"{where} is {component!r}, which has no settings. Tune it as a whole."
@@ -107,6 +109,7 @@ def _replaced(component: Any, values: Mapping[str, Any], where: str) -> Any:
         if name not in settings and not accepts_new_keys:
             message = f"{type(component).__name__} has no argument {name}. {suggest(name, settings)}"
             raise Conflict(f"{where}.{name}", message)
+        # The key "a" replaces a setting as a whole, and keys such as "a.b" then change its parts.
         child = values.get(name, settings.get(name))
         changes[name] = _replaced(child, _below(name, values), f"{where}.{name}")
     if accepts_new_keys:

@@ -78,6 +78,7 @@ def register(category: str, name: str | None = None) -> Callable[[Thing], Thing]
     def decorator(component: Thing) -> Thing:
         kind = name or component.__name__
         registry = optimizers() if category == "optimizer" else REGISTRIES[category]
+        # A kind that the user has registered may be replaced, but a built-in one may not.
         is_named_method = category == "algorithm" and kind in NAMED_METHODS
         if is_named_method or (kind in registry and kind not in registered(category)):
             raise Conflict(

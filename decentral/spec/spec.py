@@ -1,6 +1,7 @@
 """Loading and validation of specs, the TOML files that describe a run. All problems are reported in one message.
 
 ``attempt(function, errors)`` calls a function, and appends its error messages to a list instead of raising.
+``dict.fromkeys(errors)`` drops repeated messages. A table's *category* is its role, such as ``"topology"``.
 """
 
 from __future__ import annotations
@@ -254,7 +255,8 @@ def load_spec(
 def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool = False) -> Spec:
     """Check a spec's tables without loading data, and raise all their errors together.
 
-    ``where`` names the spec in errors. A partial spec is only priced, and needs no problem, stop or topology.
+    ``where`` names the spec in errors. A partial spec serves only for cost estimates, and needs no problem,
+    stop or topology.
     """
     if "pes" in tables:
         message = (
@@ -265,29 +267,33 @@ def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool
     errors: list[str] = []
     # Only the leaderboard reads the [leaderboard] table.
     tables = {key: value for key, value in tables.items() if key != "leaderboard"}
+    # Plug-ins register kinds, so the tables cannot be checked while one of them is missing.
     attempt(lambda: require_imported(tables.pop("import", [])), errors)
     if errors:
         raise InvalidInputs(where, errors)
-    fields = [field.name for field in dataclasses.fields(Spec)]
+    known_keys = [field.name for field in dataclasses.fields(Spec)]
     errors += [
-        f"{key}: unknown key. {suggest(key, [*fields, 'import', 'smoke'])}"
+        f"{key}: unknown key. {suggest(key, [*known_keys, 'import', 'smoke'])}"
         for key in tables
-        if key not in fields
+        if key not in known_keys
     ]
     attempt(lambda: check_name("name", tables.get("name")), errors)
     seed, seeds = _read_seeds(tables, errors)
-    values: dict[str, Any] = dict.fromkeys(_omitted_tables(tables, is_partial))
+    # Omitted optional tables become None. The algorithms are a list of tables, and are read separately.
+    validated: dict[str, Any] = dict.fromkeys(_omitted_tables(tables, is_partial))
     for category in REGISTRIES:
-        if category != "algorithm" and category not in values:
-            values[category] = read_table(category, tables.get(category, {}), category, errors, seed)
-    _check_cluster(tables.get("cluster"), values, errors)
+        if category != "algorithm" and category not in validated:
+            validated[category] = read_table(category, tables.get(category, {}), category, errors, seed)
+    _check_cluster(tables.get("cluster"), validated, errors)
     if "executor" in tables:
-        values["executor"] = attempt(lambda: check_choice("executor", tables["executor"], EXECUTORS), errors)
-    values["algorithm"] = read_algorithm_tables(tables.get("algorithm"), errors)
+        validated["executor"] = attempt(
+            lambda: check_choice("executor", tables["executor"], EXECUTORS), errors
+        )
+    validated["algorithm"] = read_algorithm_tables(tables.get("algorithm"), errors)
     if errors:
         raise InvalidInputs(where, dict.fromkeys(errors))
 
-    spec = Spec(**values, name=tables["name"], seed=seed, seeds=seeds)
+    spec = Spec(**validated, name=tables["name"], seed=seed, seeds=seeds)
     conflicts = [] if is_partial else _conflicts(spec)
     if conflicts:
         raise InvalidInputs(where, dict.fromkeys(conflicts))
@@ -335,6 +341,7 @@ def _conflicts(spec: Spec) -> list[str]:
         for name, algorithm in spec.algorithms().items()
         if algorithm.feedback is not None
     }
+    # Feedback methods replace backpropagation. These are the names of the algorithms with a random one.
     with_random = [name for name, feedback in feedbacks.items() if feedback.is_random]
     if with_random and not any(feedback.kind == "shallow" for feedback in feedbacks.values()):
         kind = spec.algorithm[spec.algorithm_names().index(with_random[0])].kind
@@ -353,7 +360,7 @@ def _conflicts(spec: Spec) -> list[str]:
         )
         conflicts.append(Conflict("tune.seeds", message, got=tune.seeds))
     errors = list(map(str, conflicts))
-    attempt(spec.protocols, errors)
+    attempt(spec.protocols, errors)  # Building each algorithm's protocol serves as a check.
     return errors + grid_errors(spec)
 
 
@@ -363,12 +370,12 @@ def grid_errors(spec: Spec) -> list[str]:
     tune = spec.tune_object()
     grids = attempt(spec.grids, errors) or {}
     for name, grid in grids.items():
-        if tune is None or tune.trials is None:
+        if tune is None or tune.trials is None:  # Without a limit on trials, the full grid is tried.
             to_check = points(grid)
         else:
-            # A search tries few of the combinations, so each value is checked in only one of them.
-            first = {key: values[0] for key, values in grid.items()}
-            to_check = [first | {key: value} for key, values in grid.items() for value in values]
+            # A Bayesian search tries few of the combinations, so each value is checked in only one of them.
+            base_point = {key: values[0] for key, values in grid.items()}
+            to_check = [base_point | {key: value} for key, values in grid.items() for value in values]
         for point in to_check:
             attempt(partial(_check_point, spec, name, point), errors)
     return errors

@@ -67,6 +67,7 @@ def read_algorithm_tables(tables: Any, problems: list[str]) -> tuple[Any, ...]:
         validated.append(read_table(key, table, "algorithm", problems))
         if isinstance(label, str):
             attempt(partial(check_name, "algorithm.name", label), problems)
+    # An override with a misspelled name, such as algorithm.gosip.X, shows up as an unknown sub-table.
     problems += misspelled_names({"algorithm": tables}, algorithm_names({"algorithm": tables}))
     # The names are used in file names, and some file systems are case-insensitive.
     names = [name.lower() for name in algorithm_names({"algorithm": tables})]
@@ -120,13 +121,14 @@ def read_table(key: str, table: Any, category: str, problems: list[str], seed: i
     if category == "protocol" and "kind" not in table:
         return dict(table)  # These settings are checked once the protocol that they change is known.
     if category == "algorithm" and method_name(table):
+        # A named method is a preset, which stands for another kind with certain settings.
         table = {"name": table["kind"]} | expand_method(table)
     kinds = REGISTRIES[category]
     kind = table.get("kind", DEFAULT_KINDS.get(category))
     if not isinstance(kind, str) or kind not in kinds:
-        got = "This key is missing" if kind is None else f"got {kind!r}, which is not a known kind"
-        names = [*kinds, *NAMED_METHODS] if category == "algorithm" else kinds
-        problems.append(f"{key}.kind: {got}. {suggest('' if kind is None else str(kind), names)}")
+        complaint = "This key is missing" if kind is None else f"got {kind!r}, which is not a known kind"
+        valid_kinds = [*kinds, *NAMED_METHODS] if category == "algorithm" else kinds
+        problems.append(f"{key}.kind: {complaint}. {suggest('' if kind is None else str(kind), valid_kinds)}")
         return None
 
     def check_values(validated: Any) -> Any:
@@ -142,12 +144,16 @@ def read_table(key: str, table: Any, category: str, problems: list[str], seed: i
         name = name.removeprefix(f"{category}.")
         return key if name in (category, "graph") else f"{key}.{name}"
 
+    # The schema is the dataclass of this kind. grammar.read fills it in, and then calls check_values.
     schema = table_type(category, kind, kinds[kind])
     return grammar.read(key, {**table, "kind": kind}, schema, check_values, problems, dotted_key)
 
 
 def _read_nested(key: str, table: Any, category: str, problems: list[str]) -> Any:
-    """Return a table with its ``inner`` and ``protocol`` validated, or None if one is invalid."""
+    """Return a table with its ``inner`` and ``protocol`` validated, or None if one is invalid.
+
+    ``inner`` is the table of the algorithm or problem that this one wraps.
+    """
     for name, nested_category in (("inner", category), ("protocol", "protocol")):
         nested = getattr(table, name, None)
         if nested is None:
@@ -169,7 +175,7 @@ def _is_cheap(category: str, table: Any) -> bool:
 
 
 def build_object(category: str, table: Any, seed: int = 0, n: int = 0) -> Any:
-    """Build the object of a validated table, if any. Only a problem needs the workers ``n``."""
+    """Build the object of a validated table, if any. Only a problem needs the number of workers ``n``."""
     if table is None:
         return None
     arguments = _arguments(category, table)
@@ -181,7 +187,8 @@ def build_object(category: str, table: Any, seed: int = 0, n: int = 0) -> Any:
         return as_algorithm(arguments)
     if hasattr(table, "seed"):
         arguments.setdefault("seed", seed)
-    return made(category, arguments, REGISTRIES[category], ())
+    # This calls the function that the kind names. No base class is needed, as the input is always a table.
+    return made(category, arguments, REGISTRIES[category], base=())
 
 
 def build_cluster(table: Any, topology: Any) -> Cluster | None:

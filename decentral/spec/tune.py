@@ -83,18 +83,18 @@ class Tune:
         for key, values in flat(self.algorithm):
             full_key = f"tune.algorithm.{key}"
             self._check_values(full_key, values)
-            owners, setting = addressed(key, names, full_key, values)
+            algorithm_names, setting = addressed(key, names, full_key, values)
             if setting in ("kind", "name"):
                 message = (
                     f"The key {setting!r} cannot be tuned. "
                     "To compare algorithms, add one [[algorithm]] table for each of them."
                 )
                 raise Conflict(full_key, message, got=list(values))
-            entries.append((owners, setting, list(values)))
+            entries.append((algorithm_names, setting, list(values)))
         grids: dict[str, dict[str, list]] = {name: {} for name in names}
         # Lists for a single algorithm are applied last, so they override the lists for all algorithms.
-        for owners, key, values in sorted(entries, key=lambda entry: -len(entry[0])):
-            for name in owners:
+        for algorithm_names, key, values in sorted(entries, key=lambda entry: -len(entry[0])):
+            for name in algorithm_names:
                 grids[name][key] = values
         grids = {name: grid for name, grid in grids.items() if grid}
         self._check_sizes(grids)
