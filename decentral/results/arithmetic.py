@@ -17,18 +17,20 @@ def arithmetic_settings() -> dict[str, str | bool]:
     import jax
 
     config: Any = jax.config
-    flag = re.search(
+    deterministic_flag = re.search(
         rf"{_DETERMINISTIC_FLAG}(=true|=1)?(\s|$)", os.environ.get("XLA_FLAGS", ""), re.IGNORECASE
     )
     settings = {
         "jax_matmul_precision": config.jax_default_matmul_precision or "default",
-        "jax_deterministic": flag is not None,
+        "jax_deterministic": deterministic_flag is not None,
     }
     torch = sys.modules.get("torch")
     if torch is not None:
         cudnn = torch.backends.cudnn
         settings["torch_matmul_tf32"] = _allows_tf32(torch.backends.cuda.matmul)
+        # Only newer versions of PyTorch have separate settings for convolutions.
         settings["torch_convolution_tf32"] = _allows_tf32(getattr(cudnn, "conv", cudnn))
+        # In benchmark mode, cuDNN picks its algorithms by timing them, so its choice can vary.
         settings["torch_deterministic"] = torch.are_deterministic_algorithms_enabled() and not cudnn.benchmark
     return settings
 

@@ -30,17 +30,18 @@ _SHARDS = "shards"
 
 def write_checkpoint(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
     """Replace a checkpoint atomically. Every rank must call this function with the arrays that it holds."""
-    suffixes = []
+    shard_suffixes = []
     if ranks.count() > 1:
         # New names keep the shards of the previous checkpoint intact.
         version = ranks.broadcast(secrets.token_hex(4), "the start of a checkpoint")
-        suffixes = [f".{version}-{rank}.shard" for rank in range(ranks.count())]
-        common = _write_shard(path.with_suffix(suffixes[ranks.rank()]), arrays)
-        arrays = LazyArrays.merge(common, {_SHARDS: np.array(suffixes)})
+        shard_suffixes = [f".{version}-{rank}.shard" for rank in range(ranks.count())]
+        # This call returns only after every rank has written its shard.
+        arrays_on_all_ranks = _write_shard(path.with_suffix(shard_suffixes[ranks.rank()]), arrays)
+        arrays = LazyArrays.merge(arrays_on_all_ranks, {_SHARDS: np.array(shard_suffixes)})
     if ranks.is_first():
         folders.write_arrays(path, arrays)
-        current = {path.with_suffix(suffix) for suffix in suffixes}
-        for outdated in set(folders.shards_of(path)) - current:
+        current_shards = {path.with_suffix(suffix) for suffix in shard_suffixes}
+        for outdated in set(folders.shards_of(path)) - current_shards:
             outdated.unlink()
 
 

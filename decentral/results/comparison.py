@@ -312,7 +312,10 @@ def load(*directories: str | Path) -> Comparison:
 
 
 def _results_of(path: Path, settings_of: Callable[[str], dict[str, Any]] | None = None) -> Iterator[Result]:
-    """Yield the results of a run. In a sweep, their names include ``settings_of(algorithm)``."""
+    """Yield the results of a run. In a sweep, their names include ``settings_of(algorithm)``.
+
+    That function returns the values of the settings that the sweep varies, by dotted key.
+    """
     run = RunFolder(path)
     if not run.finished:
         _check_unfinished(run)
@@ -330,6 +333,7 @@ def _check_unfinished(run: RunFolder) -> None:
     """Warn that a run is unfinished, or reject it if it has failed or has no metrics."""
     status = run.manifest.get("status")
     if run.manifest.get("kind") == folders.SAVED:
+        # The run was made from Python objects, so it has no spec to resume from.
         remedy = "If it is no longer running, repeat the call that wrote it."
     else:
         remedy = f"If it is no longer running, continue it with: decentral resume {run.path}"
@@ -341,11 +345,12 @@ def _check_unfinished(run: RunFolder) -> None:
         advice += folders.before_extension_advice(run.path, run.manifest)
         message = f"The run in {run.path}, whose status is {status!r}, cannot be loaded. {advice}"
         raise Conflict("DIR", message, str(run.path))
-    reached = ", ".join(
+    # Metrics have the shape (seeds, records), so this is the last time of the first seed.
+    last_times = ", ".join(
         f"{name} {result.metrics['time_s'][0, -1]:g} s" for name, result in run.results.items()
     )
     warnings.warn(
-        f"{run.path} has not finished (its status is {status!r}). Its metrics so far end at: {reached}. {remedy}",
+        f"{run.path} has not finished (its status is {status!r}). Its metrics so far end at: {last_times}. {remedy}",
         stacklevel=4,
     )
 

@@ -62,10 +62,10 @@ def require_free(out: str | os.PathLike | None, overwrite: bool = False) -> None
         raise Conflict(
             "--out", f"{folder} is a file, but a folder is needed. Choose another path.", str(folder)
         )
-    inside = {
+    existing_names = {
         path.name for path in (*folder.glob("*"), *folder.glob("checkpoint/*")) if not path.match(TEMPORARY)
     }
-    if inside <= {"checkpoint", "lock"}:  # A run that never began leaves only these.
+    if existing_names <= {"checkpoint", "lock"}:  # A run that never began leaves only these.
         return
     if not overwrite:
         message = f"The folder {folder} is not empty. Choose another folder, or add --overwrite (overwrite=True in Python)."
@@ -157,10 +157,12 @@ def prepare_extension(folder: Path) -> None:
     backup = no_link(folder / BEFORE_EXTENSION)
     shutil.rmtree(backup, ignore_errors=True)
     backup.mkdir()
-    for path in [*_written(folder, manifest={}), folder / "manifest.json"]:
-        if path.parent != folder or path.match(TEMPORARY):
+    run_files = [*_written(folder, manifest={}), folder / "manifest.json"]
+    for path in run_files:
+        is_in_checkpoint_folder = path.parent != folder
+        if is_in_checkpoint_folder or path.match(TEMPORARY):
             path.unlink()  # The finished run was killed before it could remove these.
-        elif path.name not in LOGS.values():
+        elif path.name not in LOGS.values():  # Logs grow in place, so a link would not preserve them.
             try:
                 os.link(path, backup / path.name)
             except OSError:  # Some file systems have no hard links.

@@ -6,7 +6,8 @@ The sequential executor's workers are separate tensors ``seed_S/worker_W/NAME`` 
 non-trainable state of a model is stored in the same way under the prefix ``state/``.
 
 Large models are averaged on their devices. The header then has the entry ``workers``, the number of workers whose
-own models are in the file, which may be 0.
+own models are in the file, which may be 0. Otherwise, it may have the entry ``members``, with a mask per seed
+of the workers that count in the average. ``names`` and ``layout`` describe the leaves and their nesting.
 """
 
 from __future__ import annotations
@@ -84,11 +85,14 @@ class FinalModels:
         )
 
     def select(self, replica: int, worker: int | None, like: Any = None) -> Any:
-        """Return a copy of a worker's parameters, or for None the average, structured as ``like``."""
+        """Return a copy of a worker's parameters, or for None the average, structured as ``like``.
+
+        ``replica`` is the index of the seed. Without ``like``, the result has the stored structure.
+        """
         stacked = self.leaves[replica]  # The leaves of one seed, each indexed by worker.
         if worker is None:
             leaves = [self._average(replica, index) for index in range(len(stacked))]
-        elif len(stacked[0]):
+        elif len(stacked[0]):  # This is the number of workers whose models are stored.
             check_integer("worker", worker, 0, len(stacked[0]) - 1)
             leaves = [np.array(leaf[worker]) for leaf in stacked]
         else:
@@ -177,21 +181,24 @@ def _stored_workers(leaves: Sequence[Sequence[np.ndarray | list[np.ndarray]]]) -
 
 def _read_models(file: Any, header: dict[str, Any], prefix: str, seeds: Sequence[int]) -> FinalModels:
     """Read the parameters, or with the prefix ``state/`` the model state, from an open file."""
-    stored = set(file.keys())
+    tensor_names = set(file.keys())
 
     def read_leaf(seed: int, name: str) -> np.ndarray | list[np.ndarray]:
+        """Return a leaf of all stored workers, as one stacked array or as a list with one per worker."""
         if header.get(f"{prefix}workers") == 0:
             return []
-        if f"{prefix}seed_{seed}/worker_0/{name}" not in stored:
+        is_stacked = f"{prefix}seed_{seed}/worker_0/{name}" not in tensor_names
+        if is_stacked:
             return file.get_tensor(f"{prefix}seed_{seed}/workers/{name}")
         keys = (f"{prefix}seed_{seed}/worker_{worker}/{name}" for worker in itertools.count())
-        return [file.get_tensor(key) for key in itertools.takewhile(lambda key: key in stored, keys)]
+        return [file.get_tensor(key) for key in itertools.takewhile(lambda key: key in tensor_names, keys)]
 
     names = header[f"{prefix}names"]
     layout = header[f"{prefix}layout"]
     leaves = [[read_leaf(seed, name) for name in names] for seed in seeds]
     _nested(layout, leaves[0])  # This fails if the layout is damaged.
-    if f"{prefix}workers" in header:
+    was_averaged_on_devices = f"{prefix}workers" in header
+    if was_averaged_on_devices:
         averages = [
             [file.get_tensor(f"{prefix}seed_{seed}/average/{name}") for name in names] for seed in seeds
         ]
@@ -226,7 +233,11 @@ def average(leaf: np.ndarray | list[np.ndarray], members: np.ndarray | None = No
 
 
 def _layout(node: Any, indices: Iterator[int]) -> Any:
-    """Describe a pytree's nesting as JSON, with indices for leaves and dicts for custom nodes."""
+    """Describe a pytree's nesting as JSON, with indices for leaves and dicts for custom nodes.
+
+    For example, ``{"w": [a, b]}`` becomes ``{"dict": [["w", {"list": [0, 1]}]]}``. ``indices`` yields the
+    index of each next leaf.
+    """
     import jax
 
     if node is None:
@@ -236,12 +247,13 @@ def _layout(node: Any, indices: Iterator[int]) -> Any:
     # Flatten only one level. JAX identifies a child by a dictionary key, an attribute name or an index.
     children = jax.tree.flatten_with_path(node, is_leaf=lambda child: child is not node)[0]
     keys = [getattr(key, "key", getattr(key, "name", getattr(key, "idx", None))) for (key,), _ in children]
-    items = [_layout(child, indices) for _, child in children]
+    child_layouts = [_layout(child, indices) for _, child in children]
     if type(node) in (list, tuple):
-        return {type(node).__name__: items}
+        return {type(node).__name__: child_layouts}
     return {
         "dict": [
-            [key if isinstance(key, int) else str(key), item] for key, item in zip(keys, items, strict=True)
+            [key if isinstance(key, int) else str(key), item]
+            for key, item in zip(keys, child_layouts, strict=True)
         ]
     }
 

@@ -218,11 +218,12 @@ class Record:
                 raise Conflict("record.times_s", message, list(self.times_s))
             return Marks(np.broadcast_to(times_s, (len(horizons_s), len(times_s))), times_s, "time")
         if self.spacing == "linear":
-            shares = np.linspace(0.0, 1.0, self.count + 1)
+            run_fractions = np.linspace(0.0, 1.0, self.count + 1)
         else:
-            shares = np.concatenate([[0.0], np.geomspace(1e-3, 1.0, self.count)])
-        shares[-1] = 1.0
-        return Marks(horizons_s[:, None] * shares, shares, "share")
+            run_fractions = np.concatenate([[0.0], np.geomspace(1e-3, 1.0, self.count)])
+        # With a count of 1, geomspace returns only its start, but the last record must be at the end.
+        run_fractions[-1] = 1.0
+        return Marks(horizons_s[:, None] * run_fractions, run_fractions, "share")
 
     def beyond(self, events: int) -> InvalidInput:
         """Build the ``InvalidInput`` error that reports a run with too few events for the option ``Record.events``.

@@ -1,4 +1,8 @@
-"""Saving results that are in memory to a new run folder."""
+"""Saving results that are in memory to a new run folder.
+
+A result's *trace* is its sequence of events. Its ``session`` holds the parts that exist only in memory, and
+is None if the result was loaded from a folder.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,9 @@ from decentral.results.writer import NOT_RUNNABLE, RunWriter, event_entries, new
 
 def save_results(results: Sequence[Any], out: str | os.PathLike, *, overwrite: bool = False) -> Path:
     """Write results to a new run folder and return its path. See :meth:`decentral.Result.save`."""
-    names = folders.file_names([result.name for result in results])
-    results = [dataclasses.replace(result, name=names[result.name]) for result in results]
+    # Results are stored under names that are safe in paths. The manifest keeps the original ones as titles.
+    file_names = folders.file_names([result.name for result in results])
+    results = [dataclasses.replace(result, name=file_names[result.name]) for result in results]
     _check_savable(results, out)
     # Values that are computed on demand may fail, and an existing run must not be removed before that is known.
     infos = {result.name: dict(result.info) for result in results}
@@ -27,18 +32,19 @@ def save_results(results: Sequence[Any], out: str | os.PathLike, *, overwrite: b
     name_by_hash = {}
     trace_names = {}
     for name, info in infos.items():
+        # For a result without a hash, its unique name stands in, so that it shares no trace.
         trace_hash = tuple(info.get("trace_hash", name))
         trace_names[name] = name_by_hash.setdefault(trace_hash, name)
     traces = {result.name: result.trace for result in results if result.name in name_by_hash.values()}
-    labels = next((trace.replicas[0].labels for trace in traces.values() if trace is not None), ())
-    hashes = {name: infos[name].get("trace_hash", ()) for name in traces}
+    node_labels = next((trace.replicas[0].labels for trace in traces.values() if trace is not None), ())
+    trace_hashes = {name: infos[name].get("trace_hash", ()) for name in traces}
     manifest = new_manifest(
         Path(out).resolve().name,
         device=False,
         kind=folders.SAVED,
-        **event_entries(results[0].seeds, trace_names, hashes, labels or ()),
+        **event_entries(results[0].seeds, trace_names, trace_hashes, node_labels or ()),
         warnings=[text for result in results for text in result.warnings],
-        titles={name: title for title, name in names.items()},
+        titles={name: title for title, name in file_names.items()},
     )
     with RunWriter.create(out, manifest, overwrite=overwrite) as writer:
         writer.write_spec(_description(manifest, results))
@@ -46,7 +52,8 @@ def save_results(results: Sequence[Any], out: str | os.PathLike, *, overwrite: b
             if trace is not None:
                 writer.write_trace(name, trace)
         for result in results:
-            writer.write_result(result, result.session.setup.record.final if result.session else "checkpoint")
+            what_to_keep = result.session.setup.record.final if result.session else "checkpoint"
+            writer.write_result(result, what_to_keep)
         writer.write_summary(results)
     return writer.path
 

@@ -1,4 +1,8 @@
-"""Sweep folders, in which ``sweep.json`` lists the runs and ``runs/ID/`` stores each run. Reading one does not import JAX."""
+"""Sweep folders, in which ``sweep.json`` lists the runs and ``runs/ID/`` stores each run. Reading one does not import JAX.
+
+In ``sweep.json``, ``source`` is the base spec. Each run has an ``id``, the number of the ``group`` with which
+it is computed, and under ``set`` its changes to the base spec by dotted key.
+"""
 
 from __future__ import annotations
 
@@ -131,6 +135,7 @@ class Sweep:
         with files.blaming(folder / FILE, "sweep", advice=folders.DAMAGED):
             specs = [changed(record["source"], run["set"]) for run in record["runs"]]
             keys = dict.fromkeys(key for run in record["runs"] for key in run["set"])
+            # A column holds one setting's value in every run, including the runs that keep the base value.
             columns = {key: [value_at(tables, key) for tables in specs] for key in keys}
             varied_columns = {
                 key: column for key, column in columns.items() if any(value != column[0] for value in column)
@@ -214,8 +219,8 @@ class Sweep:
         best = []
         for (algorithm, _), scored_runs in contests.items():
             _, winner = min(scored_runs, key=lambda scored: scored[0])
-            edges = _edges(winner, algorithm, [run for _, run in scored_runs])
-            best.append(Best(winner, algorithm, metric, edges))
+            grid_edge_notes = _edges(winner, algorithm, [run for _, run in scored_runs])
+            best.append(Best(winner, algorithm, metric, grid_edge_notes))
         return best
 
 
@@ -261,14 +266,15 @@ def read(folder: Path) -> dict[str, Any]:
         advice = "The command decentral sweep SPEC creates one."
         raise InvalidInput("DIR", str(folder), f"a sweep folder (one with a {FILE})", advice)
     record = folders.read_json(folder / FILE, "sweep")
-    kinds = {"name": str, "source": dict, "search": str, "provenance": dict, "runs": list}
+    expected_types = {"name": str, "source": dict, "search": str, "provenance": dict, "runs": list}
+    # Errors in this block, including missing keys, are reported as a damaged file.
     with files.blaming(folder / FILE, "sweep", advice=folders.DAMAGED):
-        for key, kind in kinds.items():
-            if not isinstance(record[key], kind):
+        for key, expected_type in expected_types.items():
+            if not isinstance(record[key], expected_type):
                 raise ValueError(f"{key} is {record[key]!r}")
         for run in record["runs"]:
-            sound = isinstance(run["set"], dict) and type(run["group"]) is int
-            if not sound or not re.fullmatch("[0-9a-f]+", run["id"]):  # The id becomes a path.
+            has_valid_types = isinstance(run["set"], dict) and type(run["group"]) is int
+            if not has_valid_types or not re.fullmatch("[0-9a-f]+", run["id"]):  # The id becomes a path.
                 raise ValueError(f"a run is {run!r}")
     return record
 

@@ -6,6 +6,10 @@ A *row* holds the cells of one result. Two rows are *paired*, and can be compare
 ``conditions`` (such as the seeds and the problem) are equal. A result's ``place`` is its location in a run
 folder, with its ``settings`` if it belongs to a sweep. ``names`` holds the user's names for columns and
 results.
+
+A cell has a ``value`` to show, which may be a dict with a ``mean`` and its ``half_width``, and the values per
+seed in ``seeds``. Its ``side`` is ``"below"`` if lower is better, ``"above"`` if higher is, and otherwise
+empty. A cell that is ``on_request`` appears only if the user asks for its column.
 """
 
 from __future__ import annotations
@@ -105,35 +109,44 @@ def table(
     *,
     hours: bool = False,
 ) -> str:
-    """Return the summary table of several results, as described in :meth:`decentral.Comparison.table`."""
+    """Return the summary table of several results, as described in :meth:`decentral.Comparison.table`.
+
+    With ``hours``, a note gives the wall time that the runs took.
+    """
     is_raw = format in ("csv", "json")
     names = dict(names or {})
     rows = _rows(results, is_raw)
-    column_keys = _column_keys(rows)
-    _check_request(results, columns or (), names, column_keys)
+    key_of_column_name = _column_keys(rows)
+    _check_request(results, columns or (), names, key_of_column_name)
+    # A column that the user renames by its alias is also renamed under its key.
     names = {key: names[alias] for alias, key in ALIASES.items() if alias in names} | names
     if columns is not None:
-        chosen = [column_keys[column] for column in columns]
+        shown_keys = [key_of_column_name[column] for column in columns]
     elif is_raw:
-        chosen = list(
+        shown_keys = list(
             dict.fromkeys(name for row in rows for name, cell in row.cells.items() if not cell.on_request)
         )
     else:
-        chosen = _default_columns(rows)
+        shown_keys = _default_columns(rows)
 
-    entries, described = _entries(rows, chosen, names, is_raw=is_raw, differences=is_raw and columns is None)
-    text = comparison_table(entries, format, first=names.get("algorithm", "algorithm"), columns=described)
+    entries, column_of_heading = _entries(
+        rows, shown_keys, names, is_raw=is_raw, differences=is_raw and columns is None
+    )
+    text = comparison_table(
+        entries, format, first=names.get("algorithm", "algorithm"), columns=column_of_heading
+    )
     if is_raw:
         return text
 
     notes = list(_notes(rows))
     if columns is None:
         notes += _protocol_notes(results, names)
-    recorded = dict.fromkeys(name for row in rows for name in row.result.metrics)
-    not_shown = [name for name in COLUMNS if name in recorded and name not in chosen]
+    recorded_metrics = dict.fromkeys(name for row in rows for name in row.result.metrics)
+    not_shown = [name for name in COLUMNS if name in recorded_metrics and name not in shown_keys]
     if not_shown and columns is None and format != "html":
         notes.append(f"more columns (--columns): {', '.join(not_shown)}")
-    if (format == "latex" and r"\mathbf" in text) or (format == "html" and "<b>" in text):
+    has_bold_value = (format == "latex" and r"\mathbf" in text) or (format == "html" and "<b>" in text)
+    if has_bold_value:
         notes.append(BOLD)
     if hours:
         notes.append(_wall_time_note(results))
@@ -178,31 +191,35 @@ def _entries(
 ) -> tuple[dict[str, dict[str, Any]], dict[str, Column]]:
     """Return the values as ``entries[result name][heading]``, and the column of each heading.
 
-    The best value of each column is marked. With ``differences``, the distances from it are added.
+    ``chosen`` lists the keys of the columns to show. The best value of each column is marked. With
+    ``differences``, the distances from it are added.
     """
     entries: dict[str, dict[str, Any]] = {row.result.name: {} for row in rows}
-    rivals: dict[tuple, list[tuple[Row, Cell]]] = {}
+    # Cells compete for the best value if they have the same heading and the same target, if any.
+    competing_cells: dict[tuple, list[tuple[Row, Cell]]] = {}
     column_of_heading: dict[str, Column] = {}
-    for name in chosen:
-        filled = [(row, row.cells[name]) for row in rows if name in row.cells]
-        headings = [_heading(name, cell.column, names, is_raw) for _, cell in filled]
+    for column_key in chosen:
+        rows_and_cells = [(row, row.cells[column_key]) for row in rows if column_key in row.cells]
+        # One key can have several headings, because the heading of a time to target names the target.
+        headings = [_heading(column_key, cell.column, names, is_raw) for _, cell in rows_and_cells]
         # Every result gets every heading, so that all have their columns in the same order.
         for entry in entries.values():
             entry |= dict.fromkeys(headings)
-        for heading, (row, cell) in zip(headings, filled, strict=True):
+        for heading, (row, cell) in zip(headings, rows_and_cells, strict=True):
             column_of_heading[heading] = cell.column._replace(heading=heading)
+            # Expensive values are computed on demand. Dicts are copied, because _mark_best modifies them.
             value = cell.value() if callable(cell.value) else cell.value
             entries[row.result.name][heading] = dict(value) if isinstance(value, Mapping) else value
             if cell.side:  # Either lower or higher values are better.
-                rivals.setdefault((heading, cell.target), []).append((row, cell))
-    for (heading, _), column in rivals.items():
-        _mark_best(heading, column, entries, differences=differences)
+                competing_cells.setdefault((heading, cell.target), []).append((row, cell))
+    for (heading, _), competitors in competing_cells.items():
+        _mark_best(heading, competitors, entries, differences=differences)
     for row, entry in zip(rows, entries.values(), strict=True):
         settings = row.result.place and row.result.place.settings
         # The name need not repeat the settings of a sweep if they have their own columns.
-        has_columns = settings is not None and {*settings} <= {*chosen}
+        settings_have_columns = settings is not None and {*settings} <= {*chosen}
         entry["algorithm"] = renamed(
-            own_name(row.result) if has_columns else row.result.name, row.result, names
+            own_name(row.result) if settings_have_columns else row.result.name, row.result, names
         )
     return entries, column_of_heading
 
@@ -231,10 +248,13 @@ def own_name(result: Result) -> str:
 def _rows(results: Sequence[Result], is_raw: bool) -> list[Row]:
     """Return one row per result, with its conditions and a cell that says how it is paired."""
     runs = [result.place.run if result.place else None for result in results]
-    # Spec tables are preferred, because the hash of a problem depends on the version of JAX.
+    # Problems are compared by their tables in the specs, else as objects, and else by their hashes, which
+    # depend on the version of JAX. Folders of the kind SAVED come from Python objects, and have no such spec.
     have_specs = all(run and run.manifest.get("kind") != SAVED for run in runs)
-    in_memory = all(result.session and result.session.setup.problems for result in results)
-    one_problem = in_memory and len({tuple(map(id, result.problems)) for result in results}) == 1
+    have_problem_objects = all(result.session and result.session.setup.problems for result in results)
+    share_problem_objects = (
+        have_problem_objects and len({tuple(map(id, result.problems)) for result in results}) == 1
+    )
     rows = []
     for result, run in zip(results, runs, strict=True):
         conditions: dict[str, Any] = {"seeds": [*result.seeds]}
@@ -244,8 +264,9 @@ def _rows(results: Sequence[Result], is_raw: bool) -> list[Row]:
                 "workers": run.spec.get("topology", {}).get("n"),
             }
         else:
+            # Only equality matters. Without a hash, the result's unique name leaves it unpaired.
             conditions["problem"] = (
-                "the same" if one_problem else result.info.get("problem_hash", result.name)
+                "the same" if share_problem_objects else result.info.get("problem_hash", result.name)
             )
             conditions["workers"] = result.info.get("workers")
         if run is not None and not run.finished:  # One algorithm may have progressed further than another.
@@ -310,22 +331,28 @@ def _metric_cells(result: Result) -> Iterator[tuple[str, Cell]]:
 
 
 def _target_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
-    """Yield the cost of reaching the target along each axis, and the target itself."""
+    """Yield the cost of reaching the target along each axis, and the target itself.
+
+    An axis is a measure of cost, such as time or bytes. Each cell comes with the key of its column.
+    """
     target = result.info.get("to_target")
     if not target:
         return
     metric = target["metric"]
     level = target["target"]
-    side = require_direction(metric, target.get("direction"))
+    metric_direction = require_direction(metric, target.get("direction"))
     for axis in AXES:
         if axis not in target:
             continue
         summary = target[axis]
         value = {"mean": summary["mean"], "half_width": summary["half_width"]}
+        # There is no mean unless every seed has reached the target.
         if summary["mean"] is None and not is_raw:
-            partly = f"reached in {summary['reached']} of {summary['seeds']} seeds"
-            value = partly if summary["reached"] else "not reached"
-        per_seed = np.atleast_1d(time_to_target(result.metrics[axis], result.metrics[metric], level, side))
+            partly_reached = f"reached in {summary['reached']} of {summary['seeds']} seeds"
+            value = partly_reached if summary["reached"] else "not reached"
+        per_seed = np.atleast_1d(
+            time_to_target(result.metrics[axis], result.metrics[metric], level, metric_direction)
+        )
         column = column_of(f"{axis}_to_target", f"{column_of(metric).heading} {level:.6g}")
         yield f"{axis}_to_target", Cell(column, value, seeds=per_seed, side="below", target=(metric, level))
     yield "target_metric", Cell(column_of("target_metric"), metric)
@@ -368,38 +395,44 @@ def _tuned_value(value: Any, is_raw: bool) -> Any:
 
 
 def _default_columns(rows: Sequence[Row]) -> list[str]:
-    """Choose the swept settings, the main metric, and then preferably columns that differ."""
-    cells: dict[str, list[Cell]] = {}
+    """Choose the swept settings, the main metric, and then preferably columns that differ.
+
+    The columns of hardware performance and of tuned hyperparameters follow at the end.
+    """
+    cells_by_column: dict[str, list[Cell]] = {}
     for row in rows:
         for name, cell in row.cells.items():
             if not cell.on_request:
-                cells.setdefault(name, []).append(cell)
+                cells_by_column.setdefault(name, []).append(cell)
     values = {
         name: [cell.value["mean"] if isinstance(cell.value, Mapping) else cell.value for cell in column]
-        for name, column in cells.items()
+        for name, column in cells_by_column.items()
     }
     differs = {name: len({*map(format_value, column_values)}) > 1 for name, column_values in values.items()}
 
     def useful(name: str) -> bool:
+        """Return whether a column has one heading and a nonzero value. Seed counts must also differ."""
         # The runs of a sweep may have different targets, and so different headings.
-        headings = {cell.column.heading for cell in cells.get(name, [])}
+        headings = {cell.column.heading for cell in cells_by_column.get(name, [])}
         return len(headings) == 1 and any(values[name]) and (differs[name] or name != "seeds")
 
     places = [row.result.place for row in rows]
-    settings = dict.fromkeys(key for place in places if place for key in place.settings or ())
-    tuned = [name for name in cells if name.startswith(TUNED)]
-    steps = ["steps"] if differs["steps"] else []
-    targets = {cell.value for cell in cells.get("target_metric", [])}
-    main_candidates = [*targets, *DECIDING] if len(targets) == 1 else DECIDING
+    swept_settings = dict.fromkeys(key for place in places if place for key in place.settings or ())
+    tuned = [name for name in cells_by_column if name.startswith(TUNED)]
+    # The column "steps" says how the step sizes were chosen, which matters only if the rows differ in it.
+    step_size_columns = ["steps"] if differs["steps"] else []
+    target_metrics = {cell.value for cell in cells_by_column.get("target_metric", [])}
+    # The main metric is the target metric if there is only one, or else the first useful default metric.
+    main_candidates = [*target_metrics, *DECIDING] if len(target_metrics) == 1 else DECIDING
     main_metric = [name for name in main_candidates if useful(name)][:1]
     others = [name for name in PREFERRED if useful(name) and name not in main_metric]
     differing = [name for name in others if differs[name]]
     constant = [name for name in others if not differs[name]]
-    chosen = [*settings, *main_metric, *differing, *constant]
-    performance = [name for name in PERFORMANCE if name in cells]
+    by_priority = [*swept_settings, *main_metric, *differing, *constant]
+    performance = [name for name in PERFORMANCE if name in cells_by_column]
     # One column holds the names. The settings and one more column are always shown.
-    room = max(MAX_COLUMNS - 1 - len(steps), len(settings) + 1)
-    return [*chosen[:room], *performance, *tuned, *steps]
+    max_prioritized = max(MAX_COLUMNS - 1 - len(step_size_columns), len(swept_settings) + 1)
+    return [*by_priority[:max_prioritized], *performance, *tuned, *step_size_columns]
 
 
 def _mark_best(
@@ -412,32 +445,33 @@ def _mark_best(
     _, first_cell = column[0]
     sign = 1 if first_cell.side == "below" else -1  # After multiplying by the sign, lower is better.
 
-    def mean(row_and_cell: tuple[Row, Cell]) -> float:
+    def ranking_score(row_and_cell: tuple[Row, Cell]) -> float:
         _, cell = row_and_cell
         value = sign * cell.seeds.mean()
         return value if np.isfinite(value) else np.inf
 
-    best, best_cell = min(column, key=mean)
-    beats = []
+    best_row, best_cell = min(column, key=ranking_score)
+    is_beaten_by_best = []
     for row, cell in column:
-        if row is best:
+        if row is best_row:
             continue
-        difference = paired(cell.seeds, best_cell.seeds) if row.conditions == best.conditions else None
-        beats.append(difference is not None and difference.sign == sign)
+        difference = paired(cell.seeds, best_cell.seeds) if row.conditions == best_row.conditions else None
+        # difference.sign is the sign of this row minus the best, or 0 if that is not significant.
+        is_beaten_by_best.append(difference is not None and difference.sign == sign)
         if not differences:
             continue
         if difference is None:
             entry = {
                 "mean": None,
                 "half_width": None,
-                "not_paired": f"they differ in {row.differences(best)}",
+                "not_paired": f"they differ in {row.differences(best_row)}",
             }
         else:
             entry = {"mean": difference.difference, "half_width": difference.difference_half_width}
         entries[row.result.name][f"{heading}_minus_best"] = entry
     all_results_compete = len(column) == len(entries)
-    if all_results_compete and len(entries) > 1 and all(beats):
-        entries[best.result.name][heading]["best"] = True
+    if all_results_compete and len(entries) > 1 and all(is_beaten_by_best):
+        entries[best_row.result.name][heading]["best"] = True
 
 
 def _notes(rows: Sequence[Row]) -> Iterator[str]:
@@ -490,9 +524,9 @@ def _wall_time_note(results: Sequence[Result]) -> str:
         return f"compute: the wall time is unknown for {', '.join(unknown)}"
     manifests = [result.place.run.manifest if result.place else {} for result in results]
     devices = dict.fromkeys(str(manifest.get("device", {}).get("kind", "?")) for manifest in manifests)
-    tuning = sum(map(_tuning_hours, results))
-    total = tuning + sum(sum(result.wall_s.values()) / 3600 for result in results)
-    note = f"compute: {total:.3g} hours on {', '.join(devices)}"
-    if tuning:
-        note += f", including {tuning:.3g} for tuning"
+    tuning_hours = sum(map(_tuning_hours, results))
+    total_hours = tuning_hours + sum(sum(result.wall_s.values()) / 3600 for result in results)
+    note = f"compute: {total_hours:.3g} hours on {', '.join(devices)}"
+    if tuning_hours:
+        note += f", including {tuning_hours:.3g} for tuning"
     return note

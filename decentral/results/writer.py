@@ -52,7 +52,7 @@ def keeping_warnings(manifest: dict[str, Any], *, aloud: bool = True) -> Iterato
     """Record each distinct user warning in the manifest, and show it too if ``aloud``."""
     messages = manifest.setdefault("warnings", [])
     kinds = manifest.setdefault("warning_kinds", {})
-    original = warnings.showwarning
+    original_show = warnings.showwarning
 
     def show(message, category, filename, lineno, file=None, line=None) -> None:
         is_user_warning = issubclass(category, UserWarning)
@@ -60,7 +60,7 @@ def keeping_warnings(manifest: dict[str, Any], *, aloud: bool = True) -> Iterato
             messages.append(str(message))
             kinds[str(message)] = warning_kind(category)
         if aloud or not is_user_warning:
-            original(message, category, filename, lineno, file, line)
+            original_show(message, category, filename, lineno, file, line)
 
     # This makes Python forget which warnings it has shown, so that a second run in the same process shows them again.
     with warnings.catch_warnings():
