@@ -99,6 +99,7 @@ def curve(
     """
     x = np.atleast_2d(x).mean(0)
     values = np.asarray(values)
+    # `values` has the shape (seeds, points). The band has zero width unless a case below widens it.
     low = high = middle = np.exp(np.log(values).mean(0)) if geometric else values.mean(0)
     if band == "range":
         low = values.min(0)

@@ -119,14 +119,19 @@ def coordinate_figure(
 
 
 def _draw_check(axes: Axes, name: str, check: CoordinateCheck) -> None:
-    """Draw each layer's change at the last step against the width."""
+    """Draw each layer's change at the last step against the width.
+
+    Each seed is a dot, and a line joins the medians. Values that a log axis cannot show are left out.
+    """
     import matplotlib
 
     layer_slopes = check.slopes()
     changes = check.change[:, -1]  # Shape (widths, seeds, layers).
     changes = np.where(np.isfinite(changes) & (changes > 0), changes, np.nan)
     for index, layer in enumerate(check.layers):
-        color = matplotlib.colormaps["viridis"](0.9 * index / max(len(check.layers) - 1, 1))
+        # The color shows the layer's depth, and stops short of the pale end of the color map.
+        shade = 0.9 * index / max(len(check.layers) - 1, 1)
+        color = matplotlib.colormaps["viridis"](shade)
         slope, half_width = layer_slopes[layer]
         label = f"{layer}: {slope:+.2f}" if np.isfinite(slope) else f"{layer}: unknown"
         if np.isfinite(half_width):

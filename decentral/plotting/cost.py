@@ -69,23 +69,26 @@ def breakdown_figure(
     with matplotlib.rc_context(STYLE):
         figure = ShownFigure(figsize=(9.0, 1.6 + 0.55 * len(parts)), layout="constrained")
         axes = figure.add_subplot()
-        totals = np.array([sum(map(float, times_s.values())) for times_s in parts.values()])
-        scale, unit = (1e3, "ms") if max(totals) < 1 else (1.0, "s")
-        left = np.zeros(len(parts))
+        totals_s = np.array([sum(map(float, times_s.values())) for times_s in parts.values()])
+        units_per_s, unit = (1e3, "ms") if max(totals_s) < 1 else (1.0, "s")
+        left_edges = np.zeros(len(parts))
         for part in labels:
             seconds = np.array([float(times_s.get(part, 0)) for times_s in parts.values()])
-            if not (seconds > 2e-3 * totals).any():
+            is_visible = (seconds > 2e-3 * totals_s).any()
+            if not is_visible:
                 continue
-            widths = seconds * scale
+            widths = seconds * units_per_s
             axes.barh(
-                range(len(parts)), widths, left=left, color=COLORS[part], height=0.7, label=labels[part]
+                range(len(parts)), widths, left=left_edges, color=COLORS[part], height=0.7, label=labels[part]
             )
-            left += widths
-        for place, total in enumerate(totals):
-            axes.text(total * scale, place, f"  {total * scale:.3g} {unit}", va="center", fontsize=8)
+            left_edges += widths
+        for row, total_s in enumerate(totals_s):
+            axes.text(
+                total_s * units_per_s, row, f"  {total_s * units_per_s:.3g} {unit}", va="center", fontsize=8
+            )
         axes.set_yticks(range(len(parts)), list(parts))
-        axes.set_ylim(len(parts) - 0.4, -0.6)
-        axes.set_xlim(0, 1.12 * max(totals) * scale)
+        axes.set_ylim(len(parts) - 0.4, -0.6)  # The first algorithm is at the top.
+        axes.set_xlim(0, 1.12 * max(totals_s) * units_per_s)
         axes.set_xlabel(f"time per step ({unit})")
         axes.grid(axis="y", visible=False)
         axes.set_title(title)

@@ -100,19 +100,22 @@ def chart_of(trace: Trace, most: int = _MOST_WORKERS) -> Chart:
     row_of = np.full(trace.n_workers + 2, -1)
     row_of[workers] = np.arange(workers.size)
     lanes = _worker_lanes(trace, intervals, row_of)
-    requests = served(trace)
-    units = min(most, int(requests.unit.max(initial=-1)) + 1)
-    if units:
-        lanes.append(_optical_lane(requests, units, workers.size, trace.horizon_s))
-    names = [trace.names[worker] for worker in workers] + [f"OPU {unit}" for unit in range(units)]
-    lines = _message_lines(trace, intervals.messages, row_of)
-    return Chart(names, workers, lanes, lines, _beginning_s(trace, intervals), note)
+    opu_requests = served(trace)
+    # OPUs are numbered from 0, and their rows follow those of the workers.
+    n_units = min(most, int(opu_requests.unit.max(initial=-1)) + 1)
+    if n_units:
+        lanes.append(_optical_lane(opu_requests, n_units, workers.size, trace.horizon_s))
+    names = [trace.names[worker] for worker in workers] + [f"OPU {unit}" for unit in range(n_units)]
+    message_lines = _message_lines(trace, intervals.messages, row_of)
+    # By default, a chart shows only the beginning of the run, which ends at _beginning_s.
+    return Chart(names, workers, lanes, message_lines, _beginning_s(trace, intervals), note)
 
 
 def _worker_lanes(trace: Trace, intervals: Activity, row_of: np.ndarray) -> list[Lane]:
     """Return the lanes of computation and communication, or of a pipeline's two passes."""
 
     def in_rows(part: Intervals) -> Intervals:
+        """Replace workers by their rows, and drop the intervals of workers that are not shown."""
         rows = row_of[part.worker]
         return part._replace(worker=rows).where(rows >= 0)
 
@@ -124,10 +127,11 @@ def _worker_lanes(trace: Trace, intervals: Activity, row_of: np.ndarray) -> list
                 "communicating", _COMMUNICATION, top=0.63, height=0.27, bars=in_rows(intervals.communication)
             ),
         ]
-    # Only forward passes are recorded at their start, so they compute after their event.
-    is_forward = where(trace, lambda op: op.starts_timed_computation)[compute.event]
+    # In a pipeline, only the event of a forward pass marks the start of its computation.
+    is_forward_event = where(trace, lambda op: op.starts_timed_computation)
+    is_forward = is_forward_event[compute.event]
     backward_label = "backward (includes forward in the last stage)"
-    if broadcasts_errors(trace):
+    if broadcasts_errors(trace):  # Direct feedback alignment has no backward pass.
         backward_label = "update from the broadcast error"
     return [
         Lane("forward", _COMPUTE, top=0.1, height=0.38, bars=compute.where(is_forward)),
@@ -229,22 +233,24 @@ def gantt_figure(
     replicas = trace.replicas
     trace = trace.replica(0)
     chart = chart_of(trace)
+    # A run of zero duration still needs a time axis of positive length.
     until_s = min(until_s or chart.beginning_s, trace.horizon_s) or 1.0
-    height = min(0.32 * len(chart.names), 6.4)
+    chart_height_in = min(0.32 * len(chart.names), 6.4)
     with matplotlib.rc_context(STYLE):
         layout = ConstrainedLayoutEngine(w_pad=0.08, h_pad=0.09, wspace=0.02, hspace=0.03)
-        figure = ShownFigure(figsize=(10.5, 4.6 + height), layout=layout)
-        grid = figure.add_gridspec(2, 8, height_ratios=(0.5 + height, 2.6))
-        bars = figure.add_subplot(grid[0, :6])
-        _draw_bars(bars, chart, until_s)
-        bars.set_ylabel("node" if trace.replicas[0].labels else "worker")
-        bars.set_title("The beginning of the run" if until_s < trace.horizon_s else "The whole run")
-        notes = [chart.note, _draw_lines(bars, chart, until_s)]
+        figure = ShownFigure(figsize=(10.5, 4.6 + chart_height_in), layout=layout)
+        # The chart and the time shares are at the top, and the staleness and the traffic are below them.
+        grid = figure.add_gridspec(2, 8, height_ratios=(0.5 + chart_height_in, 2.6))
+        chart_axes = figure.add_subplot(grid[0, :6])
+        _draw_bars(chart_axes, chart, until_s)
+        chart_axes.set_ylabel("node" if trace.replicas[0].labels else "worker")
+        chart_axes.set_title("The beginning of the run" if until_s < trace.horizon_s else "The whole run")
+        notes = [chart.note, _draw_lines(chart_axes, chart, until_s)]
         if len(replicas) > 1:
             notes.insert(0, f"Seed {replicas[0].seed}, the first of {len(replicas)}.")
         if trace.duration_s is not None:
             notes.append("In the time shares, communication that overlaps computation counts as computation.")
-        _draw_shares(figure.add_subplot(grid[0, 6:], sharey=bars), utilization(trace), chart.workers)
+        _draw_shares(figure.add_subplot(grid[0, 6:], sharey=chart_axes), utilization(trace), chart.workers)
         _draw_staleness(figure.add_subplot(grid[1, :4]), staleness(trace), changes_of(trace))
         traffic = bytes_per_link(trace, message_bytes or 1, model_bytes)
         _draw_links(figure.add_subplot(grid[1, 4:]), traffic, trace.names, in_bytes=bool(message_bytes))
@@ -261,16 +267,18 @@ def _draw_bars(axes: Axes, chart: Chart, until_s: float) -> None:
     """Draw the bars of a Gantt chart up to ``until_s``. An instantaneous event appears as a thin tick."""
     for lane in chart.lanes:
         bars = lane.bars.where(lane.bars.start_s <= until_s)
-        width = bars.end_s - bars.start_s
+        duration_s = bars.end_s - bars.start_s
+        # Row r extends from r - 0.5 to r + 0.5, and the vertical axis points down.
         top = bars.worker + lane.top - 0.5
         colors = np.where(bars.outcome == Outcome.LOST, _LOST, lane.color)
         # A white outline separates adjacent bars, but it would hide a narrow one.
-        is_wide = width > until_s / 200
+        is_wide = duration_s > until_s / 200
+        visible_width_s = np.maximum(duration_s, until_s / 500)
         axes.bar(
             bars.start_s,
-            lane.height,
-            np.maximum(width, until_s / 500),
-            top,
+            height=lane.height,
+            width=visible_width_s,
+            bottom=top,
             align="edge",
             color=colors,
             linewidth=np.where(is_wide, 0.5, 0.0),
@@ -298,9 +306,9 @@ def _draw_lines(axes: Axes, chart: Chart, until_s: float) -> str:
     # The offset leads from the center of a row to that of its communication lane.
     departures = np.column_stack([lines.start_s, lines.sender + 0.26])
     arrivals = np.column_stack([lines.end_s, lines.receiver + 0.26])
-    ends = np.stack([departures, arrivals], axis=1)
+    segments = np.stack([departures, arrivals], axis=1)  # The shape is (messages, 2 ends, 2 coordinates).
     colors = np.where(lines.outcome == Outcome.LOST, _LOST, "#404040")
-    axes.add_collection(LineCollection(list(ends), colors=list(colors), linewidths=0.7, alpha=0.7))
+    axes.add_collection(LineCollection(list(segments), colors=list(colors), linewidths=0.7, alpha=0.7))
     return "Thin lines connect the sender and the receiver of each message."
 
 
@@ -310,15 +318,16 @@ def _draw_shares(axes: Axes, busy: Utilization, workers: np.ndarray) -> None:
     if not (busy.idle_share < 1).any():
         _show_text(axes, "events take no time")
         return
-    compute = busy.compute_s / busy.horizon_s
-    shares = np.stack([compute, np.maximum(1 - compute - busy.idle_share, 0), busy.idle_share])
-    lefts = np.cumsum(shares, 0) - shares
-    for share, left, color in zip(shares, lefts, (_COMPUTE, _COMMUNICATION, _IDLE), strict=True):
-        axes.barh(np.arange(workers.size), share[workers], 0.72, left[workers], color=color)
+    compute_share = busy.compute_s / busy.horizon_s
+    communication_share = np.maximum(1 - compute_share - busy.idle_share, 0)
+    shares = np.stack([compute_share, communication_share, busy.idle_share])  # The shape is (3, all workers).
+    left_edges = np.cumsum(shares, 0) - shares
+    for share, left, color in zip(shares, left_edges, (_COMPUTE, _COMMUNICATION, _IDLE), strict=True):
+        axes.barh(np.arange(workers.size), share[workers], height=0.72, left=left[workers], color=color)
     axes.set_xlim(0, 1)
     axes.set_xticks([0, 0.5, 1], ["0", "50 %", "100 %"])
     axes.set_xlabel(
-        f"mean: computing {100 * compute.mean():.3g} %,\nidle {100 * busy.idle_share.mean():.3g} %"
+        f"mean: computing {100 * compute_share.mean():.3g} %,\nidle {100 * busy.idle_share.mean():.3g} %"
     )
     axes.tick_params(axis="y", labelleft=False, length=0)
     axes.grid(visible=False)
@@ -330,27 +339,28 @@ def _draw_staleness(axes: Axes, stale: Staleness, changes: str) -> None:
 
     if stale.server_steps.size:
         # This is the staleness that matters to asynchronous methods with local steps.
-        updates = stale.server_steps
+        staleness_values = stale.server_steps
         subject = "messages to the server"
         label = "server replies to other workers since the sender's last reply"
     else:
-        updates = stale.updates
+        staleness_values = stale.updates
         subject = "gradients"
         label = f"other {changes} between reading and applying"
     axes.set_title(f"Staleness of {subject}")
-    if not updates.size:
+    if not staleness_values.size:
         _show_text(axes, "no gradients")
         return
-    maximum = int(updates.max())
-    bin_width = maximum // 40 + 1
-    shares = np.bincount(updates // bin_width) / updates.size
-    axes.bar(np.arange(shares.size) * bin_width + (bin_width - 1) / 2, shares, 0.85 * bin_width, color=PURPLE)
-    axes.axvline(updates.mean(), color="#262626", linewidth=1, linestyle=(0, (3, 1.5)))
-    p95 = np.percentile(updates, 95, method="inverted_cdf")
-    text = f"mean {updates.mean():.3g}, 95th percentile {p95:.0f}, maximum {maximum}"
+    maximum = int(staleness_values.max())
+    bin_width = maximum // 40 + 1  # This gives at most 40 bins, each with the same number of integers.
+    shares = np.bincount(staleness_values // bin_width) / staleness_values.size
+    bin_centers = np.arange(shares.size) * bin_width + (bin_width - 1) / 2
+    axes.bar(bin_centers, shares, 0.85 * bin_width, color=PURPLE)
+    axes.axvline(staleness_values.mean(), color="#262626", linewidth=1, linestyle=(0, (3, 1.5)))
+    p95 = np.percentile(staleness_values, 95, method="inverted_cdf")
+    text = f"mean {staleness_values.mean():.3g}, 95th percentile {p95:.0f}, maximum {maximum}"
     axes.annotate(text, (0.98, 0.95), xycoords="axes fraction", ha="right", va="top")
     axes.set_xlim(-0.7, max(shares.size * bin_width, 3) - 0.3)
-    axes.set_ylim(0, 1.22 * shares.max())
+    axes.set_ylim(0, 1.22 * shares.max())  # This leaves room for the text above the bars.
     axes.set_xlabel(label)
     axes.set_ylabel(f"share of {subject}")
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
@@ -372,37 +382,42 @@ def _draw_links(axes: Axes, traffic: Traffic, names: Sequence[str], *, in_bytes:
         sent = traffic.messages
         lost = traffic.lost
         formatter = EngFormatter(sep="")
-    all_reduces = "; ".join(
+    all_reduce_summary = "; ".join(
         f"{totals['events']} all-reduces: {formatter(totals[quantity])}"
         for totals in traffic.collectives.values()
     )
     title = f"{quantity.capitalize()} per link"
-    if all_reduces and sent.size:
-        title += f", and {all_reduces}"
+    if all_reduce_summary and sent.size:
+        title += f", and {all_reduce_summary}"
     axes.set_title(title)
     if not sent.size:
-        _show_text(axes, f"no point-to-point messages\n{all_reduces}".strip())
+        _show_text(axes, f"no point-to-point messages\n{all_reduce_summary}".strip())
         return
-    order = np.argsort(-sent, kind="stable")
+    busiest_first = np.argsort(-sent, kind="stable")
     # If there are too many links, show an evenly spaced sample of this ranking.
-    order = order[np.linspace(0, sent.size - 1, min(sent.size, _MOST_LINKS)).round().astype(int)]
-    positions = np.arange(order.size)
+    sampled_ranks = np.linspace(0, sent.size - 1, min(sent.size, _MOST_LINKS)).round().astype(int)
+    shown_links = busiest_first[sampled_ranks]
+    positions = np.arange(shown_links.size)
     node_names = {SERVER: "server", **dict(enumerate(names))}
-    axes.bar(positions, sent[order], 0.8, color=_COMMUNICATION)
-    axes.bar(positions, lost[order], 0.8, color=_LOST)
-    ends = traffic.sender[order].tolist(), traffic.receiver[order].tolist()
-    labels = [f"{node_names[sender]}→{node_names[receiver]}" for sender, receiver in zip(*ends, strict=True)]
-    upright = order.size > 8 or len("".join(labels)) > 64
+    axes.bar(positions, sent[shown_links], 0.8, color=_COMMUNICATION)
+    axes.bar(positions, lost[shown_links], 0.8, color=_LOST)
+    senders = traffic.sender[shown_links].tolist()
+    receivers = traffic.receiver[shown_links].tolist()
+    labels = [
+        f"{node_names[sender]}→{node_names[receiver]}"
+        for sender, receiver in zip(senders, receivers, strict=True)
+    ]
+    has_vertical_labels = shown_links.size > 8 or len("".join(labels)) > 64
     axes.set_xticks(
         positions,
         labels,
-        rotation=90 if upright else 0,
-        fontsize=9 if order.size < 16 else 7,
+        rotation=90 if has_vertical_labels else 0,
+        fontsize=9 if shown_links.size < 16 else 7,
         parse_math=False,
     )
     label = "from → to"
-    if order.size < sent.size:
-        label += f" ({order.size} of {sent.size} links, sampled from the busiest to the least busy)"
+    if shown_links.size < sent.size:
+        label += f" ({shown_links.size} of {sent.size} links, sampled from the busiest to the least busy)"
     axes.set_xlabel(label)
     axes.set_ylim(0, 1.05 * sent.max())
     axes.set_ylabel(f"{quantity} sent")

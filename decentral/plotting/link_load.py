@@ -44,7 +44,10 @@ class _Panel(NamedTuple):
 
 
 def link_load_figure(load: LinkLoad, workers: Sequence[str]) -> ShownFigure:
-    """Draw the traffic and the utilization of at least one link, as a graph or else as a matrix."""
+    """Draw the traffic and the utilization of the links as a graph, or as a matrix if that is too large.
+
+    ``load`` must have at least one link, and ``workers`` holds the workers' names.
+    """
     import matplotlib
     from matplotlib.ticker import NullFormatter
 
@@ -62,8 +65,8 @@ def link_load_figure(load: LinkLoad, workers: Sequence[str]) -> ShownFigure:
             else:
                 _draw_graph(axes, load, panel, places, names, len(workers))
             axes.set_title(panel.title, loc="center")
-            bar = figure.colorbar(panel.colors, ax=axes, format=panel.formatter, shrink=0.85)
-            bar.ax.yaxis.set_minor_formatter(NullFormatter())
+            colorbar = figure.colorbar(panel.colors, ax=axes, format=panel.formatter, shrink=0.85)
+            colorbar.ax.yaxis.set_minor_formatter(NullFormatter())
     return figure
 
 
@@ -75,11 +78,12 @@ def _panels(load: LinkLoad) -> list[_Panel]:
 
     rates = load.bytes_per_s
     highest = rates.max() or 1.0
-    lowest = rates[rates > 0].min(initial=highest)
-    norm = LogNorm(lowest, highest) if highest > 100 * lowest else Normalize(0, highest)
-    no_values = np.full(len(load.nic_utilization), np.nan)
+    lowest_positive = rates[rates > 0].min(initial=highest)
+    # The color scale is logarithmic if the rates span more than two decades.
+    norm = LogNorm(lowest_positive, highest) if highest > 100 * lowest_positive else Normalize(0, highest)
+    no_node_values = np.full(len(load.nic_utilization), np.nan)
     traffic = _Panel(
-        "Traffic per link", rates, no_values, ScalarMappable(norm, "viridis"), EngFormatter("B/s")
+        "Traffic per link", rates, no_node_values, ScalarMappable(norm, "viridis"), EngFormatter("B/s")
     )
     if not np.isfinite(np.append(load.utilization, load.nic_utilization)).any():
         return [traffic]
@@ -92,15 +96,15 @@ def _node_places(load: LinkLoad, n_workers: int) -> np.ndarray | None:
     """Return the position of each node, or None if the graph is too large to draw."""
     import networkx as nx
 
-    nodes = len(load.nic_utilization)
-    if nodes > MOST_NODES or len(load.source) > MOST_LINKS:
+    n_nodes = len(load.nic_utilization)
+    if n_nodes > MOST_NODES or len(load.source) > MOST_LINKS:
         return None
-    graph = nx.empty_graph(nodes)
+    graph = nx.empty_graph(n_nodes)
     graph.add_edges_from(zip(load.source.tolist(), load.target.tolist(), strict=True))
-    if nodes == n_workers + 1:  # A single server is at the center.
+    if n_nodes == n_workers + 1:  # A single server is at the center.
         places = nx.circular_layout(nx.empty_graph(n_workers)) | {n_workers: np.zeros(2)}
     elif nx.is_connected(graph):
-        places = layout(graph, nodes)
+        places = layout(graph, n_nodes)
     else:
         places = nx.circular_layout(graph)
     return np.array([places[node] for node in graph])
@@ -112,37 +116,41 @@ def _draw_graph(
     """Draw each link as the half of an edge that touches its sender. Unused links are dotted."""
     from matplotlib.collections import LineCollection
 
-    start = places[load.source]
-    used = load.bytes_per_s > 0
-    halves = np.stack([start, (start + places[load.target]) / 2], axis=1)
-    width = float(np.clip(28 / math.sqrt(len(halves)), 1.0, 4.5))
+    sender_positions = places[load.source]
+    is_used = load.bytes_per_s > 0
+    midpoints = (sender_positions + places[load.target]) / 2
+    half_edges = np.stack([sender_positions, midpoints], axis=1)  # The shape is (links, 2 ends, 2).
+    line_width = float(np.clip(28 / math.sqrt(len(half_edges)), 1.0, 4.5))
     axes.add_collection(
-        LineCollection(list(halves[~used]), colors=_GRAY, linewidths=1.0, linestyles="dotted")
+        LineCollection(list(half_edges[~is_used]), colors=_GRAY, linewidths=1.0, linestyles="dotted")
     )
-    busiest_last = np.argsort(np.nan_to_num(panel.link_values[used]), kind="stable")
-    order = np.flatnonzero(used)[busiest_last]
-    shades = panel.colors.get_cmap().with_extremes(bad=_GRAY)
+    # The busiest links are drawn on top. Links and nodes whose value is NaN are gray.
+    busiest_last = np.argsort(np.nan_to_num(panel.link_values[is_used]), kind="stable")
+    drawing_order = np.flatnonzero(is_used)[busiest_last]
+    colormap = panel.colors.get_cmap().with_extremes(bad=_GRAY)
     axes.add_collection(
         LineCollection(
-            list(halves[order]),
-            array=panel.link_values[order],
-            cmap=shades,
+            list(half_edges[drawing_order]),
+            array=panel.link_values[drawing_order],
+            cmap=colormap,
             norm=panel.colors.norm,
-            linewidths=width,
+            linewidths=line_width,
         )
     )
-    size = float(np.clip(2400 / len(names), 20, 130))
-    for nodes, marker, area in ((slice(n_workers), "o", size), (slice(n_workers, None), "s", 160.0)):
-        face = shades(panel.colors.norm(np.ma.masked_invalid(panel.node_values[nodes])))
+    # Workers are circles, which shrink as their number grows, and servers are squares.
+    worker_area = float(np.clip(2400 / len(names), 20, 130))
+    for nodes, marker, area in ((slice(n_workers), "o", worker_area), (slice(n_workers, None), "s", 160.0)):
+        face_colors = colormap(panel.colors.norm(np.ma.masked_invalid(panel.node_values[nodes])))
         axes.scatter(
             *places[nodes].T,
             s=area,
             marker=marker,
-            facecolors=face,
+            facecolors=face_colors,
             edgecolors="#444444",
             linewidths=0.6,
             zorder=3,
         )
+    # If there are many workers, only the servers get a label.
     first_named = 0 if n_workers <= MOST_NAMES else n_workers
     for node in range(first_named, len(names)):
         axes.annotate(
@@ -167,22 +175,24 @@ def _draw_matrix(axes: Axes, load: LinkLoad, panel: _Panel, n_workers: int) -> N
     nodes = np.arange(len(panel.node_values))
     # A server would be a line of one pixel, so the matrix is coarser if there is one.
     most_cells = _MATRIX_CELLS if len(nodes) == n_workers else _MATRIX_CELLS // 5
+    # Consecutive workers share a row and a column. Each server has its own, after those of the workers.
     workers_per_cell = math.ceil(n_workers / most_cells)
     first_server_cell = math.ceil(n_workers / workers_per_cell)
     cell_of_node = np.where(
         nodes < n_workers, nodes // workers_per_cell, nodes - n_workers + first_server_cell
     )
-    image = np.full((cell_of_node[-1] + 1,) * 2, np.nan)
-    used = load.bytes_per_s > 0
-    np.fmax.at(
-        image, (cell_of_node[load.source[used]], cell_of_node[load.target[used]]), panel.link_values[used]
-    )
+    n_cells = cell_of_node[-1] + 1
+    image = np.full((n_cells, n_cells), np.nan)
+    is_used = load.bytes_per_s > 0
+    link_cells = (cell_of_node[load.source[is_used]], cell_of_node[load.target[is_used]])
+    # Each cell takes the maximum of its values. Cells without one stay NaN, and are left blank.
+    np.fmax.at(image, link_cells, panel.link_values[is_used])
     np.fmax.at(image, (cell_of_node, cell_of_node), panel.node_values)
-    edge = len(image) * workers_per_cell - 0.5
+    axis_end = len(image) * workers_per_cell - 0.5  # The axes count workers, not cells.
     axes.imshow(
         panel.colors.to_rgba(np.ma.masked_invalid(image)),
         interpolation="nearest",
-        extent=(-0.5, edge, edge, -0.5),
+        extent=(-0.5, axis_end, axis_end, -0.5),
     )
     label = "receiver"
     if workers_per_cell > 1:

@@ -1,4 +1,8 @@
-"""Plots of metrics against time or cost: the mean over the seeds with its confidence interval."""
+"""Plots of metrics against time or cost: the mean over the seeds with its confidence interval.
+
+``results`` holds arrays of shape ``(seeds, records)`` by algorithm and metric. ``x`` names the quantity on
+the horizontal axis. A ``venue`` selects the figure style of a conference or journal.
+"""
 
 from __future__ import annotations
 
@@ -162,12 +166,14 @@ def _label_panel(axes: Axes, x: str, metric: str, *, for_paper: bool) -> None:
     from matplotlib.ticker import EngFormatter
 
     axes.set_xlabel(_LABELS[x])
-    if axis_metric(x)[0] not in ("time_s", "epochs"):
+    is_counter = axis_metric(x)[0] not in ("time_s", "epochs")
+    if is_counter:
         axes.xaxis.set_major_formatter(EngFormatter(sep=""))
     # This also applies to ticks that matplotlib creates later.
     axes.tick_params(which="both", labelsize=matplotlib.rcParams["xtick.labelsize"])
     heading, label = METRICS.get(metric, (metric, ""))
     if for_paper:
+        # For example, "Loss of the averaged model" becomes "Loss".
         axes.set_ylabel(heading.partition(" of the ")[0])
     else:
         axes.set_title(heading)
@@ -221,25 +227,30 @@ def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
     recorded = {metric for metrics in results.values() for metric in metrics}
 
     def first_recorded(*candidates: str) -> list[str]:
+        """Return a list of the first recorded candidate, or an empty list, whose panel is dropped."""
         return [metric for metric in candidates if metric in recorded][:1]
 
     # With a single global model, at a server or in a pipeline, the consensus distance is always zero.
     workers_differ = any(np.any(metrics.get("consensus_distance", 1)) for metrics in results.values())
     has_one_model = {"consensus_distance", "samples", "updates"} <= recorded and not workers_differ
-    loss = first_recorded("suboptimality", "validation_loss", "loss")
-    progress = first_recorded("validation_accuracy", "distance_to_optimum", "train_accuracy", "batch_loss")
+    loss_metrics = first_recorded("suboptimality", "validation_loss", "loss")
+    quality_metrics = first_recorded(
+        "validation_accuracy", "distance_to_optimum", "train_accuracy", "batch_loss"
+    )
+    # With few algorithms, there is room for a second curve each, the accuracy of the worst worker.
     if "validation_accuracy" in recorded and not has_one_model and len(results) <= MOST_WITH_BANDS:
-        progress += first_recorded("validation_accuracy_worst")
+        quality_metrics += first_recorded("validation_accuracy_worst")
 
-    panels = [(x, first_recorded("squared_gradient_norm")), (x, loss)]
+    panels = [(x, first_recorded("squared_gradient_norm")), (x, loss_metrics)]
     if not has_one_model:
         panels.append((x, first_recorded("consensus_distance")))
     elif axis_metric(x)[0] == "time_s":
+        # In place of the consensus distance, show the loss against the work done as well as against time.
         has_tokens = all("tokens" in metrics for metrics in results.values())
-        panels.append(("tokens" if has_tokens else "samples", loss))
+        panels.append(("tokens" if has_tokens else "samples", loss_metrics))
         if "squared_gradient_norm" not in recorded:
-            panels.append(("updates", loss))
-    panels.append((x, progress))
+            panels.append(("updates", loss_metrics))
+    panels.append((x, quality_metrics))
     return [(axis, metrics) for axis, metrics in panels if metrics]
 
 
@@ -248,17 +259,20 @@ def log_axis(metric: str, values: np.ndarray) -> tuple[bool, float]:
     positive = values[values > 0]
     if not positive.size:
         return False, 0.0
-    least = float(positive.min())
+    axis_floor = float(positive.min())
     # A few zeros are tolerated, because workers with equal initial models have a consensus distance of zero at time 0.
-    is_wide = "accuracy" not in metric and positive.size > values.size / 2 and positive.max() > 10 * least
+    suits_log_axis = (
+        "accuracy" not in metric and positive.size > values.size / 2 and positive.max() > 10 * axis_floor
+    )
     if "consensus" in metric:
         # The rounding errors after an exact average would compress the rest of the axis.
-        least = max(least, 1e-3 * float(np.percentile(positive, 5)))
+        axis_floor = max(axis_floor, 1e-3 * float(np.percentile(positive, 5)))
         # If averages are frequent, the rounding errors are too many for the percentile, but a wide gap sets them apart.
         ordered = np.sort(positive)
-        above_gaps = ordered[1:][ordered[1:] / 1e8 > ordered[:-1]]
-        least = float(above_gaps.max(initial=least))
-    return bool(is_wide), least
+        follows_gap = ordered[1:] / 1e8 > ordered[:-1]
+        above_gaps = ordered[1:][follows_gap]
+        axis_floor = float(above_gaps.max(initial=axis_floor))
+    return bool(suits_log_axis), axis_floor
 
 
 class _Curve(NamedTuple):
@@ -273,24 +287,25 @@ class _Curve(NamedTuple):
 
 
 def _curve(results: Results, algorithm: str, metric: str, x: str, notes: list[str]) -> _Curve:
-    """Average the points at which all seeds are finite, and append any remarks to ``notes``."""
+    """Average over the seeds at the records where all are finite, and append any remarks to ``notes``."""
     records = results[algorithm]
-    x_metric, divisor = axis_metric(x)
+    x_metric, x_unit = axis_metric(x)
     if x_metric not in records:
         allowed = f"a horizontal axis that was recorded for the algorithm {algorithm}"
         raise InvalidInput("x", x_metric, allowed, suggest(x_metric, records))
-    positions = np.atleast_2d(np.asarray(records[x_metric], np.float64))
-    positions, values = np.broadcast_arrays(positions, np.asarray(records[metric], np.float64))
-    finite = np.flatnonzero((np.isfinite(positions) & np.isfinite(values)).all(axis=0))
+    x_values = np.atleast_2d(np.asarray(records[x_metric], np.float64))
+    x_values, values = np.broadcast_arrays(x_values, np.asarray(records[metric], np.float64))
+    finite_records = np.flatnonzero((np.isfinite(x_values) & np.isfinite(values)).all(axis=0))
     # A mini-batch metric has no value before the first gradient, which needs no remark.
-    skipped = finite[0] if finite.size and metric.startswith("batch_") else 0
-    if finite.size < values.shape[1] - skipped:
+    n_expected_missing = finite_records[0] if finite_records.size and metric.startswith("batch_") else 0
+    if finite_records.size < values.shape[1] - n_expected_missing:
         notes.append("Points at which some seed has no finite value are omitted.")
-    positions = positions[:, finite]
-    values = values[:, finite]
-    if np.any(positions != positions[0]):
+    x_values = x_values[:, finite_records]
+    values = values[:, finite_records]
+    seeds_differ_in_x = np.any(x_values != x_values[0])
+    if seeds_differ_in_x:
         notes.append(f"{_LABELS[x].capitalize()}: mean over the seeds.")
-    return _Curve(algorithm, metric, positions.mean(axis=0) / divisor, values, *mean_interval(values))
+    return _Curve(algorithm, metric, x_values.mean(axis=0) / x_unit, values, *mean_interval(values))
 
 
 def _draw_panel(
@@ -302,7 +317,11 @@ def _draw_panel(
     log: bool | None,
     notes: list[str],
 ) -> None:
-    """Draw the curves of all algorithms, and append remarks for the figure's footnote to ``notes``."""
+    """Draw the curves of all algorithms, and append remarks for the figure's footnote to ``notes``.
+
+    Metrics after the first get thin lines. Confidence intervals are bands, or a few error bars per curve if
+    there are many algorithms. With ``log=None``, the values decide on the scale.
+    """
     main_metric = metrics[0]
     curves = []
     for metric in metrics:
@@ -325,16 +344,18 @@ def _draw_panel(
             style["linewidth"] = 1.4
         mean = curve.mean if log_floor is None else np.where(curve.mean > 0, curve.mean, np.nan)
         axes.plot(curve.x, mean, marker="o" if mean.size == 1 else None, **style)
-        if np.isnan(curve.half_width).all():
+        if np.isnan(curve.half_width).all():  # A single seed has no confidence interval.
             continue
         if has_bands:
             band = _interval(curve, np.arange(mean.size), log_floor, notes)
             axes.fill_between(*band, color=style["color"], alpha=0.15 if is_main else 0.08, linewidth=0)
         else:
             # The error bars of different curves are staggered so that they do not overlap.
-            shares = (np.arange(_ERROR_BARS) + number / len(curves)) / _ERROR_BARS
-            points = np.unique(np.round(shares * (mean.size - 1)).astype(int))
-            axes.vlines(*_interval(curve, points, log_floor, notes), color=style["color"], linewidth=_THIN)
+            curve_fractions = (np.arange(_ERROR_BARS) + number / len(curves)) / _ERROR_BARS
+            record_indices = np.unique(np.round(curve_fractions * (mean.size - 1)).astype(int))
+            axes.vlines(
+                *_interval(curve, record_indices, log_floor, notes), color=style["color"], linewidth=_THIN
+            )
 
     if log_floor is not None:
         _format_log_axis(axes, log_floor)

@@ -123,8 +123,10 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
         For each name, the keyword arguments ``color`` and ``linestyle`` of matplotlib's ``plot``.
     """
     names = sorted(set(names))
-    keys = {name: re.sub("[^a-z0-9]", "", name.lower()) for name in names}
-    preferred = {name: style for key, style in _PREFERRED.items() for name in names if keys[name] == key}
+    normalized_names = {name: re.sub("[^a-z0-9]", "", name.lower()) for name in names}
+    preferred = {
+        name: style for key, style in _PREFERRED.items() for name in names if normalized_names[name] == key
+    }
     chosen: dict[str, tuple[str, Any]] = {}
     # A style is a pair (color, line). Of the names that prefer a color, the first in _PREFERRED gets it.
     for name, style in preferred.items():
@@ -140,6 +142,7 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
         style_uses = Counter(chosen.values())
         color_uses = Counter(color for color, _ in chosen.values())
         line_uses = Counter(line for _, line in chosen.values())
+        # A name keeps its preferred line if it can. Otherwise, lines vary only in a crowded figure.
         if name in preferred:
             line_costs = {line: int(line != preferred[name][1]) for line in _LINES}
         elif len(names) > _MOST_SOLID:

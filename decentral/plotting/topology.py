@@ -56,25 +56,27 @@ def topology_figure(
 
     from decentral.plotting.figure import ShownFigure
 
-    drawn = topologies if isinstance(topologies, Mapping) else {topologies.name: topologies}
-    if not drawn:
-        raise InvalidInput("topologies", dict(drawn), "at least one topology")
-    for title, topology in drawn.items():
+    by_title = topologies if isinstance(topologies, Mapping) else {topologies.name: topologies}
+    if not by_title:
+        raise InvalidInput("topologies", dict(by_title), "at least one topology")
+    for title, topology in by_title.items():
         if topology.n > MOST_WORKERS:
             message = (
                 f"This topology has {topology.n} workers, but at most {MOST_WORKERS} can be drawn. Use its summary() method to "
                 "inspect it instead."
             )
             raise Conflict(title, message, topology.n)
-    columns = min(columns, len(drawn))
-    rows = math.ceil(len(drawn) / columns)
+    columns = min(columns, len(by_title))
+    rows = math.ceil(len(by_title) / columns)
     with matplotlib.rc_context(STYLE):
-        size = 2.9 if len(drawn) > 1 else 4.2
-        figure = ShownFigure(figsize=(size * columns, (size + 0.35) * rows), layout="constrained")
+        panel_size_in = 2.9 if len(by_title) > 1 else 4.2
+        figure = ShownFigure(
+            figsize=(panel_size_in * columns, (panel_size_in + 0.35) * rows), layout="constrained"
+        )
         panels = figure.subplots(rows, columns, squeeze=False).ravel()
         for axes in panels:
             axes.set_axis_off()
-        for axes, (title, topology) in zip(panels, drawn.items(), strict=False):
+        for axes, (title, topology) in zip(panels, by_title.items(), strict=False):
             _draw(axes, topology, optical_units)
             axes.set_title(title, loc="center")
     return figure
@@ -84,33 +86,37 @@ def _draw(axes: Axes, topology: Topology, optical_units: Sequence[OpticalUnitNod
     """Draw one graph, with dotted lines from each optical unit to the workers that it serves."""
     import networkx as nx
 
-    # Without labels, the workers' nodes are integers, unlike those of the units. Only their edges have rates.
+    # With the labels removed, workers are integer nodes, whereas optical units are named by strings.
+    # Only the edges between workers have an exchange rate, which sets their line width.
     graph = dataclasses.replace(topology, labels=()).to_networkx()
     graph.add_edges_from((unit.name, worker) for unit in optical_units for worker in unit.serves)
-    unused = [(i, j) for i, j, rate in graph.edges(data="rate") if rate == 0]
-    graph.remove_edges_from(unused)
+    unused_edges = [(i, j) for i, j, rate in graph.edges(data="rate") if rate == 0]
+    graph.remove_edges_from(unused_edges)
     positions = layout(graph, topology.n)
     units = [node for node in graph if not isinstance(node, int)]
     rates = {(i, j): rate for i, j, rate in graph.edges(data="rate") if rate is not None}
     optical_links = [edge for edge in graph.edges if edge not in rates]
+    # Markers and lines shrink as the graph grows.
     node_size = float(np.clip(2200 / topology.n, 14, 110))
-    width = float(np.clip(8 / math.sqrt(len(rates)), 0.3, 1.3))
+    base_width = float(np.clip(8 / math.sqrt(len(rates)), 0.3, 1.3))
     highest_rate = max(rates.values())
-    common = {"pos": positions, "ax": axes, "node_size": node_size}
+    draw_options = {"pos": positions, "ax": axes, "node_size": node_size}
     nx.draw_networkx_edges(
         graph,
         edgelist=list(rates),
         edge_color=_EDGE,
-        **common,
-        width=[max(0.2, 1.5 * rate / highest_rate) * width for rate in rates.values()],
+        **draw_options,
+        width=[max(0.2, 1.5 * rate / highest_rate) * base_width for rate in rates.values()],
     )
     nx.draw_networkx_edges(
-        graph, edgelist=optical_links, edge_color=_UNIT, style="dotted", width=0.8, **common
+        graph, edgelist=optical_links, edge_color=_UNIT, style="dotted", width=0.8, **draw_options
     )
-    workers = np.array([positions[node] for node in range(topology.n)])
-    axes.scatter(*workers.T, s=node_size, color=_WORKER, edgecolors="white", linewidths=0.6, zorder=3)
+    worker_positions = np.array([positions[node] for node in range(topology.n)])
+    axes.scatter(
+        *worker_positions.T, s=node_size, color=_WORKER, edgecolors="white", linewidths=0.6, zorder=3
+    )
     if len(topology.labels) <= MOST_NAMES:
-        for label, position in zip(topology.labels, workers, strict=False):
+        for label, position in zip(topology.labels, worker_positions, strict=False):
             axes.annotate(
                 str(label),
                 position,
@@ -123,8 +129,10 @@ def _draw(axes: Axes, topology: Topology, optical_units: Sequence[OpticalUnitNod
                 parse_math=False,
             )
     if units:
-        squares = np.array([positions[node] for node in units])
-        axes.scatter(*squares.T, s=1.6 * node_size, marker="s", color=_UNIT, edgecolors="white", zorder=4)
+        unit_positions = np.array([positions[node] for node in units])
+        axes.scatter(
+            *unit_positions.T, s=1.6 * node_size, marker="s", color=_UNIT, edgecolors="white", zorder=4
+        )
     axes.set_aspect("equal", adjustable="datalim")
     axes.margins(0.12)
 

@@ -33,7 +33,7 @@ def plot_tuning(record: Mapping[str, Any], path: Path, names: Mapping[str, str] 
 
 
 def tuning_figure(record: Mapping[str, Any], names: Mapping[str, str]) -> Figure:
-    """Return the figure that :func:`plot_tuning` saves."""
+    """Draw the scores of a search in one panel per hyperparameter. ``names`` renames algorithms."""
     import matplotlib
     from matplotlib.figure import Figure
     from matplotlib.lines import Line2D
@@ -43,6 +43,7 @@ def tuning_figure(record: Mapping[str, Any], names: Mapping[str, str]) -> Figure
     line_styles = styles(entries)
     columns = min(len(keys), _MOST_COLUMNS)
     rows = math.ceil(len(keys) / columns)
+    # Sizes are in inches. The figure fits the longest legend item, and grows with the legend's rows.
     legend_item_width_in = 0.6 + 0.08 * max(len(proper_name(name)) for name in entries)
     width_in = max(0.6 + _PANEL_SIZE_IN[0] * columns, legend_item_width_in)
     legend_columns = int(width_in / legend_item_width_in)
@@ -63,7 +64,10 @@ def tuning_figure(record: Mapping[str, Any], names: Mapping[str, str]) -> Figure
 def _draw_panel(
     axes: Axes, entries: Mapping[str, Any], key: str, target: float | None, line_styles: Mapping[str, Any]
 ) -> None:
-    """Draw each algorithm's best score against the values of one hyperparameter."""
+    """Draw each algorithm's best score against the values of one hyperparameter.
+
+    The score is the time to ``target``, or the final metric if that is None. The chosen value is circled.
+    """
     curves = {name: _best_scores(entry, key, timed=target is not None) for name, entry in entries.items()}
     tried_values = list(dict.fromkeys(value for curve in curves.values() for value in curve))
     positions = _label_values(axes, tried_values)
@@ -79,7 +83,7 @@ def _draw_panel(
     axes.margins(x=0.08, y=0.08)
     if _spans_decades(scores):
         axes.set_yscale("log")
-        # Higher scores have almost diverged.
+        # The top is capped, so that trials that have almost diverged do not compress the others.
         axes.set_ylim(min(scores) / 2, min(2 * max(scores), _TALLEST * min(scores)))
     metric = next(iter(entries.values()))["metric"].replace("_", " ")
     label = f"final {metric}" if target is None else f"time to {metric} {target:g} (s)"
@@ -95,15 +99,15 @@ def _label_values(axes: Axes, values: Sequence[Any]) -> dict[Any, float]:
         labels = [textwrap.fill(str(value), width=max(4, 40 // len(values))) for value in values]
         axes.set_xticks(range(len(values)), labels)
         return {value: index for index, value in enumerate(values)}
-    scale = float
+    axis_transform = float
     if _spans_decades(values):
         axes.set_xscale("log")
         axes.set_xticks([], minor=True)
-        scale = math.log
-    least_gap = (scale(max(values)) - scale(min(values))) / _MOST_TICKS
+        axis_transform = math.log
+    min_tick_gap = (axis_transform(max(values)) - axis_transform(min(values))) / _MOST_TICKS
     ticks = []
     for value in sorted(values):
-        if not ticks or scale(value) - scale(ticks[-1]) >= least_gap:
+        if not ticks or axis_transform(value) - axis_transform(ticks[-1]) >= min_tick_gap:
             ticks.append(value)
     axes.set_xticks(ticks, [f"{tick:.4g}" for tick in ticks])
     return {value: value for value in values}
