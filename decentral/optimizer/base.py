@@ -263,8 +263,9 @@ class Optimizer(Recipe):
         """
         if not self.has_groups:
             return self
+        # The size of the state does not depend on the learning rate, so any value will do.
         runnable = self.with_learning_rate(1.0) if self.needs_learning_rate else self
-        model_shapes = self.binding.shapes
+        model_shapes = self.binding.shapes  # They are known once the optimizer is bound to a model.
         if model_shapes is not None:
             params = model_shapes.structure.unflatten(model_shapes.leaves)
         elif isinstance(self.kind, TorchGroups):
@@ -407,6 +408,7 @@ class Optimizer(Recipe):
             state: The optimizer's state before the reset.
         """
 
+        # The states named in _CONTINUED, such as schedule counters and noise keys, survive a reset.
         def is_kept_whole(node: object) -> bool:
             return type(node).__name__ in _CONTINUED
 
@@ -416,6 +418,7 @@ class Optimizer(Recipe):
             )
 
         def merged(new: PyTree, old: PyTree) -> PyTree:
+            """Return a node of the fresh state ``new``, with the parts of ``old`` that must continue."""
             if isinstance(old, LearnedState):
                 return new._replace(count=old.count)
             if isinstance(old, optax.InjectStatefulHyperparamsState):
@@ -453,23 +456,31 @@ def _check_kind(kind: object) -> None:
 
 
 def _named_arguments(kind: str, user_arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Check the arguments of a named optimizer, and return them completed."""
+    """Check the arguments of a named optimizer, and return them completed.
+
+    They belong either to the optax function, or to ``ADDED_ARGUMENTS``, such as ``clip``, which decentral
+    offers for every optimizer.
+    """
     _check_kind(kind)
-    accepted = inspect.signature(optimizers()[kind]).parameters
+    optax_parameters = inspect.signature(optimizers()[kind]).parameters
     arguments = {}
     for name, value in user_arguments.items():
-        if name not in (*accepted, *ADDED_ARGUMENTS):
+        if name not in (*optax_parameters, *ADDED_ARGUMENTS):
             function_name = kind if kind == "learned" else f"optax.{kind}"
             allowed = f"only the arguments of {function_name}, which has no {name!r}"
             raise InvalidInput(
-                f"optimizer.{name}", value, allowed, suggest(name, {*accepted, *ADDED_ARGUMENTS})
+                f"optimizer.{name}", value, allowed, suggest(name, {*optax_parameters, *ADDED_ARGUMENTS})
             )
         # TOML has no tuples.
-        is_tuple = isinstance(value, list) and name in accepted and isinstance(accepted[name].default, tuple)
+        is_tuple = (
+            isinstance(value, list)
+            and name in optax_parameters
+            and isinstance(optax_parameters[name].default, tuple)
+        )
         # A pytree argument, such as a mask, is wrapped so that JAX does not trace it.
         arguments[name] = tuple(value) if is_tuple else fixed_if_tree(name, value)
-    if "learning_rate" in accepted:
-        default = accepted["learning_rate"].default
+    if "learning_rate" in optax_parameters:
+        default = optax_parameters["learning_rate"].default
         # Only the optimizers of optax.contrib keep their default rate. None lets the algorithm choose it.
         has_default = kind in CONTRIBUTED and isinstance(default, float)
         arguments = {"learning_rate": default if has_default else None, **arguments}
@@ -477,8 +488,8 @@ def _named_arguments(kind: str, user_arguments: Mapping[str, Any]) -> dict[str, 
         arguments = learned_arguments(arguments)
     for name, value in arguments.items():
         if name not in (*ADDED_ARGUMENTS, "meta_parameters"):
-            check_argument(name, value, accepted[name].default)
-    check_decay(kind, arguments, accepted)
+            check_argument(name, value, optax_parameters[name].default)
+    check_decay(kind, arguments, optax_parameters)
     check_shape_scaling(arguments)
     return arguments
 
@@ -550,6 +561,7 @@ def as_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
     try:
         return Optimizer(**value)
     except InvalidInput as error:
+        # The error names the key "optimizer", but the setting may be another, such as "outer_optimizer".
         if name == "optimizer":
             raise
         key = error.name

@@ -76,7 +76,12 @@ def _is_default_axes(dimension_numbers: object) -> bool:
 
 
 def contents(name: str, value: Any, seen: set[Callable]) -> Iterator[tuple[str, Any]]:
-    """Yield the named parts and arguments that an optax transformation holds in its closures."""
+    """Yield the named parts and arguments that an optax transformation holds in its closures.
+
+    An optax transformation does not expose its arguments, so this walks ``value`` recursively, and yields
+    every object with the key or variable that holds it. ``seen`` collects the visited functions to avoid
+    cycles.
+    """
     yield name, value
     children = []
     if isinstance(value, Mapping):
@@ -128,19 +133,22 @@ def in_mup(
                 "optimizer.bound_to(problem) first. simulate and replay do this automatically.",
                 "mup",
             )
+        # labels.like lists the role of each leaf, with None where the role is unknown.
         if None in labels.like(updates):
             message = "µP scales whole tensors, but this algorithm gives the optimizer other arrays. Use 'standard'."
             raise Conflict("optimizer.parametrization", message, "mup")
         roles = jax.tree.structure(updates).unflatten(labels.like(updates))
         update_factors = jax.tree.map(lambda role: role.update_factor(kind), roles)
-        # The model stores the product of a multiplier and the tensor that the optimizer trains.
+        # The model stores w = multiplier * v, where v is the tensor that the optimizer trains. So the
+        # optimizer gets w / multiplier and multiplier * gradient, and its step is scaled back to w.
         multipliers = jax.tree.map(
             lambda role, leaf: role.folded_multiplier(kind, leaf.shape), roles, updates
         )
         if params is not None:
             params = times(params, multipliers, power=-1)
             if kind != "learned":
-                # Only weight decay reads the parameters. As in the mup package, it does not shrink with the learning rate.
+                # Only weight decay reads the parameters. This division cancels the factor on the steps
+                # below, so that the decay does not shrink with the learning rate, as in the mup package.
                 params = times(params, update_factors, power=-1)
         steps, state = transformation.update(times(updates, multipliers), state, params)
         return times(times(steps, update_factors), multipliers), state

@@ -41,21 +41,22 @@ class Blocks:
     """
 
     def __init__(self, shape: tuple[int, ...]) -> None:
-        size = []
-        grid = []
+        block_shape = []
+        blocks_per_axis = []
+        # The last axis is contiguous, so it is served first. Earlier axes get the capacity that it leaves.
         capacity = BLOCK
         for length in reversed(shape):
             # Choose the block length that minimizes the overlap, because overlapping entries are computed twice.
-            longest = max(min(length, capacity), 1)
-            fewest_blocks = math.ceil(length / longest)
+            max_block_length = max(min(length, capacity), 1)
+            fewest_blocks = math.ceil(length / max_block_length)
             block_length = math.ceil(length / fewest_blocks)
-            size.insert(0, block_length)
-            grid.insert(0, math.ceil(length / block_length))
+            block_shape.insert(0, block_length)
+            blocks_per_axis.insert(0, math.ceil(length / block_length))
             capacity //= block_length
         self.shape = shape
-        self.size = tuple(size)
-        self.grid = tuple(grid)
-        self.count = math.prod(grid)
+        self.size = tuple(block_shape)
+        self.grid = tuple(blocks_per_axis)
+        self.count = math.prod(blocks_per_axis)
 
     def fold(self, function: Callable[[jax.Array | None, PyTree], PyTree], initial: PyTree) -> PyTree:
         """Compute ``value = function(block, value)`` for every block, and return the last value."""

@@ -68,26 +68,27 @@ def scheduled(
 def learned_arguments(user_arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Check a learned optimizer's arguments, load its weights and fill in the defaults."""
     arguments = {"meta_parameters": None, "step_multiplier": None, **user_arguments}
-    meta = arguments["meta_parameters"]
-    if isinstance(meta, str | os.PathLike):
+    meta_parameters = arguments["meta_parameters"]
+    if isinstance(meta_parameters, str | os.PathLike):
         try:
-            meta = load_meta_parameters(meta)
+            meta_parameters = load_meta_parameters(meta_parameters)
         except InvalidInput as error:
             raise error.renamed(f"optimizer.{error.name}") from None
-    elif not isinstance(meta, MetaParameters):
+    elif not isinstance(meta_parameters, MetaParameters):
         raise InvalidInput(
             "optimizer.meta_parameters",
-            meta,
+            meta_parameters,
             "a MetaParameters object, the path of a saved one, or the name of a packaged one",
             f"The packaged names are {', '.join(SHIPPED)}.",
         )
-    arguments["meta_parameters"] = meta
-    if parametrization_for(meta, arguments.get("parametrization")) == "mup":
+    arguments["meta_parameters"] = meta_parameters
+    # By default, the optimizer uses the parametrization in which its weights were meta-trained.
+    if parametrization_for(meta_parameters, arguments.get("parametrization")) == "mup":
         arguments["parametrization"] = "mup"
     if arguments["step_multiplier"] is None:  # The released optimizers use a larger default in µP.
         arguments["step_multiplier"] = 0.01 if arguments.get("parametrization") == "mup" else 0.001
-    epsilons = [name for name in arguments if name.endswith("_epsilon")]
-    for name in ("step_multiplier", "exponent_multiplier", *epsilons):
+    epsilon_names = [name for name in arguments if name.endswith("_epsilon")]
+    for name in ("step_multiplier", "exponent_multiplier", *epsilon_names):
         if name in arguments:
             arguments[name] = check_hyperparameter(f"optimizer.{name}", arguments[name])
     return arguments

@@ -147,6 +147,7 @@ def learned(
     def init(params: PyTree) -> LearnedState:
         leaves, structure = jax.tree.flatten(params)
         zeros = [jnp.zeros_like(leaf) for leaf in leaves]
+        # There is one momentum for each of the three decay rates.
         momenta = [jnp.zeros((3, *jnp.shape(leaf)), jnp.result_type(leaf)) for leaf in leaves]
         factors = [_initial_factors(leaf) for leaf in leaves]
         unflatten = structure.unflatten
@@ -170,6 +171,7 @@ def learned(
             _update_of_tensor(meta_parameters, epsilons, exponent_multiplier, step_size, state.count, *tensor)
             for tensor in zip(gradients, *params_and_averages, strict=True)
         ]
+        # One tuple (step, momentum, rms, adafactor) per tensor becomes four pytrees.
         steps, *averages = (structure.unflatten(column) for column in zip(*results, strict=True))
         return steps, LearnedState(state.count + 1, *averages)
 
@@ -221,15 +223,17 @@ def _update_of_tensor(
     dtype = params.dtype
     meta, epsilons = jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), (meta, epsilons))
     gradient = gradient.astype(dtype)
+    # Each decay rate is a fixed base rate, such as MOMENTUM, adjusted by a learned offset.
     momentum = _average(_decays(meta.momentum_decays, MOMENTUM), momentum, gradient)
     rms_decays = jnp.clip(_decays(meta.rms_decays, RMS), 0, 1)
+    # `rms` has a single decay rate, and is stored without the leading axis.
     rms = _average(rms_decays, rms[None], gradient**2)[0]
     adafactor_decays = jnp.clip(_decays(meta.adafactor_decays, ADAFACTOR), 0, 1)
 
     # The inputs after the first N_FEATURES encode the step count, which is the same for all entries.
     first_weight, first_bias = meta.layers[0]
     time_term = time_features(count, dtype) @ first_weight[N_FEATURES:]
-    constant_term = (first_bias + time_term).reshape(-1, 1, 1, 1)
+    constant_term = (first_bias + time_term).reshape(-1, 1, 1, 1)  # It broadcasts over the entries.
     inputs = _Inputs(
         arrays=[gradient[None], params[None], momentum, rms[None]],
         weight=first_weight,
@@ -237,13 +241,14 @@ def _update_of_tensor(
     )
     axes = factored_axes(params.shape)
     if axes is None:
+        # A vector or a scalar cannot be factored, so it keeps an average for every entry.
         adafactor = (_average(adafactor_decays, adafactor[0], gradient**2),)
         inputs = _with_diagonal(inputs, adafactor[0], epsilons)
     else:
-        square = gradient**2 + epsilons.square
+        squared_gradient = gradient**2 + epsilons.square
         adafactor = tuple(
-            _average(adafactor_decays, before, square.mean(axis))
-            for before, axis in zip(adafactor, axes, strict=True)
+            _average(adafactor_decays, old_factor, squared_gradient.mean(axis))
+            for old_factor, axis in zip(adafactor, axes, strict=True)
         )
         inputs = _with_factors(inputs, adafactor, axes, epsilons)
 
@@ -267,11 +272,16 @@ def _with_diagonal(inputs: _Inputs, diagonal: jax.Array, epsilons: Epsilons) -> 
 def _with_factors(
     inputs: _Inputs, factors: tuple[jax.Array, ...], axes: tuple[int, int], epsilons: Epsilons
 ) -> _Inputs:
-    """Add the Adafactor features of a tensor that has rows and columns."""
+    """Add the Adafactor features of a tensor that has rows and columns.
+
+    ``factors`` are the moving averages of the squared gradient's row and column means. Their own features
+    become shared terms, and the two scales of Adafactor's preconditioner are appended to ``inputs.arrays``.
+    """
     floor = epsilons.preconditioner
     # Restore the axis that each factor was averaged over. Axis 0 holds the decay rates.
     row = jnp.expand_dims(factors[0], 1 + axes[0])
     column = jnp.expand_dims(factors[1], 1 + axes[1])
+    # Adafactor estimates the squared gradient as row * column / mean(row), and divides by its root.
     row_share = row / (row.mean(1 + axes[1], keepdims=True) + floor)
     row_scale = jax.lax.rsqrt(jnp.maximum(row_share, floor))
     column_scale = jax.lax.rsqrt(jnp.maximum(column, floor))
@@ -280,6 +290,8 @@ def _with_factors(
     shared_terms = list(inputs.shared_terms)
     for factor, feature_indices in ((row, BY_ROW), (column, BY_COLUMN)):
         features = as_blocks(jnp.concatenate(_and_inverse_root(factor, epsilons)), axes)
+        # The shape is (features, rest, rows, columns). Each feature is normalized to a mean square of 1, by
+        # scaling its weights instead of its values.
         mean_square = (features**2).mean((1, 2, 3))
         weight = _divided_by_rms(inputs.weight[feature_indices], mean_square, epsilons)
         shared_terms.append(jnp.tensordot(weight.T, features, 1))
@@ -320,7 +332,11 @@ def _apply_network(
     epsilons: Epsilons,
     step_of: Callable[[jax.Array, jax.Array], jax.Array],
 ) -> jax.Array:
-    """Run the network block by block, and return the steps with shape ``(rest, rows, columns)``."""
+    """Run the network block by block, and return the steps with shape ``(rest, rows, columns)``.
+
+    ``rest`` merges all other axes of the tensor. Working in blocks keeps the features in the cache.
+    ``step_of`` turns the network's two outputs, a direction and a magnitude, into a step.
+    """
     arrays = [as_blocks(array, axes) for array in inputs.arrays]
     dtype = arrays[0].dtype
     blocks = Blocks(arrays[0].shape[1:])
@@ -335,13 +351,15 @@ def _apply_network(
 
     def fill_block(block: jax.Array | None, steps: jax.Array) -> jax.Array:
         # Reshape to matrices, because products of arrays with more axes are slower.
-        outputs = first_weight @ jnp.concatenate(features(block)).reshape(first_weight.shape[1], -1)
-        outputs = outputs.reshape(-1, *blocks.size)
-        outputs = outputs + sum(blocks.cut(term, block) for term in inputs.shared_terms)
-        outputs = outputs.reshape(len(outputs), -1)
+        feature_matrix = jnp.concatenate(features(block)).reshape(first_weight.shape[1], -1)
+        activations = first_weight @ feature_matrix  # The shape is (hidden, entries).
+        # The shared terms, which include the bias, need the block's axes to broadcast.
+        activations = activations.reshape(-1, *blocks.size)
+        activations = activations + sum(blocks.cut(term, block) for term in inputs.shared_terms)
+        activations = activations.reshape(len(activations), -1)
         for weight, bias in meta.layers[1:]:
-            outputs = weight.T @ jax.nn.relu(outputs) + bias[:, None]
-        direction, magnitude = outputs
+            activations = weight.T @ jax.nn.relu(activations) + bias[:, None]
+        direction, magnitude = activations
         step = step_of(direction, magnitude)
         return blocks.put(steps, step.astype(dtype).reshape(blocks.size), block)
 

@@ -84,6 +84,7 @@ class MetaParameters:
             message = f"The optimizer's network needs 3 layers, each a pair (weight, bias), but {len(self.layers)} were given."
             raise Conflict("meta_parameters.layers", message)
         weight_shapes = [np.shape(weight) for weight, _ in self.layers]
+        # The first weight sets the hidden width. If it is a scalar, the check below rejects it.
         hidden = weight_shapes[0][-1] if weight_shapes[0] else 0
         for name, array in _arrays(self).items():
             expected = _shapes(hidden).get(name)
@@ -248,6 +249,7 @@ def save_meta_parameters(
 
 def _locate(name_or_path: str | os.PathLike) -> Path:
     """Return the file of packaged weights, or the file that a path or a model folder refers to."""
+    # An empty string must not count as the working directory, hence the tests of `source` below.
     source = os.fspath(name_or_path) if isinstance(name_or_path, str | os.PathLike) else name_or_path
     path = _FOLDER / f"{source}.npz" if source in SHIPPED else Path(str(source))
     if source and os.path.isfile(path / "model.safetensors"):
@@ -274,21 +276,21 @@ def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, Any], dict[str, An
         raise InvalidInput("meta_parameters", str(path), "an .npz or .safetensors file", advice)
     arrays = files.read_arrays(path, "meta_parameters", "an .npz file")
     with files.blaming(path, "meta_parameters", "an .npz file"):
-        origin = dict(json.loads(str(arrays.pop("provenance", "{}"))))
+        provenance = dict(json.loads(str(arrays.pop("provenance", "{}"))))
     array_names = list(_shapes(hidden=1))  # The names are the same for every width.
-    wrong = [name for name in array_names if name not in arrays or arrays[name].dtype.kind != "f"]
-    if wrong:
+    invalid_names = [name for name in array_names if name not in arrays or arrays[name].dtype.kind != "f"]
+    if invalid_names:
         allowed = f"a file with the floating-point arrays {', '.join(array_names)}"
         raise InvalidInput(
             "meta_parameters",
             str(path),
             allowed,
-            f"These arrays are missing or not floating-point: {wrong}. {_ADVICE}",
+            f"These arrays are missing or not floating-point: {invalid_names}. {_ADVICE}",
         )
     contents: dict[str, Any] = {name: np.asarray(arrays[name], np.float32) for name in array_names}
     if "parametrization" in arrays:
         contents["parametrization"] = str(arrays["parametrization"])
-    return contents, origin
+    return contents, provenance
 
 
 def _read_pylo(path: Path) -> dict[str, Any]:
@@ -303,8 +305,10 @@ def _read_pylo(path: Path) -> dict[str, Any]:
         raise InvalidInput(
             "meta_parameters", str(path), allowed, f"Its tensors include {sorted(tensors)[:8]}."
         )
+    # The file has no decay rates, so PyLO's fixed values are used.
     contents: dict[str, Any] = {name: np.array(offsets, np.float32) for name, offsets in _PYLO_DECAYS.items()}
     for index, layer in enumerate(_PYLO_LAYERS):
+        # PyTorch stores a weight as (outputs, inputs), and we use the transpose.
         contents[f"w{index}"] = np.ascontiguousarray(tensors[f"{layer}.weight"].T, np.float32)
         contents[f"b{index}"] = tensors[f"{layer}.bias"].astype(np.float32)
     return contents | {"parametrization": "mup"}

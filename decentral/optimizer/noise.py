@@ -31,7 +31,7 @@ def own_noise(state: PyTree, key: jax.Array) -> PyTree:
     def reseeded(node: PyTree) -> PyTree:
         if not is_noise(node):
             return node
-        old_keys = unwrap_keys(node.rng_key)
+        old_keys = unwrap_keys(node.rng_key)  # This is raw key data, with the shape (..., words).
         # The last word of an old key serves as its seed. A pipeline has one key per stage, and adding the
         # index makes equal keys differ.
         seeds = old_keys.reshape(-1, old_keys.shape[-1])[:, -1]

@@ -149,9 +149,9 @@ class LearningRateSchedule(Recipe):
             if name == "milestones":
                 arguments[name] = _milestones(key, value, arguments.get("warmup_steps", 0))
             elif name in ("steps", "warmup_steps", "decay_steps"):
-                least = 0 if name == "warmup_steps" else 1
-                if type(value) is not int or value < least:
-                    raise InvalidInput(key, value, f"an integer, at least {least}")
+                minimum = 0 if name == "warmup_steps" else 1
+                if type(value) is not int or value < minimum:
+                    raise InvalidInput(key, value, f"an integer, at least {minimum}")
             else:
                 arguments[name] = check_hyperparameter(key, value)
         defaults = {}
@@ -165,10 +165,13 @@ class LearningRateSchedule(Recipe):
                 )
         self.kind = kind
         self.arguments = defaults | arguments
-        needed = arguments.get("warmup_steps", 0) + arguments.get("decay_steps", 1)
-        if arguments.get("steps", needed) < needed:
+        # The decay takes at least one step. A schedule without `steps` always passes this check.
+        min_total_steps = arguments.get("warmup_steps", 0) + arguments.get("decay_steps", 1)
+        if arguments.get("steps", min_total_steps) < min_total_steps:
             advice = "The setting steps is the total number of updates, so it must cover both the warm-up and the decay."
-            raise InvalidInput("optimizer.schedule.steps", arguments["steps"], f"at least {needed}", advice)
+            raise InvalidInput(
+                "optimizer.schedule.steps", arguments["steps"], f"at least {min_total_steps}", advice
+            )
 
     def __call__(self, count: Any) -> Any:
         """Return the factor that multiplies the learning rate after ``count`` updates. JAX may trace the count."""

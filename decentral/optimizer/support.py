@@ -69,9 +69,10 @@ def trial_state(transformation: optax.GradientTransformation, params: PyTree, na
 
     def step(params):
         state = transformation.init(params)
-        reason = _look_up(_UNUSABLE, state)
-        if reason:
-            raise Conflict(name, reason)
+        why_unusable = _look_up(_UNUSABLE, state)
+        if why_unusable:
+            raise Conflict(name, why_unusable)
+        # These two calls only have to succeed. The parameters stand in for the gradient.
         transformation.update(params, state, params)
         evaluation_point(params, state)
         return state
@@ -82,6 +83,7 @@ def trial_state(transformation: optax.GradientTransformation, params: PyTree, na
         raise
     except (TypeError, ValueError, AttributeError, KeyError) as error:
         cause = str(error).partition("\n")[0]
+        # Some optimizers, such as line searches, fail because update needs the loss as a further argument.
         if _EXTRA_ARGUMENT.search(cause):
             raise Conflict(name, f"This optimizer {_NEEDS_LOSS}") from error
         advice = (

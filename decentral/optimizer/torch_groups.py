@@ -1,4 +1,8 @@
-"""The translation of configured ``torch.optim`` optimizers, with their parameter groups, to optax."""
+"""The translation of configured ``torch.optim`` optimizers, with their parameter groups, to optax.
+
+A *member* is one parameter tensor of a group. Its ``identifier`` stands for the PyTorch tensor until it has
+been matched to a name in a model.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +73,7 @@ class TorchGroups:
         return [member for group in self.groups for member in group.members]
 
     def matched(self, names: Mapping[str, str], params: PyTree) -> TorchGroups:
-        """Find the groups' parameters in a model, by identity or else by name.
+        """Return a copy whose members have their names in a model, found by identity or else by name.
 
         ``names`` maps identifiers to names, and includes frozen parameters. ``params`` has the shapes of the trainable ones.
         """
@@ -94,14 +98,14 @@ class TorchGroups:
             dataclasses.replace(group, members=tuple(map(named, group.members))) for group in self.groups
         )
         matched = TorchGroups(tuple(groups))
-        trained = [member.name for member in matched.members if member.name in params]
-        if not trained:
+        trainable_names = [member.name for member in matched.members if member.name in params]
+        if not trainable_names:
             message = (
                 "All of the optimizer's parameters are frozen. Set requires_grad before you call from_torch."
             )
             raise Conflict("optimizer", message)
-        if len(set(trained)) < len(trained):
-            repeated = max(trained, key=trained.count)
+        if len(set(trainable_names)) < len(trainable_names):
+            repeated = max(trainable_names, key=trainable_names.count)
             raise Conflict(
                 "optimizer", f"The parameter {repeated} is listed twice. Put it in only one group."
             )
@@ -153,6 +157,7 @@ def _check(optimizer: Any) -> None:
         raise Conflict("optimizer", message)
     if isinstance(optimizer, optim.lr_scheduler.LRScheduler):
         raise Conflict("optimizer", _SCHEDULER)
+    # The second test rejects a class that merely has the same name as one of PyTorch's.
     if cls.__name__ not in RULES or cls is not getattr(optim, cls.__name__, None):
         raise Conflict(
             "optimizer",
@@ -170,7 +175,7 @@ def _check(optimizer: Any) -> None:
     if (
         optimizer._optimizer_step_pre_hooks
         or optimizer._optimizer_step_post_hooks
-        or "step" in vars(optimizer)
+        or "step" in vars(optimizer)  # The method has been replaced on this instance.
     ):
         message = "The optimizer has step hooks, which would not run. Remove them. To clip, pass Optimizer(optimizer, clip=1.0)."
         raise Conflict("optimizer", message)

@@ -118,11 +118,11 @@ def _orthogonalized(
     matrix: jax.Array, coefficients: tuple[float, float, float], steps: int, eps: float
 ) -> jax.Array:
     """Run the Newton-Schulz iteration, rounding to bfloat16 wherever PyTorch does."""
-    if matrix.shape[0] > matrix.shape[1]:
+    if matrix.shape[0] > matrix.shape[1]:  # The wide form has the smaller Gram matrix.
         return _orthogonalized(matrix.T, coefficients, steps, eps).T
 
     def rounded(array: jax.Array) -> jax.Array:
-        # XLA may remove a conversion to bfloat16 and back.
+        # This rounds to bfloat16. XLA may remove a plain conversion to that type and back.
         return jax.lax.reduce_precision(array, exponent_bits=8, mantissa_bits=7)
 
     def iterate(_, x: jax.Array) -> jax.Array:
@@ -132,6 +132,7 @@ def _orthogonalized(
         return rounded(a * x + polynomial @ x)
 
     start = rounded(matrix.astype(jnp.float32))
+    # The iteration needs singular values of at most 1, which dividing by the Frobenius norm ensures.
     start = rounded(start / rounded(optax.safe_norm(start, eps)))
     return jax.lax.fori_loop(0, steps, iterate, start).astype(matrix.dtype)
 

@@ -57,8 +57,11 @@ def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTra
     schedule = arguments.pop("schedule", None)
     decoupled = arguments.pop("decoupled", None)
     mask = _pop_mask(arguments)
+    # Only Muon can have this second decay, for the arrays that it leaves to Adam.
     adam_decay = _pop_masked_adam_decay(arguments, schedule, mask)
 
+    # The optax function's own decay is used if it is known to have the requested form, or if none is
+    # requested. Otherwise, it is turned off and replaced by a separate transformation.
     accepted = inspect.signature(optimizers()[kind]).parameters
     builtin_form_fits = decoupled is None or (decoupled and kind in DECOUPLED_IN_OPTAX)
     if "weight_decay" in accepted and builtin_form_fits:
@@ -206,6 +209,7 @@ def check_decay(kind: str, arguments: Mapping[str, Any], accepted: Mapping[str, 
                 f"Set weight_decay, or remove {name}.",
                 value,
             )
+        # The optax function may have its own argument for the mask, which must then keep its default.
         mask_name = _mask_name(accepted)
         if mask_name and mask_name in arguments and arguments[mask_name] is not accepted[mask_name].default:
             raise Conflict(
