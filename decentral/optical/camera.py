@@ -80,19 +80,19 @@ class Camera:
             raise Conflict(
                 "key", "The camera has noise, but no key was given. Pass a new JAX key for every frame."
             )
-        value = intensity / mean
+        image = intensity / mean  # The camera's settings are relative to the mean intensity.
         if key is not None and self.is_noisy:
             shot_key, read_key = jax.random.split(key)
             if self.photons is not None:
-                value = _poisson(shot_key, self.photons * value) / self.photons
+                image = _poisson(shot_key, self.photons * image) / self.photons
             if self.read_noise > 0:
-                value = value + self.read_noise * jax.random.normal(read_key, value.shape, value.dtype)
+                image = image + self.read_noise * jax.random.normal(read_key, image.shape, image.dtype)
         if self.full_scale is not None:
-            value = jnp.clip(value, 0, self.full_scale)
+            image = jnp.clip(image, 0, self.full_scale)
         if self.bits is not None:
             step = self.full_scale / (2**self.bits - 1)  # type: ignore[operator]  # __post_init__ has checked it.
-            value = jnp.round(value / step) * step
-        return value * mean
+            image = jnp.round(image / step) * step
+        return image * mean
 
     def saturated(self, image: jax.Array, mean: float | jax.Array) -> jax.Array:
         """Return a boolean mask of the pixels of an image that reached the camera's maximum intensity.
@@ -109,7 +109,7 @@ class Camera:
 def _poisson(key: jax.Array, rate: jax.Array) -> jax.Array:
     """Draw Poisson counts from one uniform number each, which is faster than JAX's rejection sampling."""
     uniform = jax.random.uniform(key, rate.shape, rate.dtype)
-    # Small means invert the exact distribution function.
+    # Small means use inverse transform sampling: the count is the number of k with P(N <= k) < uniform.
     small_rate = jnp.minimum(rate, NORMAL_FROM_PHOTONS)
 
     def add(photons: jax.Array, state: tuple) -> tuple:
@@ -123,6 +123,7 @@ def _poisson(key: jax.Array, rate: jax.Array) -> jax.Array:
     start = (zero_probability, zero_probability, jnp.zeros_like(rate))
     _, _, count = jax.lax.fori_loop(0, MAX_EXACT_PHOTONS, add, start)
     # Large means use a normal approximation with a skewness correction (Cornish-Fisher expansion).
+    # The clipping keeps the normal quantile finite.
     normal = jax.scipy.special.ndtri(jnp.clip(uniform, 2.0**-24, 1 - 2.0**-24))
     approximate_count = jnp.round(rate + jnp.sqrt(rate) * normal + (normal**2 - 1) / 6)
     return jnp.where(rate < NORMAL_FROM_PHOTONS, count, approximate_count)

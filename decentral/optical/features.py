@@ -39,7 +39,11 @@ class _Features(ClassNamePrefixFeaturesOutMixin, TransformerMixin, BaseEstimator
     """The base class of the scikit-learn transformers for random features. It encodes their inputs as bits."""
 
     def _fit(self, X: Any) -> np.ndarray:
-        """Validate the training samples, fit the encoder to them, and return the encoded samples."""
+        """Validate the training samples, fit the encoder to them, and return the encoded samples.
+
+        A ``Thermometer`` encodes a value as one bit per threshold. Without an encoder, the samples stay
+        floats.
+        """
         X = validate_data(self, X, dtype=np.float64)
         self._n_features_out = check_integer("n_components", self.n_components)
         self.encoder_ = self.encoder
@@ -48,6 +52,7 @@ class _Features(ClassNamePrefixFeaturesOutMixin, TransformerMixin, BaseEstimator
             if self.encoder == "binary":
                 self.encoder_ = Thermometer((0.5,))
             elif self.encoder == "threshold":
+                # Two levels give one bit per feature, with the threshold at its median.
                 self.encoder_ = Thermometer.fit(X, 2, "quantile")
             else:
                 self.encoder_ = Thermometer.fit(X, self.levels)
@@ -177,14 +182,15 @@ class OpticalRandomFeatures(_Features):
         X = validate_data(self, X, dtype=np.float64, reset=False)
         unit = self.unit_
         features = np.empty((len(X), self.n_components), np.float32)
-        for first in range(0, len(X), BATCH):
-            bits = self._encode(X[first : first + BATCH])
+        for start in range(0, len(X), BATCH):
+            bits = self._encode(X[start : start + BATCH])
             device_key = jax.random.fold_in(jax.random.key(self.seed_), self.device_id)
+            # The data seeds the noise, so it differs between batches but is the same in a repeated call.
             noise_key = jax.random.fold_in(device_key, zlib.crc32(bits.tobytes()))
             # Padding the batch to a multiple of ROUNDED_TO limits the number of shapes to compile.
             padded = np.pad(bits, ((0, -len(bits) % ROUNDED_TO), (0, 0)))
             images = unit.intensity(padded, noise_key if unit.camera.is_noisy else None)
-            features[first : first + BATCH] = np.asarray(images)[: len(bits)]
+            features[start : start + BATCH] = np.asarray(images)[: len(bits)]
         features /= np.float32(self.exposure_ * np.sqrt(self.n_components))
         return features
 

@@ -122,10 +122,10 @@ class Feedback:
         check_choice("feedback.matrix", self.matrix, MATRICES)
         check_choice("feedback.units", self.units, ("shared", "private"))
         check_choice("feedback.error", self.error, ("full", "top_k", "ternary"))
-        for name, error in (("k", "top_k"), ("threshold", "ternary")):
+        for name, required_error in (("k", "top_k"), ("threshold", "ternary")):
             value = getattr(self, name)
-            if value is not None and self.error != error:
-                message = f"{name} applies only to error = {error!r}. Set feedback.error, or remove feedback.{name}."
+            if value is not None and self.error != required_error:
+                message = f"{name} applies only to error = {required_error!r}. Set feedback.error, or remove feedback.{name}."
                 raise Conflict(f"feedback.{name}", message, value)
         if self.error == "top_k" and self.k is None:
             raise Conflict("feedback.k", "error = 'top_k' needs a value for k. Set feedback.k.", None)
@@ -137,15 +137,16 @@ class Feedback:
         if self.kind == "intensity" and self.matrix == "optical":
             message = "kind = 'intensity' is computed digitally, so it cannot use matrix = 'optical'. Remove feedback.matrix."
             raise Conflict("feedback.matrix", message, self.matrix)
+        # Without random feedback, all fields other than the kind must have their defaults.
         if not self.is_random and dataclasses.replace(self, kind="dfa") != Feedback():
-            changed = [
+            non_default_names = [
                 name
                 for name, value in self.as_dict().items()
                 if name != "kind" and value != getattr(Feedback, name)
             ]
             message = (
                 f"kind = {self.kind!r} uses no random feedback, so the other feedback settings do not apply. Remove "
-                f"{', '.join(changed)}."
+                f"{', '.join(non_default_names)}."
             )
             raise Conflict("feedback", message, self.as_dict())
 
@@ -213,37 +214,45 @@ class Feedback:
                 raise InvalidInput(
                     "feedback.k", self.k, f"at most {error.shape[-1]}, the number of outputs of the network"
                 )
-            largest = jax.lax.top_k(magnitude, self.k)[1]
-            return error * jax.nn.one_hot(largest, error.shape[-1], dtype=error.dtype).sum(-2)
+            top_indices = jax.lax.top_k(magnitude, self.k)[1]
+            top_mask = jax.nn.one_hot(top_indices, error.shape[-1], dtype=error.dtype).sum(-2)
+            return error * top_mask
         if self.error == "ternary":
+            # Entries above the threshold keep their sign and get their mean magnitude. The others become 0.
+            # The default aims at twice the initial error of a wrong class, which is about 1 / C.
             threshold = self.threshold or min(max(2 / error.shape[-1], 0.2), 0.5)
-            kept = magnitude > threshold
-            mean = jnp.sum(magnitude * kept, -1, keepdims=True) / jnp.maximum(
-                jnp.sum(kept, -1, keepdims=True), 1
-            )
-            return jnp.sign(error) * kept * mean
+            is_kept = magnitude > threshold
+            kept_sum = jnp.sum(magnitude * is_kept, -1, keepdims=True)
+            kept_count = jnp.sum(is_kept, -1, keepdims=True)
+            mean_magnitude = kept_sum / jnp.maximum(kept_count, 1)
+            return jnp.sign(error) * is_kept * mean_magnitude
         return error
 
     def _projected(
         self, error: jax.Array, width: int, layer: int | jax.Array, unit_key: jax.Array
     ) -> jax.Array:
-        """Multiply errors by a layer's feedback matrix, which gives the shape ``(..., width)``."""
-        inputs = error.shape[-1]
+        """Multiply errors by a layer's feedback matrix, which gives the shape ``(..., width)``.
+
+        The matrix is generated from ``unit_key``. ``Dense`` and ``OpticalUnit`` are random projections whose
+        entries have the variance ``1 / width``.
+        """
+        error_size = error.shape[-1]
         # The first rows of a layer's matrix do not depend on its width, except that "uniform" entries scale as 1 / sqrt(width).
-        scale = math.sqrt(width / inputs)  # The entries of a Projection have the variance 1 / width.
+        scale = math.sqrt(width / error_size)  # This changes the variance to 1 / error_size.
         if self.matrix == "optical":
             # Each layer has its own range of REGION camera pixels.
-            first = jnp.asarray(layer) * REGION
-            return scale * OpticalUnit(unit_key, inputs, width, first=first, precision=self._precision).apply(
-                error
-            )
+            first_pixel = jnp.asarray(layer) * REGION
+            unit = OpticalUnit(unit_key, error_size, width, first=first_pixel, precision=self._precision)
+            return scale * unit.apply(error)
         if self.matrix == "uniform":
-            # Entries that are uniform in (-1, 1) have the variance 1/3.
-            return Dense(unit_key, inputs, width, entries="uniform").apply(error) / math.sqrt(3)
+            # The division makes the entries uniform in (-1, 1) / sqrt(width).
+            return Dense(unit_key, error_size, width, entries="uniform").apply(error) / math.sqrt(3)
+        # With "gaussian", each layer has its own matrix. Otherwise, all layers take rows of the same one.
         key = fold(unit_key, layer if self.matrix == "gaussian" else 0)
-        signal = scale * Dense(key, inputs, width).apply(error)
+        signal = scale * Dense(key, error_size, width).apply(error)
         if self.kind == "intensity":
-            imaginary = scale * Dense(fold(key, 1), inputs, width).apply(error)
+            # A camera would measure |B e|^2 for a complex matrix B. `signal` serves as the real part.
+            imaginary = scale * Dense(fold(key, 1), error_size, width).apply(error)
             return (signal**2 + imaginary**2) / 2
         return signal
 
@@ -334,7 +343,7 @@ class Feedback:
             unit = jax.random.key(0) if unit is None else unit
 
             def add_micro_batch(carry, numbered_batch):
-                total, state = carry
+                weighted_sums, state = carry
                 batch, index = numbered_batch
                 model_key = micro_batch_key(problem.model_key(key, count), index)
                 noise_key = micro_batch_key(self.noise_key(key, count), index)
@@ -342,17 +351,19 @@ class Feedback:
                 # A single micro-batch needs no weighting, so it counts as 1, or as 0 if its loss has no
                 # weight.
                 weight = result.weight if problem.accumulate > 1 else jnp.sign(result.weight)
-                total = add_weighted(total, (result.tensors, result.loss), weight)
-                return (total, result.model_state), weight
+                weighted_sums = add_weighted(weighted_sums, (result.tensors, result.loss), weight)
+                return (weighted_sums, result.model_state), weight
 
-            start = (jax.tree.map(jnp.zeros_like, (point.tensors, point.loss)), point.model_state)
+            initial_carry = (jax.tree.map(jnp.zeros_like, (point.tensors, point.loss)), point.model_state)
             batches = read_batches(readers or [problem], shards, worker, key, count)
             numbered_batches = (batches, jnp.arange(problem.accumulate, dtype=jnp.uint32))
-            (total, state), weights = scan_batches(
-                add_micro_batch, start, numbered_batches, is_traceable=problem.model.is_traceable
+            (weighted_sums, state), weights = scan_batches(
+                add_micro_batch, initial_carry, numbered_batches, is_traceable=problem.model.is_traceable
             )
-            mean, loss = jax.tree.map(lambda leaf: share_of(leaf, weights.sum()).astype(leaf.dtype), total)
-            return ModelTensors(mean, state, loss, weight=jnp.ones((), problem.dtype))
+            mean_gradient, loss = jax.tree.map(
+                lambda leaf: share_of(leaf, weights.sum()).astype(leaf.dtype), weighted_sums
+            )
+            return ModelTensors(mean_gradient, state, loss, weight=jnp.ones((), problem.dtype))
 
         return gradient
 
@@ -389,6 +400,7 @@ class Feedback:
         gradients = []
         cotangent = error
         for layer in reversed(range(len(stages))):
+            # For a hidden layer, the feedback signal replaces the gradient from the layer above.
             if self.kind != "backprop" and layer < len(stages) - 1:
                 cotangent = self.cotangent(error, activations[layer + 1], layer, unit_key, noise_key)
             dropout_key = stage_key(key, stages.streams[layer])
@@ -440,6 +452,7 @@ class Feedback:
         """
         error = error[:, None] if error.ndim == 1 else error
         leaves, structure = jax.tree.flatten(floats(outputs))
+        # One signal covers all output arrays, and is then split. An array that cannot take one has width 0.
         widths = feedback_widths(leaves, error)
         layer_noise_key = jax.random.fold_in(noise_key, layer)
         signal = self.signal(error, sum(widths), layer, unit_key, layer_noise_key)
@@ -511,7 +524,11 @@ def check_feedback(feedback: Feedback, oracle: object, algorithm: str, problem: 
 
 
 def _checked_stages(feedback: Feedback, problem: Problem) -> Stages:
-    """Return a problem's stages after checking that ``feedback`` can train them."""
+    """Return a problem's stages after checking that ``feedback`` can train them.
+
+    The stages are the model's layers. Their ``boundaries`` describe the outputs of the hidden layers, and
+    ``scores`` describes that of the last layer.
+    """
     stages = required_stages(problem, f"The feedback {feedback.kind!r}")
     _check_threshold(feedback, stages)
     leading_shape = stages.scores.shape[:-1] or stages.scores.shape

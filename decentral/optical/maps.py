@@ -80,8 +80,8 @@ class Direction:
         # Divide by the largest entry first, because the squares of a gradient of 1e-25 underflow in float32.
         largest = jnp.abs(sketch).max()
         sketch = sketch / jnp.where(largest > 0, largest, 1)
-        length = jnp.sqrt(jnp.vdot(sketch, sketch) / self.size)
-        normalized = sketch / jnp.where(length > 0, length, 1)
+        rms = jnp.sqrt(jnp.vdot(sketch, sketch) / self.size)
+        normalized = sketch / jnp.where(rms > 0, rms, 1)
         if not self.levels:
             return normalized
         thresholds = [NormalDist().inv_cdf((k + 1) / (self.levels + 1)) for k in range(self.levels)]

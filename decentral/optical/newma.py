@@ -73,17 +73,25 @@ def newma_parameters(window: int) -> Factors:
     from scipy.optimize import brentq
 
     window = check_integer("window", window, 2)
-    middle = 1 / (window + 1)
+    # A factor l gives a sample of age B = window the weight l (1 - l)^B, which is largest at this factor. The
+    # slow factor lies below it, and the fast one above.
+    peak_factor = 1 / (window + 1)
 
     def log_weight(log_factor: float) -> float:
         return log_factor + window * math.log1p(-math.exp(log_factor))
 
     def slow_factor(fast: float) -> float:
         """Return the slow factor that weights a sample of age ``window`` as much as ``fast`` does."""
-        level = log_weight(math.log(fast))
-        # Because l (1 - l)^B <= l, `level` is a lower bound on the logarithm of the root.
-        log = brentq(lambda log: log_weight(log) - level, level, math.log(middle), xtol=1e-15, rtol=1e-14)
-        return math.exp(log)  # type: ignore[arg-type]
+        fast_log_weight = log_weight(math.log(fast))
+        # Because l (1 - l)^B <= l, `fast_log_weight` is a lower bound on the logarithm of the root.
+        log_slow = brentq(
+            lambda log_slow: log_weight(log_slow) - fast_log_weight,
+            fast_log_weight,
+            math.log(peak_factor),
+            xtol=1e-15,
+            rtol=1e-14,
+        )
+        return math.exp(log_slow)  # type: ignore[arg-type]
 
     def criterion(fast: float) -> float:
         slow = slow_factor(fast)
@@ -92,9 +100,9 @@ def newma_parameters(window: int) -> Factors:
         return (math.sqrt(fast + slow) + slow_decay**2 - fast_decay**2) / (slow_decay - fast_decay)
 
     # The authors search this grid. The minimum is flat, so an exact minimizer would differ from theirs in the fourth digit.
-    grid = np.exp(np.linspace(math.log(1.001 * middle), -0.01, 1000))
+    grid = np.exp(np.linspace(math.log(1.001 * peak_factor), -0.01, 1000))
     best = min(grid.tolist(), key=criterion)
-    fast = (best + middle) / 2
+    fast = (best + peak_factor) / 2
     slow = slow_factor(fast)
     return Factors(fast, slow, math.floor(1 / (4 * (fast + slow) ** 2)))
 
@@ -205,14 +213,14 @@ class Newma:
             )
         features = features.astype(state.memory.dtype)
         factors = jnp.asarray((self.factors.fast, self.factors.slow), features.dtype)[:, None]
-        # The two rows of the memory are the fast and the slow mean.
+        # The two rows of the memory are the fast and the slow mean. Both start at the first sample.
         previous = jnp.where(state.count == 0, features, state.memory)
         memory = previous + factors * (features - previous)
         difference = memory[0] - memory[1]
         squared_distance = jnp.vdot(difference, difference)
         # Treat a distance at the level of rounding errors, as after the first sample, as 0.
-        rounding = (16 * jnp.finfo(memory.dtype).eps) ** 2 * jnp.max(jnp.sum(memory**2, -1))
-        squared_distance = jnp.where(squared_distance > rounding, squared_distance, 0)
+        rounding_floor = (16 * jnp.finfo(memory.dtype).eps) ** 2 * jnp.max(jnp.sum(memory**2, -1))
+        squared_distance = jnp.where(squared_distance > rounding_floor, squared_distance, 0)
         # The running means of S^2 and S^4 give the mean and the deviation of S^2.
         powers = jnp.stack([squared_distance, squared_distance**2])
         moments = state.moments + jnp.asarray(self.factors.slow, powers.dtype) * (powers - state.moments)
@@ -248,11 +256,14 @@ class Newma:
             features = features.astype(jnp.float32)
         finite = np.asarray(jnp.isfinite(features).all(-1))
         if not finite.all():
-            where = np.argwhere(~finite)[0].tolist()
-            at = f"sample {where[-1]}"
-            if len(where) > 1:
-                at += f" of stream {where[0]}"
-            message = f"A value in {at} is NaN or infinite, and would corrupt the running means permanently. Remove such samples."
+            first_bad_index = np.argwhere(~finite)[0].tolist()
+            location = f"sample {first_bad_index[-1]}"
+            if len(first_bad_index) > 1:
+                location += f" of stream {first_bad_index[0]}"
+            message = (
+                f"A value in {location} is NaN or infinite, and would corrupt the running means "
+                "permanently. Remove such samples."
+            )
             raise Conflict("features", message)
         return _run(self, features)
 

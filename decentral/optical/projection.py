@@ -114,10 +114,13 @@ def walsh_hadamard(x: jax.Array) -> jax.Array:
         raise InvalidInput("walsh_hadamard", size, "a power of two as the length of the input's last axis")
     remaining = size
     while remaining > 1:
-        points = min(RADIX, remaining)
-        x = product(x.reshape(*batch_shape, size // points, points), jnp.asarray(hadamard(points), x.dtype))
+        axis_length = min(RADIX, remaining)
+        x = product(
+            x.reshape(*batch_shape, size // axis_length, axis_length),
+            jnp.asarray(hadamard(axis_length), x.dtype),
+        )
         x = x.swapaxes(-1, -2).reshape(*batch_shape, size)
-        remaining = remaining // points
+        remaining = remaining // axis_length
     return x
 
 
@@ -251,24 +254,28 @@ class Tiled(Projection):
         return self._tile(0, self.outputs)
 
     def _project(self, x: jax.Array) -> PyTree:
+        """Return ``x @ matrix.T`` with the shape ``(..., outputs)``, or a pair for a complex matrix."""
+
         def times(rows: PyTree) -> PyTree:
             # A complex matrix is a pair of its real and imaginary parts.
             return jax.tree.map(lambda part: product(x, part), rows)
 
         outputs = self.outputs
-        tile_rows = max(1, TILE // self.inputs)
+        tile_rows = max(1, TILE // self.inputs)  # TILE is the number of matrix entries per tile.
         if self.drawn is not None or tile_rows >= outputs:
             # The whole matrix is stored already, or fits into one tile.
             return times(self._parts())
         # With a checkpoint, the transposed product generates the rows again instead of storing all of them.
-        project_tile = jax.checkpoint(lambda first: times(self._tile(first, tile_rows)), prevent_cse=False)
-        parts = jax.lax.map(project_tile, jnp.arange(0, outputs, tile_rows, dtype=jnp.uint32))
+        project_tile = jax.checkpoint(
+            lambda first_row: times(self._tile(first_row, tile_rows)), prevent_cse=False
+        )
+        tile_outputs = jax.lax.map(project_tile, jnp.arange(0, outputs, tile_rows, dtype=jnp.uint32))
 
         def join_tiles(y: jax.Array) -> jax.Array:
             # (tiles, ..., tile_rows) becomes (..., outputs), without the surplus of the last tile.
             return jnp.moveaxis(y, 0, -2).reshape(*y.shape[1:-1], -1)[..., :outputs]
 
-        return jax.tree.map(join_tiles, parts)
+        return jax.tree.map(join_tiles, tile_outputs)
 
 
 @pytree

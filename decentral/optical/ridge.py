@@ -74,18 +74,22 @@ def random_features(
     shards = [
         {"features": project(worker % len(devices), x), "target": y} for worker, (x, y) in enumerate(parts)
     ]
-    by_unit = np.stack([project(device, dataset.validation_features) for device in devices], axis=1)
+    # Every OPU projects the validation set, which gives the shape (samples, OPUs, components + 1).
+    validation_features = np.stack(
+        [project(device, dataset.validation_features) for device in devices], axis=1
+    )
     problem = from_sample_loss(
         partial(_squared_residual, classes=dataset.classes, l2=l2),
         np.zeros((components + 1, dataset.classes), float_type),
         shards,
         batch_size=batch_size,
-        validation={"features": by_unit, "target": dataset.validation_labels},
+        validation={"features": validation_features, "target": dataset.validation_labels},
         accuracy=softmax_accuracy,
         name=f"random_features, {units}",
     )
 
     def constants() -> tuple[np.ndarray, np.ndarray]:
+        """Return the strong convexity and the smoothness of each worker's loss."""
         smallest, largest = gram_eigenvalues(shard["features"] for shard in shards)
         return 2 * (smallest + l2), 2 * (largest + l2)
 

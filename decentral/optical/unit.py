@@ -234,6 +234,7 @@ class OpticalUnit(Tiled):
         Raises:
             InvalidInput: ``x`` is not binary, or the camera is noisy and ``key`` is None.
         """
+        # The anchor a has all mirrors on. A field is a pair of its real and imaginary parts.
         anchor_field = _field(self, jnp.ones(self.inputs, jnp.float32))
         input_field = _field(self, self._mirrors(x))
         # By linearity, the field of a - x needs no third matrix product.
@@ -249,6 +250,7 @@ class OpticalUnit(Tiled):
         is_usable = anchor_image > WEAK * self.inputs
         for image in images:
             is_usable = is_usable & ~self.camera.saturated(image, self.inputs)
+        # |Ha|^2 + |Hx|^2 - |H(a - x)|^2 = 2 Re(conj(Ha) Hx), which is linear in x.
         interference = anchor_image + input_image - complement_image
         anchor_amplitude = jnp.sqrt(jnp.where(is_usable, anchor_image, 1.0))
         return jnp.where(is_usable, interference / (2 * anchor_amplitude), 0.0)
