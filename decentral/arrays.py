@@ -77,6 +77,7 @@ def _is_castable(leaf: Any, dtype: Any) -> bool:
     if jnp.issubdtype(leaf.dtype, jnp.integer) and jnp.issubdtype(dtype, jnp.integer):
         # Any integer is assumed to fit into 32 bits. A weakly typed array comes from a Python number.
         return dtype.itemsize >= 4 or getattr(leaf, "weak_type", False) or np.can_cast(leaf.dtype, dtype)
+    # In the remaining cases, an integer or a boolean may become any number.
     return jnp.issubdtype(dtype, jnp.number)
 
 
@@ -134,7 +135,7 @@ def separate_conversions_by_precision() -> None:
     caches = {has_x64: weak_cache(lambda array: convert(array.view())) for has_x64 in (False, True)}
 
     def convert_in_current_mode(array: np.ndarray) -> np.ndarray:
-        if array.itemsize < 8:
+        if array.itemsize < 8:  # Narrower types are converted alike in both modes.
             return convert(array)
         return caches[bool(jax.config.read("jax_enable_x64"))](array)
 

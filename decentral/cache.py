@@ -209,6 +209,7 @@ def _processor_folder() -> str:
 
 def _trim_cache(root: Path) -> None:
     """Delete the oldest files under a cache directory until its size is at most ``LARGEST_BYTES``."""
+    # Walking the cache is slow, so a marker file limits it to once per TRIM_INTERVAL_S.
     stamp = root / ".trimmed"
     if stamp.exists() and abs(time.time() - stamp.stat().st_mtime) < TRIM_INTERVAL_S:
         return
@@ -220,11 +221,11 @@ def _trim_cache(root: Path) -> None:
             with contextlib.suppress(FileNotFoundError):  # Another process has just removed the file.
                 status = os.stat(path)
                 entries.append((status.st_mtime, status.st_size, path))
-    excess = sum(size for _, size, _ in entries) - LARGEST_BYTES
-    if excess <= 0:
+    excess_bytes = sum(size for _, size, _ in entries) - LARGEST_BYTES
+    if excess_bytes <= 0:
         return
     for _, size, path in sorted(entries):
-        if excess <= 0:
+        if excess_bytes <= 0:
             break
         Path(path).unlink(missing_ok=True)
-        excess -= size
+        excess_bytes -= size

@@ -73,10 +73,12 @@ def _register_module(function: Callable) -> str:
     """Note that a function's module has compiled code, and return the digest of everything that this code depends on."""
     if function.__module__ not in _module_digests:
         namespace = function.__globals__
-        digest = hashlib.sha256(namespace["__loader__"].get_data(namespace["__file__"]))
+        module_source = namespace["__loader__"].get_data(namespace["__file__"])
+        digest = hashlib.sha256(module_source)
         digest.update(repr(_IN_PLACE).encode())  # These options of numba affect the compiled code.
         for value in namespace.values():
             if isinstance(value, int | float | np.number):
+                # numba compiles global numbers in as constants, and they may come from another module.
                 digest.update(repr(value).encode())
             else:
                 # Anything imported from a compiled module contributes the digest of that module.

@@ -214,6 +214,7 @@ def read_numbers(path: str | os.PathLike, name: str, allowed: str) -> np.ndarray
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # NumPy warns of an empty file, which the shape shows anyway.
             values = np.genfromtxt(file, delimiter=",", ndmin=2)
+        # genfromtxt reads text as NaN.
         has_header = len(values) > 0 and np.isnan(values[0]).all()
         return values[1:] if has_header else values
 

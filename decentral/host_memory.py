@@ -95,8 +95,12 @@ def require_memory(parts: Mapping[str, float], advice: str) -> float:
         release_unused_memory()
         available = available_bytes()
     if needed > available:
-        largest = sorted(parts.items(), key=lambda part: -part[1])
-        listed = ", ".join(f"{size / gib:,.1f} for {what}" for what, size in largest if size > needed / 100)
-        message = f"The run needs about {needed / gib:,.1f} GiB ({listed}), but only {available / gib:,.1f} GiB are free."
+        largest_first = sorted(parts.items(), key=lambda part: -part[1])
+        breakdown = ", ".join(
+            f"{size / gib:,.1f} for {description}"
+            for description, size in largest_first
+            if size > needed / 100
+        )
+        message = f"The run needs about {needed / gib:,.1f} GiB ({breakdown}), but only {available / gib:,.1f} GiB are free."
         raise Conflict("memory", f"{message} {advice}")
     return needed

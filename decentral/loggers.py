@@ -105,18 +105,19 @@ class CSVLogger(Logger):
         if received and evaluation.record <= received[-1].record:  # The algorithm has started again.
             received.clear()
         received.append(evaluation)
-        run = self._latest.setdefault(name, _LoggedRun(number=1))
-        pending = [evaluation]
-        if run.contradicts(evaluation):
+        # This is the algorithm's latest run in the file. Its `add` returns only the rows that are new.
+        logged_run = self._latest.setdefault(name, _LoggedRun(number=1))
+        to_log = [evaluation]
+        if logged_run.contradicts(evaluation):
             # Two runs often agree at first, so the records that were taken for repetitions belong to the new one too.
-            run = _LoggedRun(run.number + 1)
-            pending = received
-            self._latest[name] = run
+            logged_run = _LoggedRun(logged_run.number + 1)
+            to_log = received
+            self._latest[name] = logged_run
             warnings.warn(
-                f"{self.path} already holds another run of {name!r}. The new rows have run = {run.number}.",
+                f"{self.path} already holds another run of {name!r}. The new rows have run = {logged_run.number}.",
                 stacklevel=2,
             )
-        self._append([row for unlogged in pending for row in run.add(unlogged)])
+        self._append([row for unlogged in to_log for row in logged_run.add(unlogged)])
 
     def _read(self) -> tuple[list[str], list[dict[str, str]]]:
         """Return the columns and rows, without an incomplete last line from a killed process."""
@@ -128,9 +129,10 @@ class CSVLogger(Logger):
         with files.blaming(self.path, "path", allowed, advice):
             complete_lines = text[: text.rfind("\n") + 1]
             reader = csv.DictReader(io.StringIO(complete_lines, newline=""))
+            # An empty file counts as new, but one without a complete header is rejected below.
             columns = list(reader.fieldnames or ()) if text else list(_KEY_COLUMNS)
             rows = list(reader)
-            has_key_columns = tuple(columns[:4]) == _KEY_COLUMNS
+            has_key_columns = tuple(columns[: len(_KEY_COLUMNS)]) == _KEY_COLUMNS
             # DictReader stores the surplus cells of a row under the key None.
             if not has_key_columns or not all(row["run"].isdecimal() and None not in row for row in rows):
                 raise InvalidInput("path", str(self.path), allowed, advice)
@@ -366,9 +368,14 @@ def from_name(name: str, folder: str | os.PathLike) -> Logger:
     untrusted.check_wandb_links(folder)
     # To save the code, wandb runs git diff, which executes the programs that the folder's .git/config names.
     settings = {"disable_git": True, "save_code": False}
-    earlier = sorted(path.glob("*run-*/run-*.wandb"))
-    continued = {"id": earlier[-1].stem.removeprefix("run-"), "resume": "allow"} if earlier else {}
-    return WandbLogger(dir=str(folder), name=folder.resolve().name, settings=settings, **continued)
+    # If the folder already has wandb runs, the latest one is continued. Its file is named run-ID.wandb.
+    earlier_run_files = sorted(path.glob("*run-*/run-*.wandb"))
+    resume_options = (
+        {"id": earlier_run_files[-1].stem.removeprefix("run-"), "resume": "allow"}
+        if earlier_run_files
+        else {}
+    )
+    return WandbLogger(dir=str(folder), name=folder.resolve().name, settings=settings, **resume_options)
 
 
 def check_names(log: str | Sequence[str] | None) -> list[str]:

@@ -62,10 +62,10 @@ def pytree(cls: Class) -> Class:
         children = [(jax.tree_util.GetAttrKey(name), getattr(instance, name)) for name in traced_names]
         return children, tuple(getattr(instance, name) for name in static_names)
 
-    def unflatten(values, children):
+    def unflatten(static_values, children):
         instance = object.__new__(cls)
         for name, value in (
-            *zip(static_names, values, strict=True),
+            *zip(static_names, static_values, strict=True),
             *zip(traced_names, children, strict=True),
         ):
             object.__setattr__(instance, name, value)

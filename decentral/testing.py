@@ -195,18 +195,19 @@ def _run_checks(bench: _Bench, failures: dict[str, str]) -> None:
         return _attempt(failures, f"{check} ({bench.dtype})", lambda: function(bench, *arguments))
 
     functions = _functions(bench)
-    traced = attempt("traced", _trace, functions)
-    if traced is None or not attempt("shapes", _check_shapes, *traced):
+    # The result is a pair, with the shapes of the methods' inputs and those of their outputs.
+    shapes = attempt("traced", _trace, functions)
+    if shapes is None or not attempt("shapes", _check_shapes, *shapes):
         return  # The remaining checks would fail for the same reason.
-    batched = _batched(functions)
-    samples = attempt("vmap", _samples, batched)
+    vmapped_functions = _batched(functions)
+    samples = attempt("vmap", _samples, vmapped_functions)
     if samples is None:
         return
-    attempt("flow", _check_flow, batched, samples)
+    attempt("flow", _check_flow, vmapped_functions, samples)
     attempt("conserved", _check_conserved, samples)
-    values = attempt("pure", _check_pure, functions, samples)
-    if values is not None:
-        attempt("vmap", _check_vmap, batched, samples, values)
+    unbatched_results = attempt("pure", _check_pure, functions, samples)
+    if unbatched_results is not None:
+        attempt("vmap", _check_vmap, vmapped_functions, samples, unbatched_results)
 
 
 # -- Test setup --------------------------------------------------------------------------------------------------------
@@ -289,10 +290,12 @@ def _functions(bench: _Bench) -> dict[str, Callable]:
     """Return the methods to check, as functions of the algorithm and the arguments in ``NEEDS``."""
 
     def message(algorithm, state, worker, key):
+        # Local gives the method the worker's index and gradient oracle, as in a simulation.
         actor = bench.actor(algorithm, state, elapsed=jnp.zeros((), bench.dtype), worker=worker, key=key)
         return algorithm.message(state, Local(actor), key)
 
     def receive(algorithm, sent, theirs, mine):
+        # A server's reply arrives as it is, whereas a worker's message may be compressed.
         theirs = theirs if bench.has_server else algorithm.decode(theirs)
         weight = 1.0
         return algorithm.receive(sent, theirs, algorithm.decode(mine), weight)
@@ -336,7 +339,11 @@ def _batched(functions: dict[str, Callable]) -> dict[str, Callable]:
 
 
 def _samples(bench: _Bench, batched: dict[str, Callable]) -> dict[str, PyTree]:
-    """Run two rounds from random parameters, and return a batch of each argument in ``NEEDS``."""
+    """Run two rounds from random parameters, and return a batch of each argument in ``NEEDS``.
+
+    ``batched`` holds the vmapped methods. The rounds move the states away from their initial values, whose
+    zeros could hide errors.
+    """
     rng = np.random.default_rng(bench.seed)
     template = jax.eval_shape(bench.problem.initial, jax.random.key(0))
 
@@ -374,7 +381,7 @@ def _samples(bench: _Bench, batched: dict[str, Callable]) -> dict[str, PyTree]:
             send()
             samples["state"] = call("receive")
     if bench.sends:
-        send()
+        send()  # The returned messages must belong to the final states.
     if not np.isfinite(_float_values(samples)).all():
         raise _Failed(
             "The state or a message contains NaN or infinity after two updates and two exchanges from N(0, I) parameters."
@@ -399,7 +406,11 @@ def _call(function: str, functions: dict[str, Callable], bench: _Bench, samples:
 def _resolve(
     algorithm: Algorithm, problem: Problem, topology: Topology, pattern: str | None
 ) -> tuple[Algorithm, Environment, str]:
-    """Check ``resolve``, and return the resolved algorithm, its environment and the pattern to check."""
+    """Check ``resolve``, and return the resolved algorithm, its environment and the pattern to check.
+
+    ``Algorithm.resolve`` fills in the unset hyperparameters. A pattern is a way to communicate, such as
+    ``"exchange"``, and defaults to the first one that the algorithm supports.
+    """
     requirements = algorithm.requirements(Environment(topology))
     pattern = requirements.patterns[0] if pattern is None else pattern
     if pattern not in requirements.patterns:
@@ -417,10 +428,10 @@ def _resolve(
         raise _Failed(
             f"resolve must return an instance of {type(algorithm).__name__}, but it returns {resolved!r}."
         )
-    again = resolved.resolve(problem, environment)
-    if not _same_values(again, resolved):
+    resolved_twice = resolved.resolve(problem, environment)
+    if not _same_values(resolved_twice, resolved):
         raise _Failed(
-            f"resolve must leave a resolved algorithm unchanged, but a second call changes {resolved} to {again}."
+            f"resolve must leave a resolved algorithm unchanged, but a second call changes {resolved} to {resolved_twice}."
         )
     return resolved, environment, pattern
 
@@ -428,6 +439,7 @@ def _resolve(
 def _check_pytree(algorithm: Algorithm) -> None:
     """Check that the algorithm is a pytree of scalars whose values do not affect its structure."""
     leaves, structure = jax.tree.flatten(algorithm)
+    # JAX treats an object of an unregistered class as a single leaf.
     if any(leaf is algorithm for leaf in leaves):
         raise _Failed("The class is not registered as a JAX pytree. Decorate it with @decentral.pytree.")
     for path, leaf in jax.tree_util.tree_flatten_with_path(algorithm)[0]:
@@ -439,8 +451,8 @@ def _check_pytree(algorithm: Algorithm) -> None:
     rebuilt = jax.tree.unflatten(structure, leaves)
     if type(rebuilt) is not type(algorithm) or not _same_values(rebuilt, algorithm):
         raise _Failed(f"Flattening and unflattening the algorithm gives {rebuilt} instead of {algorithm}.")
-    other = jax.tree.structure(jax.tree.unflatten(structure, [leaf * 0.9 for leaf in leaves]))
-    if other != structure or hash(other) != hash(structure):
+    perturbed_structure = jax.tree.structure(jax.tree.unflatten(structure, [leaf * 0.9 for leaf in leaves]))
+    if perturbed_structure != structure or hash(perturbed_structure) != hash(structure):
         raise _Failed(
             "The pytree structure depends on the hyperparameter values, so every new value would cause a recompilation."
         )
@@ -461,18 +473,21 @@ def _trace(bench: _Bench, functions: dict[str, Callable]) -> tuple[dict[str, PyT
     scalar = jax.ShapeDtypeStruct((), bench.dtype)
     worker = jax.ShapeDtypeStruct((), jnp.int32)
     inputs = {"params": params, "gradient": params, "key": key, "dt": scalar, "worker": worker}
-    array_algorithm = jax.tree.map(lambda leaf: scalar, bench.array_algorithm)
+    abstract_algorithm = jax.tree.map(lambda leaf: scalar, bench.array_algorithm)
     outputs = {}
 
     def trace(name):
         try:
             # JAX caches the traced shapes of each function object, so a new lambda is needed to trace it again.
             return jax.eval_shape(
-                lambda *a: functions[name](*a), array_algorithm, *(inputs[need] for need in NEEDS[name])
+                lambda *arguments: functions[name](*arguments),
+                abstract_algorithm,
+                *(inputs[need] for need in NEEDS[name]),
             )
         except Exception as error:
             raise _Failed(f"{name}: {_first_line(error)}") from None
 
+    # The methods whose outputs are the inputs of others are traced first.
     inputs["state"] = outputs["init"] = trace("init")
     if bench.sends:
         outputs["message"] = trace("message")
@@ -480,14 +495,15 @@ def _trace(bench: _Bench, functions: dict[str, Callable]) -> tuple[dict[str, PyT
             raise _Failed("message must return a pair (message, state).")
         inputs["mine"], inputs["sent"] = outputs["message"]
         inputs["theirs"] = inputs["mine"]
+        # _check_shapes verifies that a second call gives a message of the same shapes.
         outputs["message again"] = trace("message")
     if bench.has_server:
         inputs["server"] = outputs["init_server"] = trace("init_server")
         outputs["serve"] = trace("serve")
         if not isinstance(outputs["serve"], tuple) or len(outputs["serve"]) != 2:
             raise _Failed("serve must return a pair (server, reply).")
-        served, inputs["theirs"] = outputs["serve"]
-        differences = _differences("serve (returned server state)", served, inputs["server"])
+        new_server_state, inputs["theirs"] = outputs["serve"]
+        differences = _differences("serve (returned server state)", new_server_state, inputs["server"])
         if differences:
             raise _Failed("; ".join(differences))
     return inputs, outputs | {name: trace(name) for name in functions if name not in outputs}
@@ -496,9 +512,11 @@ def _trace(bench: _Bench, functions: dict[str, Callable]) -> tuple[dict[str, PyT
 def _check_shapes(bench: _Bench, inputs: dict[str, PyTree], outputs: dict[str, PyTree]) -> bool:
     """Check the shapes and dtypes that :func:`_trace` found. Return True, or raise with all faults."""
     faults = []
-    sample_made_by = {"init": "state", "message": "mine", "init_server": "server", "serve": "theirs"}
-    for method, sample in sample_made_by.items():
-        faults += _excess_precision(method, inputs.get(sample), bench.dtype)
+    # States and messages must not have a higher precision than the problem.
+    argument_made_by = {"init": "state", "message": "mine", "init_server": "server", "serve": "theirs"}
+    for method, argument in argument_made_by.items():
+        faults += _excess_precision(method, inputs.get(argument), bench.dtype)
+    # Methods that return a state must preserve its structure, shapes and dtypes.
     for method in ("flow", "update", "receive"):
         if method in outputs:
             faults += _differences(method, outputs[method], inputs["state"])
@@ -507,6 +525,7 @@ def _check_shapes(bench: _Bench, inputs: dict[str, PyTree], outputs: dict[str, P
         second_message = outputs["message again"][0]
         faults += _differences("message (returned state)", state_after_sending, inputs["state"])
         faults += _differences("message (second call)", second_message, inputs["mine"])
+    # These methods must return something shaped like the parameters.
     for method in ("query_point", "eval_params", "eval_params of a server"):
         if method in outputs:
             faults += _differences(method, outputs[method], inputs["params"])
@@ -597,24 +616,24 @@ def _stochastic() -> np.ndarray:
 
 def _check_pure(bench: _Bench, functions: dict[str, Callable], samples: dict) -> dict[str, list[PyTree]]:
     """Check that repeated calls give identical results, and return each method's results."""
-    values = {}
+    results_by_method = {}
     for name in functions:
-        first = [_call(name, functions, bench, samples, index) for index in range(STATES)]
-        second = [_call(name, functions, bench, samples, index) for index in range(STATES)]
-        for result, repeated in zip(first, second, strict=True):
-            differences = _differences(name, repeated, result)
-            if differences:
+        first_results = [_call(name, functions, bench, samples, index) for index in range(STATES)]
+        second_results = [_call(name, functions, bench, samples, index) for index in range(STATES)]
+        for result, repeated in zip(first_results, second_results, strict=True):
+            shape_differences = _differences(name, repeated, result)
+            if shape_differences:
                 raise _Failed(
-                    f"A second call with the same arguments returns different shapes. {differences[0]}"
+                    f"A second call with the same arguments returns different shapes. {shape_differences[0]}"
                 )
-            gap = _gap(repeated, result)
-            if gap > 0:
+            relative_difference = _gap(repeated, result)
+            if relative_difference > 0:
                 raise _Failed(
-                    f"{name} returns different values for the same arguments (relative difference {gap:.1e}). "
+                    f"{name} returns different values for the same arguments (relative difference {relative_difference:.1e}). "
                     "Check it for hidden state, and for randomness that does not come from its key."
                 )
-        values[name] = first
-    return values
+        results_by_method[name] = first_results
+    return results_by_method
 
 
 def _check_vmap(

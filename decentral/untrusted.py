@@ -100,7 +100,7 @@ def safe_path() -> Iterator[None]:
             import multiprocessing.util
 
             util: Any = multiprocessing.util
-            flags = util._args_from_interpreter_flags
-            util._args_from_interpreter_flags = lambda: [*flags(), "-P"]
-            restore.callback(setattr, util, "_args_from_interpreter_flags", flags)
+            original_flags = util._args_from_interpreter_flags
+            util._args_from_interpreter_flags = lambda: [*original_flags(), "-P"]
+            restore.callback(setattr, util, "_args_from_interpreter_flags", original_flags)
         yield
