@@ -151,10 +151,14 @@ class ParameterServer(Node):
         self._slots.pop(worker, None)
 
     def on_arrival(self, message: Message) -> None:
-        """Process a gradient, or queue it while an optimizer step is in progress."""
-        if self._is_busy:
+        """Serve a gradient, or queue it behind the optimizer's step and the gradients that arrived earlier."""
+        if self._is_busy or self._backlog:
             self._backlog.append(message)
-        elif self._optimizer_ns and self._completes_batch(message):
+        else:
+            self._serve(message)
+
+    def _serve(self, message: Message) -> None:
+        if self._optimizer_ns and self._completes_batch(message):
             self._is_busy = True
             self.ctx.call_at(self.ctx.now_ns + self._optimizer_ns, self._finish_step, message, order=-1)
         else:
@@ -167,14 +171,11 @@ class ParameterServer(Node):
         self._is_busy = False
         self._process(message)
         if self._backlog:
-            self.ctx.call_at(self.ctx.now_ns, self._process_backlog, self._backlog)
-            self._backlog = deque()
+            self.ctx.call_at(self.ctx.now_ns, self._serve_backlog)
 
-    def _process_backlog(self, backlog: deque[Message]) -> None:
-        while backlog and not self._is_busy:
-            self.on_arrival(backlog.popleft())
-        backlog.extendleft(reversed(self._backlog))
-        self._backlog = backlog
+    def _serve_backlog(self, _: None) -> None:
+        while self._backlog and not self._is_busy:
+            self._serve(self._backlog.popleft())
 
     def _accepts(self, message: Message) -> bool:
         limit = 1 if self.protocol.batch is not None else self.protocol.max_delay

@@ -298,3 +298,11 @@ def test_bad_arguments_are_rejected(arguments):
 def test_gossip_is_rejected():
     with raises_invalid("protocol", got="server"):
         Server().environment(named("ring", n=8), Requirements())
+
+
+def test_a_saturated_server_serves_its_workers_in_turn():
+    """Each gradient arrives just as an optimizer step ends, and must not overtake those that are waiting."""
+    costs = StepCosts(model_bytes=1000, optimizer_s=0.25)
+    environment = Server().environment(named("complete", n=8), REQUIREMENTS, Cluster(Constant(1.0)), costs)
+    names, worker, _ = columns(Server().timeline(environment, StopAtGradients(32), 0))
+    assert worker[names == "push"].tolist() == list(range(8)) * 4
