@@ -183,6 +183,8 @@ def _drawn(axes: Mapping[str, Any], draws: int, seed: int) -> list[Point]:
         )
     points: list[Point] = [{} for _ in range(draws)]
     for key, values in axes.items():
+        if values == []:
+            raise InvalidInput(f"--set {key}", values, "at least one value to draw from")
         key_hash = int.from_bytes(hashlib.sha256(key.encode()).digest()[:8], "little")
         quantiles = np.random.default_rng([seed, key_hash]).random(draws).tolist()
         for point, quantile in zip(points, quantiles, strict=True):

@@ -249,7 +249,13 @@ def _set(tables: dict[str, Any], key: str, value: Any, origin: str) -> None:
     addressed_names, setting = addressed(rest, names, origin, value)
     for table, name in zip(algorithm_tables(tables), names, strict=True):
         if name in addressed_names:
-            set_in(table, setting, value, origin)
+            # Each algorithm gets its own copy, which a later override may change.
+            set_in(table, setting, _copy(value), origin)
+
+
+def named_algorithm(key: str, names: Sequence[str]) -> str | None:
+    """Return the ``NAME`` of a key ``NAME.SETTING``, or None if the key addresses all algorithms."""
+    return max((name for name in names if key.startswith(f"{name}.")), key=len, default=None)
 
 
 def addressed(key: str, names: Sequence[str], origin: str, value: Any) -> tuple[list[str], str]:
@@ -257,7 +263,7 @@ def addressed(key: str, names: Sequence[str], origin: str, value: Any) -> tuple[
 
     Abbreviations are expanded. ``origin`` and ``value`` serve only for error messages.
     """
-    owner = max((name for name in names if key.startswith(f"{name}.")), key=len, default=None)
+    owner = named_algorithm(key, names)
     rest = key if owner is None else key.removeprefix(f"{owner}.")
     first = rest.partition(".")[0]
     # Any other first part may be a nested table of the algorithms. That depends on their classes, so validation checks it.

@@ -14,7 +14,7 @@ import numpy as np
 from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
 from decentral.algorithm.base import as_algorithm, method_name
 from decentral.cluster import Cluster
-from decentral.config.overrides import addressed, flat
+from decentral.config.overrides import addressed, flat, named_algorithm
 from decentral.errors import InvalidInput, InvalidInputs
 from decentral.executor.devices import Devices, as_devices
 from decentral.problem import Problem
@@ -214,16 +214,15 @@ def _as_tune(tune: Any, methods: Mapping[str, Method]) -> Tune:
     single_algorithm_lists = {}
     grid = {str(key): value for key, value in tune.items() if key not in options}
     for key, values in flat(grid):
-        addressed_labels, setting = addressed(
-            key.removeprefix("algorithm."), list(methods), f"tune.{key}", values
-        )
+        short_key = key.removeprefix("algorithm.")
+        addressed_labels, setting = addressed(short_key, list(methods), f"tune.{key}", values)
         full_keys = {label: _full_key(methods[label], setting) for label in addressed_labels}
         # If no algorithm has the setting, the check of the grids reports it with the valid names.
         tuned_labels = [
             label for label in addressed_labels if methods[label].has_setting(full_keys[label])
         ] or addressed_labels
         # A list for a single algorithm overrides a list for all of them.
-        lists = single_algorithm_lists if len(addressed_labels) == 1 else shared_lists
+        lists = single_algorithm_lists if named_algorithm(short_key, list(methods)) else shared_lists
         for label in tuned_labels:
             lists[f"{methods[label].name}.{full_keys[label]}"] = _plain_values(f"tune.{key}", values)
     return Tune(shared_lists | single_algorithm_lists, **options)

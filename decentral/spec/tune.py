@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from decentral.config.overrides import addressed, flat
+from decentral.config.overrides import addressed, flat, named_algorithm
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.metrics import DECIDING, require_direction, require_recorded
 
@@ -79,7 +79,8 @@ class Tune:
             InvalidInput: An entry is not a list, repeats a value or names an unknown algorithm, or the grids are too large or
                 would give the algorithms different numbers of trials.
         """
-        entries = []
+        shared_lists = []
+        single_algorithm_lists = []
         for key, values in flat(self.algorithm):
             full_key = f"tune.algorithm.{key}"
             self._check_values(full_key, values)
@@ -90,10 +91,11 @@ class Tune:
                     "To compare algorithms, add one [[algorithm]] table for each of them."
                 )
                 raise Conflict(full_key, message, got=list(values))
-            entries.append((algorithm_names, setting, list(values)))
+            lists = single_algorithm_lists if named_algorithm(key, names) else shared_lists
+            lists.append((algorithm_names, setting, list(values)))
         grids: dict[str, dict[str, list]] = {name: {} for name in names}
         # Lists for a single algorithm are applied last, so they override the lists for all algorithms.
-        for algorithm_names, key, values in sorted(entries, key=lambda entry: -len(entry[0])):
+        for algorithm_names, key, values in shared_lists + single_algorithm_lists:
             for name in algorithm_names:
                 grids[name][key] = values
         grids = {name: grid for name, grid in grids.items() if grid}

@@ -507,3 +507,8 @@ def test_the_best_run_has_the_lowest_error_and_reports_the_edge_of_the_grid():
     assert best.metric == "suboptimality"
     (edge,) = best.edges
     assert "largest" in edge
+
+
+def test_a_random_search_rejects_an_empty_list():
+    with raises_invalid("--set topology.n"):
+        points_of({"topology.n": []}, draws=2)

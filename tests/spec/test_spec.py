@@ -459,3 +459,16 @@ def test_what_smoke_rejects():
 def test_the_nic_of_a_server_may_be_unlimited(kind):
     spec = load_spec(tables(cluster=kind | {"server_nic_bytes_per_s": float("inf")}))
     assert tomllib.loads(tomli_w.dumps(spec.as_dict()))["cluster"]["server_nic_bytes_per_s"] == float("inf")
+
+
+def test_a_table_that_is_set_for_all_algorithms_can_then_be_changed_for_one():
+    overrides = ['algorithm.optimizer={kind="sgd", learning_rate=0.1}', "algorithm.gossip.lr=0.5"]
+    spec = load_spec(tables(), overrides=overrides)
+    assert spec.value_of("gossip", "optimizer.learning_rate") == 0.5
+    assert spec.value_of("a2cid2", "optimizer.learning_rate") == 0.1
+
+
+def test_the_grid_of_a_named_algorithm_takes_precedence_even_if_there_is_no_other():
+    tune = {"algorithm": {"gossip": {"lr": [0.1, 0.2]}, "lr": [1.0, 2.0]}}
+    spec = load_spec(tables(algorithm=[{"kind": "gossip", "optimizer": {"kind": "sgd"}}], tune=tune))
+    assert spec.grids() == {"gossip": {"optimizer.learning_rate": [0.1, 0.2]}}
