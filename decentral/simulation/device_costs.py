@@ -244,7 +244,7 @@ def _feedback(
         message = "Feedback alignment needs the widths of the model's layers. Name a transformer or a ResNet."
         raise Conflict("cluster.model", message)
     opu_task = feedback.optical_task(projection.inputs, projection.outputs, round(projection.vectors * batch))
-    if feedback.matrix == "shared_slice" and isinstance(model, Transformer):
+    if feedback.matrix in ("shared_slice", "uniform") and isinstance(model, Transformer):
         # All layers read the same projected error, so it only needs the width of one layer.
         projection = projection._replace(outputs=model.hidden)
     local_projection = None if opu_task else projection

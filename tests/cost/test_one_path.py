@@ -92,3 +92,16 @@ def test_both_commands_agree_with_unequal_speeds_and_links_and_with_faults(metho
     assert price.useful_share < 0.9
     achieved = run(method, cluster, price)
     assert achieved.tokens_per_s == pytest.approx(price.performance.tokens_per_s, rel=TOLERANCE)
+
+
+def test_a_reversible_model_still_stores_its_logits():
+    model = MODEL | {"hidden": 64, "ffn": 256, "vocab": 1_000_000, "sequence": 4096}
+    price = cost.price("petra", random_cluster(0) | {"model": model})
+    assert price.performance.memory_bytes > 2 * model["vocab"] * model["sequence"]
+
+
+def test_feedback_matrices_that_the_layers_share_cost_the_same():
+    def step_s(matrix):
+        return cost.price({"kind": "sgd", "feedback": {"matrix": matrix}}, random_cluster(0)).step_s
+
+    assert step_s("uniform") == step_s("shared_slice") < step_s("gaussian")

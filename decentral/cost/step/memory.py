@@ -260,9 +260,13 @@ def _transformer_activation_bytes(model: Transformer, layout: Layout, method: Me
     tokens = np.asarray(layout.micro_batch, float) * model.sequence / layout.cp
     # What one layer saves for a micro-batch with no, selective and full recomputation.
     layer_bytes, selective_bytes, input_bytes = (tokens * size for size in _saved_bytes(model, layout))
-    if method.is_reversible:  # The activations are reconstructed one layer at a time.
-        # Beside that layer, the estimate allows for four tensors of the size of a layer's input.
-        return layer_bytes + 4 * input_bytes
+    bytes_per_logit = LOGIT_BYTES[layout.fused] if layout.logit_bytes is None else layout.logit_bytes
+    logit_shards = layout.tp if layout.loss_parallel else 1
+    logit_bytes = bytes_per_logit * tokens * np.asarray(model.vocab, float) / logit_shards
+    if method.is_reversible:
+        # The activations are reconstructed one layer at a time, after the logits have been freed.
+        # The estimate also allows for four tensors of the size of a layer's input.
+        return np.maximum(layer_bytes, logit_bytes) + 4 * input_bytes
     # Every layer keeps saved_bytes. The layer whose backward pass is running also needs restored_bytes.
     if layout.offload_activations:
         saved_bytes = 0.0
@@ -276,9 +280,6 @@ def _transformer_activation_bytes(model: Transformer, layout: Layout, method: Me
         saved_bytes = layer_bytes
         restored_bytes = 0.0
     stage_bytes = _layers_of_end_stage(model, layout) * saved_bytes
-    bytes_per_logit = LOGIT_BYTES[layout.fused] if layout.logit_bytes is None else layout.logit_bytes
-    logit_shards = layout.tp if layout.loss_parallel else 1
-    logit_bytes = bytes_per_logit * tokens * np.asarray(model.vocab, float) / logit_shards
     # The first stage has the most micro-batches in flight, and the last stage also holds the logits.
     # The logits are freed before the first layer is recomputed.
     in_flight_at_first, in_flight_at_last = _micro_batches_in_flight(layout, method)
