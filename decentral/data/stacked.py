@@ -131,7 +131,8 @@ def check_samples(name: str, tree: PyTree, dtype: np.dtype, n_axes: int) -> PyTr
                 f"The data must be floating-point, integer or boolean, but the dtype is {array.dtype}.",
             )
         if array.dtype.itemsize > 4:
-            if np.abs(array).max() > np.iinfo(np.int32).max:
+            limits = np.iinfo(np.int32)
+            if int(array.min()) < limits.min or int(array.max()) > limits.max:
                 raise Conflict(
                     leaf_name,
                     "The data contain integers that do not fit in int32. Map them to smaller values.",

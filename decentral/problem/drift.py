@@ -284,11 +284,16 @@ def _changed_labels(values: np.ndarray, all_values: np.ndarray, rng: np.random.G
 
     ``all_values`` holds the targets of all workers, which show what kind they are.
     """
+    if np.issubdtype(values.dtype, np.floating):
+        return -values
     labels = all_values[all_values != IGNORED_LABEL]
     # Class labels may include -1 for an ignored position, but nothing below it.
-    is_regression = np.issubdtype(values.dtype, np.floating) or labels.min() < -1
-    if is_regression or np.isin(labels, (-1, 1)).all():
+    is_regression = labels.min() < -1
+    if is_regression:
         return -values
+    are_signs = labels.min() == -1 and np.isin(labels, (-1, 1)).all()
+    if are_signs:
+        return np.where(values == IGNORED_LABEL, values, -values)
     classes = int(labels.max()) + 1
     if classes < 2:
         message = (

@@ -15,7 +15,8 @@ import pytest
 from decentral.data import builtin as data
 from decentral.data.markov_language import MarkovLanguage
 from decentral.data.tasks import picture
-from decentral.errors import MissingExtra
+from decentral.errors import InvalidInput, MissingExtra
+from decentral.problem import drifting, from_sample_loss
 from tests.helpers.errors import raises_invalid
 
 
@@ -224,3 +225,20 @@ def test_a_missing_package_is_one_message(monkeypatch, name, module):
 
 def test_the_picture_is_partitioned_by_eight_equal_stripes():
     np.testing.assert_array_equal(picture(side=16).kinds, np.repeat(np.arange(8), 2 * 16))
+
+
+def problem_with_labels(labels):
+    samples = {"features": np.ones((len(labels), 1)), "target": np.array(labels)}
+    return from_sample_loss(lambda params, sample: params @ sample["features"], np.zeros(1), [samples])
+
+
+@pytest.mark.parametrize("label", [-(2**63), 2**31])
+def test_integers_beyond_int32_are_rejected(label):
+    with pytest.raises(InvalidInput, match="int32"):
+        problem_with_labels([label, 1])
+
+
+@pytest.mark.parametrize(("before", "after"), [([1, -1, -100], [-1, 1, -100]), ([1, 1, -100], [0, 0, -100])])
+def test_a_drift_of_the_labels_keeps_ignored_positions(before, after):
+    labels = drifting(problem_with_labels(before)).shards["data"]["samples"]["target"]
+    np.testing.assert_array_equal(labels[0], [before, after])
