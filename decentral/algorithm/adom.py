@@ -141,6 +141,9 @@ class ADOM(Accelerated):
         mixings = self._steps(environment)
         if self.chi is not None:
             chi = known("chi", self.chi, "Leave chi unset to compute it from the graph.")
+        elif mixings > 1 and lambda_min >= lambda_max:
+            # On a complete graph, one step removes all disagreement, and the logarithm below is undefined.
+            chi = 2.0
         elif mixings > 1:
             # With r = lambda_max / lambda_min, T steps multiply the disagreement by at most (1 - 1/r)^T.
             log_contraction = mixings * math.log1p(-lambda_min / lambda_max)

@@ -98,8 +98,8 @@ def _draw(axes: Axes, topology: Topology, optical_units: Sequence[OpticalUnitNod
     optical_links = [edge for edge in graph.edges if edge not in rates]
     # Markers and lines shrink as the graph grows.
     node_size = float(np.clip(2200 / topology.n, 14, 110))
-    base_width = float(np.clip(8 / math.sqrt(len(rates)), 0.3, 1.3))
-    highest_rate = max(rates.values())
+    base_width = float(np.clip(8 / math.sqrt(max(len(rates), 1)), 0.3, 1.3))
+    highest_rate = max(rates.values(), default=1.0)
     draw_options = {"pos": positions, "ax": axes, "node_size": node_size}
     nx.draw_networkx_edges(
         graph,

@@ -313,6 +313,13 @@ def test_lost_messages_are_rejected(algorithm):
         decentral.simulate(objective, named("ring", n=N), algorithm, Rounds(), cluster=cluster, stop=5.0)
 
 
+def test_adom_mixes_several_times_on_a_graph_that_one_step_averages():
+    objective = quadratic(2, d=2)
+    algorithm = ADOM(mixings=2)
+    environment = environment_of(Rounds(), named("complete", n=2), algorithm, objective)
+    assert algorithm.resolve(objective, environment).chi == 2
+
+
 def test_adom_knows_what_a_few_mixing_steps_leave(objective):
     """The chi of T consecutive mixing steps is 1 / (1 - (1 - 1/chi)^T), but at least the paper's value of 2."""
     topology = named("path", n=24)

@@ -286,3 +286,8 @@ def test_a_progress_bar_is_closed_whatever_ends_the_run(capsys):
     assert "100%" in whole
     assert "100%" not in broken
     assert whole[-1] == broken[-1] == "\n"
+
+
+def test_a_graph_without_edges_is_drawn():
+    (axes,) = plotting.topology_figure(topology.named("ring", n=1)).axes
+    assert len(axes.collections[-1].get_offsets()) == 1
