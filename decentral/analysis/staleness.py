@@ -5,6 +5,7 @@ A *sort key* encodes a pair as ``worker * len(trace) + event``, so it orders by 
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import NamedTuple
 
 import numpy as np
@@ -147,35 +148,17 @@ def _changes_of_workers(trace: Trace) -> np.ndarray:
 
 def _server_steps(trace: Trace) -> np.ndarray:
     """Count, for each message to a server, the other messages since its sender got the model."""
-    # In these events, a server takes a message. Their first operands are (worker, server).
     syncs = np.flatnonzero(where(trace, lambda op: op.pattern == SYNC.pattern))
-    workers = trace.operands[syncs, 0]
-    downloads = events_of(trace, DOWNLOAD)
-    if downloads.size:
-        # With client sampling, a worker has the model of its latest download, not of its latest reply.
-        # The added key -1 gives every search a predecessor.
-        download_keys = np.sort(np.append(sort_keys(trace, trace.operands[downloads, 0], downloads), -1))
-        sync_keys = sort_keys(trace, workers, syncs)
-        latest_download_keys = download_keys[np.searchsorted(download_keys, sync_keys) - 1]
-        # Two keys of the same worker differ by the distance between their events.
-        events_since_download = sync_keys - latest_download_keys
-        latest_download = syncs - events_since_download
-        syncs_before_download = np.searchsorted(syncs, latest_download)
-        return np.arange(syncs.size) - syncs_before_download
-    # Without downloads, a worker got its model in the reply to its previous message.
-    steps = np.zeros(syncs.size, np.int64)
-    # The slice allows for a trace whose events have only one operand.
-    for server in np.unique(trace.operands[syncs, 1:2]):
-        at_server = trace.operands[syncs, 1] == server
-        steps[at_server] = _gaps_between_repeats(workers[at_server])
-    return steps
-
-
-def _gaps_between_repeats(workers: np.ndarray) -> np.ndarray:
-    """Count the entries since the previous entry of the same worker, or since the beginning."""
-    positions = np.argsort(workers, kind="stable")
-    is_repeat = np.diff(workers[positions], prepend=-1) == 0
-    previous_positions = np.where(is_repeat, np.roll(positions, 1), -1)
-    gaps = np.empty_like(positions)
-    gaps[positions] = positions - previous_positions - 1
-    return gaps
+    # A worker gets the model in the reply to its message, or by a download after sampling or an outage.
+    events = np.union1d(syncs, events_of(trace, DOWNLOAD))
+    is_sync = np.isin(events, syncs)
+    # The version of a server's model is the number of messages that it has processed.
+    server_version: Counter[int] = Counter()
+    received_version: Counter[tuple[int, int]] = Counter()
+    steps = []
+    for (worker, server), takes_message in zip(trace.operands[events, :2].tolist(), is_sync, strict=True):
+        if takes_message:
+            steps.append(server_version[server] - received_version[worker, server])
+            server_version[server] += 1
+        received_version[worker, server] = server_version[server]
+    return np.array(steps, np.int64)

@@ -461,3 +461,9 @@ def test_streamed_events():
     )
     for name, values in kept.items():
         np.testing.assert_allclose(drawn[name], values, rtol=1e-12, err_msg=name)
+
+
+def test_a_download_after_an_outage_does_not_inflate_the_staleness_of_later_messages():
+    trace, _ = run(Federated(), Cluster(faults=Faults(down=((1, 4.0, 5.5),))))
+    assert trace.counts["download"] == 1
+    assert staleness(trace).server_steps[-2 * N :].tolist() == [N - 1] * 2 * N
