@@ -70,6 +70,7 @@ def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> Lin
         (sent.outcome != Outcome.IN_PROGRESS) & (sent.receiver != UNKNOWN) & ~is_mix[sent.event]
     )
     mixing_keys, mixing_counts = _mixing_messages(trace, np.flatnonzero(is_mix))
+    # A pipeline declares all its links, even if its replicas also exchange parameters.
     has_exchanges = any(op.pattern == EXCHANGE.pattern for op in trace.ops) and not trace.has_stages
     sender = sent.sender
     receiver = sent.receiver
@@ -79,7 +80,8 @@ def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> Lin
         sender, receiver = _with_server_nodes(trace, table, sender, receiver, sent.event)
     else:
         # Random pairs and mixing matrices need not follow the topology, so the links come from the messages.
-        # Those of a replayed server or pipeline have unknown sizes, and are omitted.
+        # A replayed trace declares no links either. Its messages of servers and stages have unknown sizes,
+        # so they get no link, and are counted as omitted below.
         has_known_size = (sender != SERVER) & (receiver != SERVER) & (not trace.has_stages)
         table = _table_of(
             np.append((sender << 32 | receiver)[has_known_size], mixing_keys), environment, seed

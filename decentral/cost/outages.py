@@ -56,7 +56,7 @@ def rescale_faults(
     scheduled_span_s = _span_s(faults)
     notes = []
     if scheduled_span_s:
-        # Faults with fixed times are compressed so that the whole schedule fits into the horizon.
+        # Faults with fixed times are compressed toward the horizon, as far as the limit below allows.
         speedup = scheduled_span_s / horizon_s
         notes.append(
             f"The step time is the mean over the {scheduled_span_s:.6g} s that the scheduled faults cover."

@@ -300,7 +300,7 @@ class _Rows:
 def holds_columns(data: Any, name: str) -> bool:
     """Return True if the data are read as *columns*, and False if they are read sample by sample.
 
-    column is an array with one field of all samples. Data that allow neither raise an error.
+    A column is an array with one field of all samples. Data that allow neither raise an error.
     """
     allowed = "arrays, nested lists, Tokens, or an object with __len__ and __getitem__"
     if isinstance(data, str | os.PathLike):

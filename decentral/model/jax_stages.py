@@ -315,8 +315,8 @@ def _matching_loss(
 def _output_candidates(loss: Callable, arguments: tuple, size: int) -> list[tuple[jax.Array, Callable]]:
     """Find the intermediate arrays of ``loss(params, state, batch, key)`` that could be the model's output.
 
-    candidate has ``size`` entries, and the loss follows from it and the batch alone. Each result is a pair of
-    its value at ``arguments`` and its *tail*, the function ``(output, batch) -> loss``.
+    A candidate has ``size`` entries, and the loss follows from it and the batch alone. Each result is a pair
+    of its value at ``arguments`` and its *tail*, the function ``(output, batch) -> loss``.
     """
     with jax.disable_jit():  # This inlines nested programs.
         # The lambda is a new function, so JAX cannot reuse an earlier trace that was not inlined.

@@ -225,6 +225,7 @@ class _Conversion:
             self.roles = self._scaled(whole_weight, round(1 / relative_multiplier, 6))
         elif is_tied and not math.isclose(relative_multiplier * role.output_growth, 1, rel_tol=1e-2):
             # Scaling the shared weight would also scale the embedding, so the layer before it is scaled.
+            # The fan-in of the output layer grows as the embedding's outputs do.
             self.roles = self._scaled(
                 self._normalization_before(position), 1 / relative_multiplier / role.output_growth
             )

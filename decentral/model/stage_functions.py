@@ -118,13 +118,15 @@ def _with_paths(functions: Any, params: PyTree, path: tuple) -> Iterator[tuple[C
     entry_paths = [(name,) for name in _names(params)]
     # A nested container and a function of (params, x) need an entry, unlike a function of x alone.
     takes_params = [not callable(function) or len(_data_arguments(function)) > 1 for function in functions]
-    # With too few entries for the functions, a list of blocks counts as one entry per block.
+    # With too few entries for the functions, lists are expanded. For example, the four functions
+    # [stem, block, block, head] match the parameters {"stem": ..., "blocks": [..., ...], "head": ...}.
     if len(entry_paths) < sum(takes_params):
         entry_paths = list(_paths_of_blocks(params))
     unassigned_paths = iter(entry_paths)
     for function, needs_entry in zip(functions, takes_params, strict=True):
         # A function of x alone consumes an entry only if there is exactly one entry per function.
         consumes_entry = needs_entry or len(entry_paths) == len(functions)
+        # Without an entry, the empty path leaves the function with the whole subtree.
         entry_path = next(unassigned_paths, ()) if consumes_entry else ()
         yield from _with_paths(function, _entry(params, entry_path), (*path, *entry_path))
 

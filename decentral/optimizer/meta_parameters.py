@@ -276,7 +276,7 @@ def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, Any], dict[str, An
         raise InvalidInput("meta_parameters", str(path), "an .npz or .safetensors file", advice)
     arrays = files.read_arrays(path, "meta_parameters", "an .npz file")
     with files.blaming(path, "meta_parameters", "an .npz file"):
-        provenance = dict(json.loads(str(arrays.pop("provenance", "{}"))))
+        stored_provenance = dict(json.loads(str(arrays.pop("provenance", "{}"))))
     array_names = list(_shapes(hidden=1))  # The names are the same for every width.
     invalid_names = [name for name in array_names if name not in arrays or arrays[name].dtype.kind != "f"]
     if invalid_names:
@@ -290,7 +290,7 @@ def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, Any], dict[str, An
     contents: dict[str, Any] = {name: np.asarray(arrays[name], np.float32) for name in array_names}
     if "parametrization" in arrays:
         contents["parametrization"] = str(arrays["parametrization"])
-    return contents, provenance
+    return contents, stored_provenance
 
 
 def _read_pylo(path: Path) -> dict[str, Any]:

@@ -287,7 +287,7 @@ def _changed_labels(values: np.ndarray, all_values: np.ndarray, rng: np.random.G
     if np.issubdtype(values.dtype, np.floating):
         return -values
     labels = all_values[all_values != IGNORED_LABEL]
-    # Class labels may include -1 for an ignored position, but nothing below it.
+    # The only other negative class label is -1, which also marks an ignored position.
     is_regression = labels.min() < -1
     if is_regression:
         return -values

@@ -336,7 +336,7 @@ def _combined(
 ) -> dict[str, jax.Array]:
     """Return the weighted mean of each metric, first over each source's batches and then over the sources.
 
-    source whose batches have no weight in a metric is left out of that metric.
+    A source whose batches have no weight in a metric is left out of that metric.
     """
     # Perplexities of batches combine by their geometric mean.
     values = [jnp.log(mean.value) if name == "perplexity" else mean.value for name, mean in columns.items()]

@@ -48,7 +48,7 @@ class Endpoint(Node):
         flight = (to, slot, tag)
         healed_ns = ctx.healed_ns(ctx.rank, to)
         if healed_ns > ctx.now_ns:
-            # When the partition ends, all uploads go first and then all replies, each in the order of the clients.
+            # When the partition ends, the held uploads go before the held replies, each in order of the clients.
             is_reply = client == to
             first_order = 2 * (ctx.n_workers + 1) if is_reply else 0
             ctx.call_at(healed_ns, self._transmit, flight, order=first_order + client)

@@ -247,7 +247,7 @@ def _measure(outcome: RunOutcome, metric: str, target: float | None, side: str) 
 def tune_algorithm(spec: Spec, name: str, first: Trials, *, progress: bool | None = False) -> dict[str, Any]:
     """Run an algorithm's trials, choose the best, and return its entry in ``tuning.json``.
 
-    ``first`` is the first round of trials. It warns if a chosen value lies on the edge of the grid.
+    ``first`` is the first round of trials. A chosen value on the edge of the grid causes a warning.
     """
     began_s = time.perf_counter()
     tune = _tune_of(spec)

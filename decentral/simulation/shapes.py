@@ -103,7 +103,7 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     state_rule = model_state_rule(problem)
     params = jax.eval_shape(problem.initial, key)
     executed_algorithm: Any = algorithm
-    if state_rule is None:  # The problem is not a neural network.
+    if state_rule is None:  # The problem is not a ModelProblem.
         state = jax.eval_shape(algorithm.init, params, key)
         point = model = params
         recovery_state = algorithm.recovery_state(state)

@@ -401,8 +401,8 @@ class Topology(Workers):
         mixing = self.metropolis()
         if self.n <= spectra.DENSE_EIGENVALUES_MAX_N:
             return float(1 - np.abs(np.linalg.eigvalsh(mixing.toarray())[:-1]).max())
-        # I - W has the eigenvalues 1 - lambda_k, and the result is the smaller of 1 - lambda_2 and 1 +
-        # lambda_n.
+        # I - W has the eigenvalues 1 - lambda_k.
+        # The result is the smaller of 1 - lambda_2 and 1 + lambda_n.
         laplacian = sp.csr_matrix(sp.identity(self.n) - mixing)
         gap = spectra.second_eigenvalue(laplacian)
         # By Gershgorin's theorem, 1 + lambda_n >= 2 min_i W_ii, which often saves computing lambda_n.

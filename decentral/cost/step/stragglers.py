@@ -45,7 +45,7 @@ def k_of_n(compute: IndependentTimes | Constant, k: ArrayLike, n: ArrayLike) -> 
     # These are log(u) and log(1 - u), in a form that is accurate in both tails.
     log_u = -np.logaddexp(0, -logit)
     log_complement = -np.logaddexp(0, logit)
-    # u follows Beta(k, slower + 1). The change of variable to logit(u) adds the factor u (1 - u).
+    # u follows Beta(k, n_slower + 1). The change of variable to logit(u) adds the factor u (1 - u).
     log_density = k * log_u + (n_slower + 1) * log_complement - scipy.special.betaln(k, n_slower + 1)
     weight = np.exp(log_density) * logit_std * _STEP
     u = np.minimum(np.exp(log_u), np.nextafter(1, 0))  # The quantile at 1 may be infinite.
