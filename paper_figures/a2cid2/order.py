@@ -30,7 +30,8 @@ def draw(runs):
     run = runs[RING]
     note = (
         "Ring of 16 workers initialized from N(0, 1), with one exchange per worker and time unit and no gradients. Median and "
-        f"quartiles of {seeds(run)} seeds. With the order of the equations, the mean changes only by rounding errors."
+        f"quartiles of {seeds(run)} seeds. With the order of the equations, the mean changes only by rounding errors. "
+        "A drift of zero is drawn at 1e-36."
     )
     title = "A2CiD2: the effect of the order of operations in the released code"
     with canvas(title, columns=2, note=note) as (figure, ((consensus, mean),)):

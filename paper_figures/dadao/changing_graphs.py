@@ -33,7 +33,7 @@ def draw(runs):
             curves(axes, run, relative, GRAPHS, against=x, geometric=True)
             axes.set(yscale="log", xlabel=label)
         row[0].set_ylabel(r"mean of $\|x_i - x^{*}\|^2$ (relative)")
-        row[0].legend(loc="lower left")
+        row[1].legend(loc="upper right")
     return figure
 
 

@@ -7,7 +7,7 @@ from decentral import Environment
 from decentral.algorithm import ADOM, MSDA
 from decentral.analysis.statistics import slopes
 from decentral.plotting.canvas import canvas
-from decentral.plotting.style import ORANGE, PURPLE, YELLOW
+from decentral.plotting.style import GREEN, PURPLE, YELLOW
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import legend_above, ticks
@@ -17,7 +17,7 @@ SIZES = (64, 144, 256)
 GRAPHS = ("star", "path", "grid", "complete", "ring", "barbell")
 METHODS = {  # Method -> line style, and the expected log-log slope on each graph.
     "DADAO": ({"color": PURPLE}, (1.01, 2.01, 1.55, 1.01, 2.00, 2.50)),
-    "MSDA": ({"color": ORANGE, "linestyle": "--"}, (1.51, 2.02, 1.56, 2.01, 2.01, 3.01)),
+    "MSDA": ({"color": GREEN, "linestyle": "--"}, (1.51, 2.02, 1.56, 2.01, 2.01, 3.01)),
     "ADOM+ multi-consensus": ({"color": YELLOW, "linestyle": ":"}, (2.00, 3.01, 2.05, 2.01, 3.00, 3.95)),
 }
 
@@ -52,10 +52,12 @@ def draw(runs):
                 values = [communications(kind, n)[method] for n in SIZES]
                 axes.plot(SIZES, values, marker="o", markersize=4, label=method, **style)
                 text = {
-                    "va": "top" if method == "DADAO" else "center",
+                    "va": {"DADAO": "top", "MSDA": "center"}.get(method, "bottom"),
                     "fontsize": 8,
                     "color": style["color"],
                 }
+                if (method, kind) == ("MSDA", "complete"):
+                    text["va"] = "top"  # The label of ADOM+ is at the same point.
                 axes.text(275, values[-1], f"{slope(method, kind):.2f}", **text)
             axes.set(title=kind, xlabel="workers n", ylabel="communications")
             axes.set(xscale="log", xlim=(55, 380), yscale="log", ylim=(30, 3e8))

@@ -30,6 +30,10 @@ CAUSES = {
     "Bytes of a message of sparse-loco": (
         "Our expectation: the authors' quantizer also sends the value of each level for every tensor, and these tensors are tiny."
     ),
+    "loss of demo": (
+        "Our setting: the ratio is in the accepted range, but tuning selects the largest b2 of the grid (0.9999) for the "
+        "baseline's Adam."
+    ),
     "loss of look-ahead": "Our setting: once its momentum is tuned, the baseline is within the variation over six seeds.",
     "loss of sparse-loco": (
         "Probably our setting: the model is tiny, and the run has only 60 outer steps, at whose end the loss is still falling."

@@ -14,7 +14,7 @@ from decentral.analysis.statistics import Paired, in_pairs, missing_and_mean, pa
 from decentral.cluster import read_cluster
 from decentral.cluster.transport import LinkTable
 from decentral.plotting.canvas import canvas
-from decentral.plotting.style import INK, colors
+from decentral.plotting.style import INK, KHAKI, colors
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import edge_of_tuning, final, legend_above
 from paper_figures._lib.runs import Experiment
@@ -142,14 +142,17 @@ def draw_cell(axes, x: float, y: float, run, style) -> None:
 
 def draw(runs):
     methods = [*SYNCHRONOUS, *ASYNCHRONOUS]
+    # The palette has only eight colors for the nine methods.
+    palette = colors([name for name in methods if name != "balanced"]) | {"balanced": KHAKI}
     # The colors are lightened so that text on them is legible.
-    style = {name: 0.45 + 0.55 * np.array(to_rgb(colors(methods)[name])) for name in methods}
+    style = {name: 0.45 + 0.55 * np.array(to_rgb(palette[name])) for name in methods}
     ratios = {name: message_over_gradient(name) for name in NETWORKS}
     clusters = "; ".join(f"{k} {name} ({ratio:.3g})" for k, (name, ratio) in enumerate(ratios.items(), 1))
     note = (
         f"Simulated seconds until the averaged model reaches a loss of {TARGET:g}, averaged over seeds, for softmax regression "
         f"on digits. In every cell, {WORKERS} workers compute {WORKERS / GRADIENT_S:g} gradients/s in total. Links have no "
-        "latency, so the message time is bytes / bandwidth. Each method uses the best of five learning rates. A cell has two "
+        "latency, so the message time is bytes / bandwidth. Each method uses the best of five learning rates. A method "
+        "that misses the target on any seed is excluded. Three cells with the fastest links use more seeds. A cell has two "
         "colors if the winner and the runner-up are not significantly different (paired, 95 % level). The last line is the "
         "time of the best method of the other class (A: asynchronous, S: synchronous) divided by the winner's. A star means "
         "that a best learning rate is on the edge of its grid. Circles mark real clusters for a dense transformer of any "
@@ -158,7 +161,7 @@ def draw(runs):
         "cluster has one device type, so its spread is 1. Ratios above 30 are off the axis. The clusters and their ratios "
         f"are: {clusters}."
     )
-    with canvas("", columns=2, panel=(5.2, 4.6), note=note) as (figure, (row,)):
+    with canvas("", columns=2, panel=(5.2, 5.0), note=note) as (figure, (row,)):
         for axes, (partition, title) in zip(row, PARTITIONS.items(), strict=True):
             for (where, ratio, spread), experiment in CELLS.items():
                 if where == partition and (not runs.smoke or experiment in SMOKE_EXPERIMENTS):
@@ -216,7 +219,7 @@ def compared(sides, accepted) -> tuple[Paired, str, str]:
 
 
 CAUSES = {
-    "M1": "Our expectation: Ringmaster updates after every gradient and all-reduce after every 16, which gains a few percent.",
+    "M1": "Our expectation: Ringmaster updates after every gradient and all-reduce after every 16, which is about equally fast.",
     "M7": "Our setting: most seeds reach the target before the missing data matter, and a few never reach it.",
     "M8": (
         "Our expectation: without rescaling, fast workers take larger steps, and within these runs that gains more than the "

@@ -16,6 +16,8 @@ METHODS = {  # Name -> label, color. A smoke test uses the first two.
     "local-sgd": ("local SGD, 5 steps", ORANGE),
     "acco": ("ACCO", PURPLE),
 }
+DASHED = ("local-sgd", "acco")
+"""The methods whose curves would otherwise hide another one."""
 OPTIMIZERS = (  # Label, experiment without and with the cost of the optimizer's step, color, marker, line style.
     ("µLO", FREE, LEARNED, RED, "o", "-"),
     ("µAdam, tuned", MUP, MUP, GRAY, "s", "--"),
@@ -39,19 +41,16 @@ def draw(runs):
     if not runs.smoke:
         gathered = charged.metric("acco", "samples")[0, -1] / charged.metric("acco", "updates")[0, -1]
         note += (
-            f" ACCO never waits, so during one learned step it accumulates {gathered:,.0f} samples for the next. Its final loss "
+            f" ACCO never waits, so the slow steps make it accumulate {gathered:,.0f} samples per update. Its final loss "
             f"is {final(charged, 'acco', 'loss').mean():.2f}."
         )
     title = "A learned optimizer reaches a similar loss on one or four workers, but its steps are slow"
     with canvas(title, columns=3, panel=(4.2, 3.6), note=note) as (figure, ((left, middle, right),)):
         large = {} if runs.smoke else {"large": series("one worker, batches of 128", SILVER)}
-        curves(
-            left,
-            run,
-            "loss",
-            large | {method: series(*style) for method, style in methods},
-            against="samples",
-        )
+        line_styles = large | {
+            method: series(*style, "--" if method in DASHED else "-") for method, style in methods
+        }
+        curves(left, run, "loss", line_styles, against="samples")
         # The time of one gradient on one of the four workers that share an Adam step.
         gradient_s = 4 * adam.metric("single", "time_s")[0, -1] / adam.metric("single", "gradients")[0, -1]
         for shift, (text, free, paid, color, marker, line) in enumerate(OPTIMIZERS):
@@ -67,15 +66,16 @@ def draw(runs):
         middle.set(ylabel="final training loss", title="At equal samples")
         middle.margins(0.1, 0.25)
         right.set(xscale="log", xlabel="simulated time (gradient times)", title="With the optimizer's cost")
-        right.set_ylim(top=2.6)  # Leave space for the legend.
-        for axes in (left, middle, right):
-            axes.legend(fontsize=8)
+        right.set_ylim(top=2.8)  # Leave space for the legend.
+        left.legend(fontsize=8)
+        middle.legend(fontsize=8, loc="upper center", ncols=3, columnspacing=0.8, handletextpad=0.2)
+        right.legend(fontsize=8)
     return figure
 
 
 CAUSES = {
     "learned steps are charged": (
-        "Our setting: a step of the learned optimizer costs as much as hundreds of these small gradients, so ACCO makes only "
+        "Our setting: a step of the learned optimizer costs as much as about 24 of these small gradients, so ACCO makes only "
         "17 updates."
     ),
 }

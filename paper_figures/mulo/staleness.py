@@ -51,7 +51,7 @@ def draw(runs):
         left.set(ylabel="training loss", title=f"{TRAINED_AT} workers, stale gradients")
         middle.set_title("Synchronous")
         right.set(
-            ylabel="final loss minus the other optimizer's",
+            ylabel="final loss minus\nthe other optimizer's",
             title="Effect of meta-training on stale gradients",
         )
         right.margins(x=0.1)

@@ -113,10 +113,6 @@ CAUSES = {
         "Our setting: we meta-train for 400 steps and evaluate after 200. The paper meta-trains for 5,000 and evaluates after "
         "1,000 or more."
     ),
-    "hand-made, µP": (
-        "Our setting: the variation over five seeds exceeds the effect of the width. On another machine it was narrowly "
-        "confirmed."
-    ),
 }
 
 
