@@ -19,7 +19,7 @@ import numpy as np
 from decentral.algorithm import Annealed
 from decentral.apps.planner.candidates import Candidate, estimate
 from decentral.apps.planner.question import NOISE, SMALL, Question
-from decentral.executor.batched.schedule import BatchPlan
+from decentral.executor.batched.schedule import BatchShapes
 from decentral.problem import Problem
 from decentral.protocol import Environment
 from decentral.results.record import Record
@@ -117,19 +117,16 @@ def _spec(tables: dict, width: int, gradients: float, time_s: float, learning_ra
     }
 
 
-class _Run(Simulation):
-    """A simulation with fixed array shapes, so that all runs of a method share one compiled program."""
-
-    def _capacities(self, plan: BatchPlan) -> tuple[int, int]:
-        return 256, 64
-
-    def next_window(self) -> None:
-        # Without rounds, about an eighth of the workers can execute the same operation in one batch of events.
-        if not self.program.active_groups():
-            width = max(self.trace.total_workers // 8, 2)
-            active = self.program.active()
-            self._widths = tuple(width * (op in active) for op in self.trace.ops)
-        super().next_window()
+def _fixed_shapes(trace: Trace) -> BatchShapes:
+    """Return array shapes that do not depend on the times of events, so that a method is compiled only once."""
+    used_ops = [op for op in trace.ops if trace.counts[op.name] and not op.is_mark]
+    has_rounds = any(op.is_group for op in used_ops)
+    # Without rounds, about an eighth of the workers can execute the same operation in one batch of events.
+    width = trace.total_workers if has_rounds else max(trace.total_workers // 8, 2)
+    widths = tuple(width if op in used_ops and not op.is_group else 0 for op in trace.ops)
+    # A run that has more gradients or messages in flight enlarges its buffers, and is compiled again.
+    slots = {operand.bank: 4 * trace.total_workers for op in trace.ops for operand in op.operands}
+    return BatchShapes(widths, capacities=(256, 64), slots=tuple(slots.items()))
 
 
 def _simulate_events(
@@ -193,7 +190,8 @@ def _simulate(
         setup = replay_setup(
             merge([trace] * len(rates)), problem, algorithms, environment=environment, record=Record(RECORDS)
         )
-        run = _Run(setup, tolerant=True)  # A replica that diverges does not stop the others.
+        setup = dataclasses.replace(setup, shapes=_fixed_shapes(setup.trace))
+        run = Simulation(setup, tolerant=True)  # A replica that diverges does not stop the others.
         while not run.done:
             run.step()
         replica_losses = np.stack([metrics["loss"] for metrics in run.recorded], axis=1)

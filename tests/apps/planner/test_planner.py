@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+import jax
 import numpy as np
 import pytest
 
@@ -12,7 +13,7 @@ from decentral.algorithm import Annealed
 from decentral.apps.planner.candidates import METHODS, Candidate, candidates, distinct, estimate
 from decentral.apps.planner.question import SMALL, ask
 from decentral.apps.planner.race import Finalist, Race, leaders
-from decentral.apps.planner.trials import Trial, _simulate_events, slowdown
+from decentral.apps.planner.trials import Law, Trial, _simulate_events, slowdown, tune
 from decentral.cli.main import main
 from decentral.cluster.compute import Constant
 from decentral.config.overrides import packaged
@@ -189,3 +190,18 @@ def test_on_a_slow_network_diloco_beats_all_reduce_and_its_spec_runs(tmp_path, c
     assert cost["traffic_money"] == pytest.approx(diloco["traffic_money"], rel=0.1)
     assert cost["tokens"] == pytest.approx(diloco["tokens"], rel=0.05)
     assert main(arguments.split()) == 2  # nothing is overwritten
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["local_sgd", "gossip"])
+def test_the_candidates_of_a_method_share_their_compiled_programs(method, caplog):
+    question = ask(FOUR_NODES, batch=512)
+
+    def run(candidate):
+        first_estimate = estimate(question, candidate)
+        tune(question, Law(0.01, 1.0), Trial(candidate, SMALL, first_estimate.pass_s, first_estimate.length))
+
+    run(Candidate(method, steps=16, batch=2.0))
+    with jax.log_compiles():
+        run(Candidate(method, steps=64, batch=4.0))
+    assert "Compiling" not in caplog.text
