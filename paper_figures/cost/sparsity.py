@@ -106,8 +106,8 @@ def projected(
         exchange_overlap=overlap,
         dispatcher="deepep" if limited else "alltoall",
     )
-    cluster = of_device(device, GPUS, NODE, NODE * NIC, precision=precision)
-    return estimate(model, layout, cluster)
+    machine = of_device(device, GPUS, NODE, NODE * NIC, precision=precision)
+    return estimate(model, layout, machine)
 
 
 def per_token(seconds):
@@ -119,43 +119,46 @@ def total(projection):
     return per_token(projection.step_s)
 
 
-def experts_products(one, tokens=MICRO * TOKENS):
+def experts_products(projection, tokens=MICRO * TOKENS):
     """Return the seconds per step of the experts' 8-bit matrix products, and the part of them spent waiting for memory.
 
     The waiting time is the excess over the compute-bound time of products of the same shapes. ``tokens`` is the number of
     tokens in one device's micro-batch.
     """
-    model, layout, cluster = one.model, one.layout, one.cluster
+    model = projection.model
+    layout = projection.layout
+    machine = projection.machine
     count = np.asarray(model.moe.experts, float) / layout.ep
     rows = tokens * np.asarray(model.moe.top_k, float) / count
     taken = waited = 0.0
     for linear in (each for each in model.sparse_linears() if each.name.startswith("expert")):
         into, out = linear.inputs, linear.outputs
         for shape in ((rows, into, out), (rows, out, into), (into, rows, out)):
-            work = kernels.product(*shape, cluster, CONSTANTS, low=True, count=count)
-            shaped = work.ceiling_s / kernels.shape_efficiency(*shape, cluster, CONSTANTS.epilogue, count)
+            work = kernels.product(*shape, machine, CONSTANTS, low=True, count=count)
+            shaped = work.ceiling_s / kernels.shape_efficiency(*shape, machine, CONSTANTS.epilogue, count)
             taken = taken + work.products_s
             waited = waited + work.products_s - shaped
     return taken * model.layers * ACCUMULATED, waited * model.layers * ACCUMULATED
 
 
-def linears(one):
+def linears(projection):
     """Return the seconds of all matrix products except those that stay in 16 bits (router, logits and attention scores)."""
-    model, cluster = one.model, replace(one.cluster, low_peak_flops=None, low_ceiling_flops=None)
+    model = projection.model
+    machine = replace(projection.machine, low_peak_flops=None, low_ceiling_flops=None)
     rows = MICRO * TOKENS
     router = next(linear for linear in model.sparse_linears() if linear.name == "router")
-    attention = kernels.attention(model, MICRO, 1, 1, cluster, CONSTANTS)
-    core = sum(w.products_s for w in (*attention, *kernels.linear(router, rows, 1, cluster, CONSTANTS)))
-    ends = sum(w.products_s for w in kernels.loss(model, rows, 1, True, cluster, CONSTANTS))
-    products = sum(np.asarray(one.parts[part]) for part in ("peak", "ceiling", "shape"))
+    attention = kernels.attention(model, MICRO, 1, 1, machine, CONSTANTS)
+    core = sum(w.products_s for w in (*attention, *kernels.linear(router, rows, 1, machine, CONSTANTS)))
+    ends = sum(w.products_s for w in kernels.loss(model, rows, 1, True, machine, CONSTANTS))
+    products = sum(np.asarray(projection.parts[part]) for part in ("peak", "ceiling", "shape"))
     return products - ACCUMULATED * (model.layers * core + ends)
 
 
-def weight_casts(one):
+def weight_casts(projection):
     """Return the seconds spent quantizing weights, which is the only part of quantization that depends on sparsity."""
-    dense = (one.model.layer_parameters - one.model.expert_parameters) / one.model.layers
-    elements = one.model.layers * dense + one.model.expert_parameters / one.layout.ep
-    return ACCUMULATED * kernels.quantize_s(elements, one.layout.payload_bytes, one.cluster)
+    dense = (projection.model.layer_parameters - projection.model.expert_parameters) / projection.model.layers
+    elements = projection.model.layers * dense + projection.model.expert_parameters / projection.layout.ep
+    return ACCUMULATED * kernels.quantize_s(elements, projection.layout.payload_bytes, projection.machine)
 
 
 def padding_error(assignments: int, shares: np.ndarray) -> float:

@@ -308,6 +308,15 @@ def test_the_gallery_quotes_the_recorded_measurements():
             assert pytest.approx(float(number), abs=last_digit / 2) in measurements, f"{script}: {text}"
 
 
+@pytest.mark.slow
+def test_the_recorded_projections_of_sparse_models_are_those_of_the_present_cost_model():
+    table = json.loads((ROOT / "docs" / "claims.json").read_text())
+    recorded = [claim["measured"] for claim in table["paper_figures/cost/sparsity.py"] if claim["id"] != "S3"]
+    (script,) = find_scripts("cost/sparsity")
+    claims = import_script(script).projected_claims()
+    assert [claim.measured for claim in claims] == pytest.approx(recorded, rel=1e-3)
+
+
 def test_command_line_rejects_invalid_input(root, monkeypatch, capsys):
     assert cli.main(["figures", "--paper", "dadoa"]) == 2
     assert "'dadao'" in capsys.readouterr().err
