@@ -59,7 +59,7 @@ def draw(runs):
         "The time unit is one stage's forward pass. A backward pass takes 2, a reconstruction 1, and the last stage's "
         "combined pass 3. Markers are simulated. Lines connect them in the first panel and are closed forms in the others. "
         "The speedup of J is relative to non-pipelined model parallelism, in which only one of J stages works at a time. 1F1B "
-        "and zero-bubble schedules keep all stages busy. They are compared with PETRA at equal batch size and memory, with "
+        "and zero-bubble schedules are pipelined. They are compared with PETRA at equal batch size and memory, with "
         "one pass at a time per stage. The zero-bubble line is a closed form without a bubble or reconstruction."
     )
     with canvas("PETRA's throughput", rows=2, columns=2, panel=(4.4, 3.3), note=note) as (figure, grid):
