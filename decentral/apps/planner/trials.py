@@ -121,8 +121,12 @@ def _fixed_shapes(trace: Trace) -> BatchShapes:
     """Return array shapes that do not depend on the times of events, so that a method is compiled only once."""
     used_ops = [op for op in trace.ops if trace.counts[op.name] and not op.is_mark]
     has_rounds = any(op.is_group for op in used_ops)
-    # Without rounds, about an eighth of the workers can execute the same operation in one batch of events.
-    width = trace.total_workers if has_rounds else max(trace.total_workers // 8, 2)
+    # The widths are limited because wider batches of events are slower on a CPU.
+    if has_rounds:
+        width = min(trace.total_workers, 48)
+    else:
+        # About an eighth of the workers can execute the same operation at once.
+        width = min(max(trace.total_workers // 8, 2), 8)
     widths = tuple(width if op in used_ops and not op.is_group else 0 for op in trace.ops)
     # A run that has more gradients or messages in flight enlarges its buffers, and is compiled again.
     slots = {operand.bank: 4 * trace.total_workers for op in trace.ops for operand in op.operands}
