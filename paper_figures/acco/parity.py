@@ -76,8 +76,7 @@ def draw(runs):
 
 CAUSES = {
     "warm-up minus WP's": (
-        "Our setting: the two methods have almost the same loss, and the variation over twelve seeds exceeds their "
-        "difference."
+        "Our setting: the variation over twelve seeds exceeds the difference between the two methods."
     ),
     "near the stability limit": (
         "Our setting: at this learning rate the losses vary so much that five seeds cannot resolve a difference of 0.1."

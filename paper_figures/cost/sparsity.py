@@ -365,7 +365,7 @@ CAUSES = {
     "packing alone": (
         "Our expectation: a rank holds four experts, and three rarely used ones cannot offset the most popular one."
     ),
-    "Toy,": "Our setting: rounding costs thousandths of a nat, and the variation over seeds is ten times as large.",
+    "Toy,": "Our setting: rounding costs thousandths of a nat, and the variation over seeds is as large or larger.",
 }
 
 
