@@ -207,7 +207,7 @@ def _replicas(best: Estimate) -> Communicator:
     if layout.sharding == "zero_3":  # Each device all-reduces its own shard with the other workers.
         return Communicator()
     replicas = communicator(best.step.held.ranks, max(best.machine.node_size / layout.tp, 1), best.machine)
-    replicas = replicas._replace(s_per_byte=replicas.s_per_byte / (layout.tp * layout.pp))
+    replicas = replicas.in_parallel(layout.tp * layout.pp)
     return Communicator(*map(float, replicas))
 
 

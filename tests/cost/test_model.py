@@ -171,6 +171,20 @@ def test_collectives_are_their_formulas():
     assert small < 0.1 * large  # The achieved bandwidth grows with the payload.
 
 
+@pytest.mark.parametrize(
+    ("limits", "expected_s"),
+    [
+        ({}, 1 / 0.92),  # The tree achieves 92% of the rate.
+        ({"bus_bytes_per_s": 1e9}, 2 * 15 / 16),  # A measured bus bandwidth holds for every algorithm.
+        ({"scaleup_bytes_per_s": 1e9}, 2 * 15 / 16),  # Within a node, the tree saves nothing.
+    ],
+)
+def test_an_all_reduce_on_two_nodes_crosses_the_network_once(limits, expected_s):
+    cluster = replace(CLUSTER, node_bytes_per_s=1e9, **limits)
+    assert float(network.all_reduce_s(1e9, 16, 8, cluster)) == pytest.approx(expected_s, rel=1e-3)
+    assert float(network.all_reduce_s(1e9, 24, 8, cluster)) == pytest.approx(2 * 23 / 24, rel=1e-3)
+
+
 def test_a_tree_is_faster_than_a_ring_of_thousands_for_little():
     n = 8192
     little = float(network.all_reduce_s(2**20, n, 8, CLUSTER))

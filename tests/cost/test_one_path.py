@@ -94,6 +94,15 @@ def test_both_commands_agree_with_unequal_speeds_and_links_and_with_faults(metho
     assert achieved.tokens_per_s == pytest.approx(price.performance.tokens_per_s, rel=TOLERANCE)
 
 
+@pytest.mark.parametrize("workers", [2, 4, 16])
+def test_gradients_cross_the_link_between_two_nodes_once_however_the_workers_are_grouped(workers):
+    links = {"node_size": 8, "nic_bytes_per_s": 1e6}
+    cluster = {"model": MODEL, "devices": 16, "workers": workers, "global_batch": 16, "parallelism": LAYOUT}
+    cluster = decentral.load_cluster(cluster | {"hardware": {"device": "H100-SXM5"}, "links": links})
+    gradient_bytes = 2 * cluster.workload.model.parameters
+    assert cost.price("all_reduce", cluster).step_s == pytest.approx(gradient_bytes / 0.92e6, rel=0.01)
+
+
 def test_a_reversible_model_still_stores_its_logits():
     model = MODEL | {"hidden": 64, "ffn": 256, "vocab": 1_000_000, "sequence": 4096}
     price = cost.price("petra", random_cluster(0) | {"model": model})

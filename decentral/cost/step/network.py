@@ -4,8 +4,8 @@ A group has ``n`` ranks, with ``per_node`` of them on each node that it spans. A
 and share its NICs. A group with one rank on a node of eight devices therefore competes with seven other groups.
 
 An all-reduce uses the faster of a ring and a double binary tree, with the latencies of NCCL's Simple protocol (from NCCL's
-``tuning.cc``). The achieved bandwidth therefore grows with the payload. NCCL's low-latency protocols are not modeled, because
-measured all-reduces below 64 MiB are no faster than the Simple ring.
+``tuning.cc``). The achieved bandwidth therefore grows with the payload. On two nodes, the tree needs half as much of the network as
+a long ring. NCCL's low-latency protocols are not modeled, because measured all-reduces below 64 MiB are no faster than the Simple ring.
 """
 
 from __future__ import annotations
@@ -40,16 +40,30 @@ class Communicator(NamedTuple):
     Attributes:
         ranks: The number of ranks.
         nodes: The number of nodes that they span.
-        s_per_byte: The time in which all ranks can pass one byte to their successors in a ring.
+        bus_s_per_byte: The time in which all ranks can pass one byte to their successors in a ring, as far as the
+            links within nodes and a measured bus bandwidth limit it.
+        network_s_per_byte: The same time, as far as the NICs and the links between nodes limit it.
         mean_latency_s: The mean latency of the ring's hops between nodes, in addition to NCCL's own.
         max_latency_s: The largest such latency, which every level of a tree is charged.
     """
 
     ranks: Numeric = 1
     nodes: Numeric = 1
-    s_per_byte: Numeric = 0.0
+    bus_s_per_byte: Numeric = 0.0
+    network_s_per_byte: Numeric = 0.0
     mean_latency_s: Numeric = 0.0
     max_latency_s: Numeric = 0.0
+
+    @property
+    def s_per_byte(self) -> Numeric:
+        """The time in which all ranks can pass one byte to their successors in a ring."""
+        return np.maximum(self.bus_s_per_byte, self.network_s_per_byte)
+
+    def in_parallel(self, groups: int) -> Communicator:
+        """Return the communicator of ``groups`` such groups, which each carry an equal part of the payload."""
+        return self._replace(
+            bus_s_per_byte=self.bus_s_per_byte / groups, network_s_per_byte=self.network_s_per_byte / groups
+        )
 
     def ring_s(self, size_bytes: Numeric, passes: int) -> Numeric:
         """Return the seconds of an all-gather (one pass around the ring) or an all-reduce (two passes)."""
@@ -62,7 +76,11 @@ class Communicator(NamedTuple):
         """Return the seconds of an all-reduce, by the faster of a ring and a double binary tree."""
         inside_s, outside_s = hop_s("tree", self.max_latency_s)
         depth_s = (self.ranks / self.nodes - 1) * inside_s + np.ceil(np.log2(self.nodes)) * outside_s
-        tree_s = BASE_S + 2 * (depth_s + size_bytes * self.s_per_byte / TREE_FRACTION)
+        # A node sends the payload once to its parents and once to its children. Each of two nodes is the parent
+        # for half of the payload and the child for the other half, so it sends the payload only once.
+        payloads_per_node = np.where(self.nodes > 2, 2.0, 1.0)
+        s_per_byte = np.maximum(2 * self.bus_s_per_byte, payloads_per_node * self.network_s_per_byte)
+        tree_s = BASE_S + 2 * depth_s + size_bytes * s_per_byte / TREE_FRACTION
         return np.minimum(self.ring_s(size_bytes, 2), tree_s)
 
 
@@ -70,10 +88,16 @@ def communicator(n: Numeric, per_node: Numeric, machine: Machine) -> Communicato
     """Return the communicator of ``n`` devices of a cluster, with ``per_node`` of them on each node."""
     n = np.asarray(n, float)
     per_node = np.minimum(per_node, n)
-    node_bytes_per_s = np.minimum(machine.node_bytes_per_s, machine.bus_bytes_per_s)
-    inside = np.where(per_node > 1, 1 / machine.scaleup_bytes_per_s, 0.0)
-    outside = np.where(n > per_node, machine.node_size / per_node / node_bytes_per_s, 0.0)
-    return Communicator(n, n / per_node, np.maximum(inside, outside), machine.latency_s, machine.latency_s)
+    groups_per_nic = np.where(n > per_node, machine.node_size / per_node, 0.0)
+    inside_s_per_byte = np.where(per_node > 1, 1 / machine.scaleup_bytes_per_s, 0.0)
+    return Communicator(
+        ranks=n,
+        nodes=n / per_node,
+        bus_s_per_byte=np.maximum(inside_s_per_byte, groups_per_nic / machine.bus_bytes_per_s),
+        network_s_per_byte=groups_per_nic / machine.node_bytes_per_s,
+        mean_latency_s=machine.latency_s,
+        max_latency_s=machine.latency_s,
+    )
 
 
 def all_reduce_s(size: Numeric, n: Numeric, per_node: Numeric, machine: Machine) -> Numeric:

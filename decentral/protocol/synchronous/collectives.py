@@ -156,13 +156,21 @@ def communicator_of(links: LinkModel, members: np.ndarray, seed: int) -> Communi
     """Return the communicator of some workers. Within a node, NCCL's own latency replaces that of the links."""
     members = collective_order(links, members, "ring")
     table = LinkTable.between(links, members, np.roll(members, -1), 1.0, seed)
-    s_per_byte = _busy_ns(table, np.arange(len(members))).max() / 1e9 + links.host_s_per_byte
+    s_per_byte = _busy_ns(table, np.arange(len(members))).max(axis=1) / 1e9 + links.host_s_per_byte
     nics = links.nic_of(members, members)
-    latencies_s = table.empty_latency_ns[nics != np.roll(nics, -1)] / 1e9
-    if len(latencies_s) == 0:
-        return Communicator(len(members), 1, s_per_byte)
-    s_per_byte = max(s_per_byte, 1 / links.bus_bytes_per_s)
-    return Communicator(len(members), len(latencies_s), s_per_byte, latencies_s.mean(), latencies_s.max())
+    leaves_node = nics != np.roll(nics, -1)
+    inside_s_per_byte = s_per_byte[~leaves_node].max(initial=0.0)
+    if not leaves_node.any():
+        return Communicator(len(members), 1, inside_s_per_byte)
+    latencies_s = table.empty_latency_ns[leaves_node] / 1e9
+    return Communicator(
+        ranks=len(members),
+        nodes=len(latencies_s),
+        bus_s_per_byte=max(inside_s_per_byte, 1 / links.bus_bytes_per_s),
+        network_s_per_byte=s_per_byte[leaves_node].max(),
+        mean_latency_s=latencies_s.mean(),
+        max_latency_s=latencies_s.max(),
+    )
 
 
 def all_reduce_caveat(links: LinkModel, n_workers: int) -> str | None:
@@ -279,6 +287,7 @@ class Collective:
         everyone = workers._replace(
             ranks=k * replicas.ranks,
             nodes=workers.nodes * replicas.nodes,
-            s_per_byte=max(workers.s_per_byte * replicas.nodes, replicas.s_per_byte),
+            bus_s_per_byte=max(workers.bus_s_per_byte * replicas.nodes, replicas.bus_s_per_byte),
+            network_s_per_byte=max(workers.network_s_per_byte * replicas.nodes, replicas.network_s_per_byte),
         )
         return 1e9 * float(everyone.all_reduce_s(self._bytes) - replicas.all_reduce_s(self._bytes))
