@@ -8,14 +8,12 @@ python validation/plans.py proxy          # print the losses that locate the cri
 import os
 import re
 import sys
-import tempfile
 import time
 import tomllib
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from decentral.apps.planner.candidates import candidates, distinct, estimate
-from decentral.apps.planner.command import plan
 from decentral.apps.planner.question import LARGE, SMALL, ask
 from decentral.apps.planner.race import Race
 from decentral.apps.planner.report import hours, label
@@ -70,17 +68,22 @@ def predicted_order(faster, slower):
     return "undecided"
 
 
+def ranked(case, launcher):
+    """Return the planner's ranking for a published case, without the degraded clusters of a full plan."""
+    cluster = overridden(network(**case["cluster"]), case["settings"]) | {"model": case["model"]}
+    question = ask(cluster, target=case["target"], batch=case["batch"])
+    names = list(dict.fromkeys(name for pair in case["pairs"] for name in pair[:2]))
+    selected = candidates(question.workers, names, batches=[1.0])
+    estimates = distinct(question, {candidate: estimate(question, candidate) for candidate in selected})
+    return Race(question, launcher, lambda line: None, progress=False).run(estimates, named=True)
+
+
 def published():
     cases = tomllib.loads((HERE / "published_pairs.toml").read_text())["case"]
     rows = []
-    with launcher_from("spawn", Path()) as (launcher, _), tempfile.TemporaryDirectory() as folder:
-        for index, case in enumerate(cases):
-            names = list(dict.fromkeys(name for pair in case["pairs"] for name in pair[:2]))
-            workload = {key: case[key] for key in ("model", "target", "batch")}
-            cluster = overridden(network(**case["cluster"]), case["settings"])
-            ranking = plan(
-                {"cluster": cluster}, algorithms=names, out=f"{folder}/{index}", launcher=launcher, **workload
-            ).ranking
+    with launcher_from("spawn", Path()) as launcher:
+        for case in cases:
+            ranking = ranked(case, launcher)
             best = {result.candidate.asked: result for result in reversed(ranking)}
             for faster, slower, evidence in case["pairs"]:
                 results = [best.get(faster), best.get(slower)]

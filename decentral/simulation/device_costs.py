@@ -207,7 +207,8 @@ def _replicas(best: Estimate) -> Communicator:
     if layout.sharding == "zero_3":  # Each device all-reduces its own shard with the other workers.
         return Communicator()
     replicas = communicator(best.step.held.ranks, max(best.machine.node_size / layout.tp, 1), best.machine)
-    replicas = replicas.in_parallel(layout.tp * layout.pp)
+    # Each tensor-parallel rank of each stage reduces its part of the model at the same time.
+    replicas = replicas.with_bandwidth_factor(layout.tp * layout.pp)
     return Communicator(*map(float, replicas))
 
 

@@ -24,7 +24,7 @@ from decentral.problem import Problem
 from decentral.protocol import Environment
 from decentral.results.record import Record
 from decentral.simulation.events import with_events
-from decentral.simulation.setup import make_setup, replay_setup
+from decentral.simulation.setup import Setup, make_setup, replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import validate
 from decentral.trace.merging import merge
@@ -168,8 +168,23 @@ def _simulate_events(
             seeds=seeds,
             constants=spec.constants_of(name),
         )
+        if question is not None:
+            setup = _with_slowed_replicas(setup, question, tables["cluster"])
         (setup,) = with_events([setup])
     return setup.trace, problem, cast("Annealed", setup.algorithms[0]), setup.environments[0]
+
+
+def _with_slowed_replicas(setup: Setup, question: Question, cluster_table: dict[str, Any]) -> Setup:
+    """Slow down the links within a worker like those between workers, because an all-reduce uses both."""
+    real_factor = question.description.bandwidth_factor
+    factor = cluster_table.get("bandwidth_factor", real_factor) / real_factor
+    environments = []
+    for environment in setup.environments:
+        costs = environment.costs
+        if costs.replicas is not None:
+            costs = dataclasses.replace(costs, replicas=costs.replicas.with_bandwidth_factor(factor))
+        environments.append(dataclasses.replace(environment, costs=costs))
+    return dataclasses.replace(setup, environments=tuple(environments))
 
 
 def _simulate(

@@ -4,8 +4,8 @@ A group has ``n`` ranks, with ``per_node`` of them on each node that it spans. A
 and share its NICs. A group with one rank on a node of eight devices therefore competes with seven other groups.
 
 An all-reduce uses the faster of a ring and a double binary tree, with the latencies of NCCL's Simple protocol (from NCCL's
-``tuning.cc``). The achieved bandwidth therefore grows with the payload. On two nodes, the tree needs half as much of the network as
-a long ring. NCCL's low-latency protocols are not modeled, because measured all-reduces below 64 MiB are no faster than the Simple ring.
+``tuning.cc``). The achieved bandwidth therefore grows with the payload. NCCL's low-latency protocols are not modeled, because
+measured all-reduces below 64 MiB are no faster than the Simple ring.
 """
 
 from __future__ import annotations
@@ -59,10 +59,10 @@ class Communicator(NamedTuple):
         """The time in which all ranks can pass one byte to their successors in a ring."""
         return np.maximum(self.bus_s_per_byte, self.network_s_per_byte)
 
-    def in_parallel(self, groups: int) -> Communicator:
-        """Return the communicator of ``groups`` such groups, which each carry an equal part of the payload."""
+    def with_bandwidth_factor(self, factor: float) -> Communicator:
+        """Return a copy in which every link has ``factor`` times the bandwidth."""
         return self._replace(
-            bus_s_per_byte=self.bus_s_per_byte / groups, network_s_per_byte=self.network_s_per_byte / groups
+            bus_s_per_byte=self.bus_s_per_byte / factor, network_s_per_byte=self.network_s_per_byte / factor
         )
 
     def ring_s(self, size_bytes: Numeric, passes: int) -> Numeric:

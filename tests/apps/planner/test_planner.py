@@ -87,6 +87,14 @@ def test_the_proxy_has_the_times_of_the_real_run_and_the_estimate_knows_them(nam
         assert tokens == pytest.approx(question.tokens, rel=0.05)
 
 
+def test_a_shortened_all_reduce_counts_the_links_within_a_worker_once():
+    question = ask(FOUR_NODES | {"links": {"port_bytes_per_s": 4e9}}, batch=64)
+    baseline = Trial(Candidate("all_reduce"), SMALL, question.baseline_s, length=1.0, learning_rate=0.01)
+    trace, *_ = _simulate_events(baseline.spec(question, question.stride), range(1), question)
+    assert question.stride > 5
+    assert trace.counts["step"] * question.stride == pytest.approx(question.steps, rel=0.01)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_the_planner_can_simulate_every_method_and_an_unchanged_cluster_is_no_slower(name):
