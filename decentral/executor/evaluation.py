@@ -1,7 +1,7 @@
 """The computation of metrics at an evaluation point, on the device and at bounded cost.
 
-``docs/metrics.md`` defines the metrics. To add one for both executors, extend :func:`distance_metrics`, and give it a
-direction and a title in :mod:`decentral.metrics`.
+``docs/metrics.md`` defines the metrics. To add one for both executors, put it into :data:`WORKER_METRICS` or
+:func:`distance_metrics`, and give it a direction and a title in :mod:`decentral.metrics`.
 
 A *recorder* is called with ``(banks, elapsed, context, targets)``, where ``elapsed`` is the time since each model's last update.
 It is built for the ``bank`` that holds the models. ``per_problem`` is true if each seed has its own data, ``evaluate`` adds
@@ -14,6 +14,7 @@ last update, and *flowed* ones have been advanced to the time of the evaluation 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, Protocol
@@ -29,6 +30,12 @@ from decentral.pytrees import PyTree
 
 AT_ONCE = 256
 """The approximate number of samples that a deep model evaluates in one batch, which bounds the memory of its activations."""
+
+WORKER_METRICS: dict[str, Callable[[PyTree, PyTree], jax.Array]] = {}
+"""Scalar functions of one worker's flowed parameters and of the average parameters, by the name of the metric.
+
+``NAME`` is recorded as the mean over the workers that are up, and ``NAME_worst`` as the maximum.
+"""
 
 
 @jax.tree_util.register_dataclass
@@ -273,8 +280,13 @@ def model_view(algorithm: Any, state: PyTree, elapsed: jax.Array) -> tuple[Any, 
     return algorithm.eval_params(state), flowed, algorithm.messages_sent(state), algorithm.metrics(state)
 
 
-def algorithm_metrics(sent: Any, reported: dict[str, Any], members: Any) -> dict[str, Any]:
-    """Aggregate what an algorithm reports per worker. All arrays are ``(seeds, workers)``."""
+def worker_metrics(params: PyTree, mean: PyTree) -> dict[str, jax.Array]:
+    """Evaluate :data:`WORKER_METRICS` for one worker."""
+    return {name: metric(params, mean) for name, metric in WORKER_METRICS.items()}
+
+
+def over_workers(sent: Any, reported: dict[str, Any], members: Any) -> dict[str, Any]:
+    """Aggregate the messages and the metrics of single workers. All arrays are ``(seeds, workers)``."""
     metrics = {} if sent is None else {"messages_sent": sent.sum(1)}
     for name, values in reported.items():
         metrics[name] = values.mean(1) if members is None else values.mean(1, where=members)
@@ -292,7 +304,8 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
         models = None
         if evaluate:
             models = Models(flowed.mean, jax.tree.map(lambda leaf: leaf[recorded], flowed.models), is_up)
-        return distance_metrics(stored, flowed, optimum, weighted_optimum), models
+        of_workers = jax.vmap(worker_metrics, in_axes=(0, None))(flowed.models, flowed.mean)
+        return distance_metrics(stored, flowed, optimum, weighted_optimum), of_workers, models
 
     def measure(banks, elapsed, context: ExecutionContext, targets) -> tuple[dict[str, jax.Array], Any]:
         n_models = elapsed.shape[0]
@@ -308,11 +321,12 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
             lambda leaf: _split(leaf, replicas), views
         )
         optimum_axis = 0 if per_problem else None
-        metrics, models = jax.vmap(of_replica, in_axes=(0, 0, 0, optimum_axis, 0, 0))(
+        metrics, of_workers, models = jax.vmap(of_replica, in_axes=(0, 0, 0, optimum_axis, 0, 0))(
             stored, flowed, targets.recorded, targets.optimum, targets.weighted_optimum, targets.members
         )
-        algorithm_values = {name: values.astype(elapsed.dtype) for name, values in algorithm_values.items()}
-        metrics |= algorithm_metrics(messages_sent, algorithm_values, targets.members)
+        of_workers |= algorithm_values
+        of_workers = {name: values.astype(elapsed.dtype) for name, values in of_workers.items()}
+        metrics |= over_workers(messages_sent, of_workers, targets.members)
         metrics["finite"] = _are_finite(states, replicas)
         return metrics, models
 

@@ -1,15 +1,18 @@
 """The sequential executor's records and final models, in one process and on several ranks."""
 
+import contextlib
 import dataclasses
 from unittest import mock
 
 import jax
 import numpy as np
+import optax
 import pytest
 
 import decentral
 from decentral import Record, ranks
 from decentral.errors import NotHeld
+from decentral.executor import evaluation
 from decentral.simulation.api import prepare
 from decentral.topology import named
 from tests.helpers import models
@@ -54,6 +57,36 @@ def test_large_models_are_averaged_on_their_devices_and_fetched_only_on_request(
             loaded.select(1, 2)
 
 
+def squared_drift(params, mean):
+    return optax.tree.norm(optax.tree.sub(params, mean), squared=True)
+
+
+@contextlib.contextmanager
+def with_drift_metric():
+    """Add a metric as ``CONTRIBUTING.md`` describes, without sharing compiled recorders with other tests."""
+
+    def forget_recorders():
+        evaluation.state_recorder.cache_clear()
+        evaluation.recorder.cache_clear()
+
+    forget_recorders()
+    with mock.patch.dict(evaluation.WORKER_METRICS, drift=squared_drift):
+        try:
+            yield
+        finally:
+            forget_recorders()
+
+
+@pytest.mark.parametrize("executor", ["batched", "sequential"])
+def test_a_contributed_metric_is_recorded_over_the_workers_that_are_up(executor):
+    cluster = decentral.Cluster(faults=decentral.Faults(down=((0, 3.0, 100.0),)))
+    with with_drift_metric():
+        result = simulate(decentral.problem.quadratic(n=N, d=3), executor=executor, cluster=cluster)
+    assert_close(result.metrics["drift"], result.metrics["consensus_distance"])
+    drifts = [squared_drift(result.model(worker, seed=1), result.model(seed=1)) for worker in range(1, N)]
+    assert_close(result.metrics["drift_worst"][1, -1], max(drifts))
+
+
 @pytest.mark.slow
 def test_ranks_share_evaluations_results_and_errors():
     run_ranks(2, ["-W", "error", "-m", "tests.executor.test_records"])
@@ -90,7 +123,7 @@ def check_large_results(problem, expected):
             result.model(3)
 
     with mock.patch(AVAILABLE_BYTES, return_value=2**40) as available, mock.patch("warnings.warn") as warn:
-        result = simulate(problem, callback=lambda evaluation: available.configure_mock(return_value=0))
+        result = simulate(problem, callback=lambda _: available.configure_mock(return_value=0))
     assert ("has the average model" in str(warn.call_args_list)) == ranks.is_first()
     assert_close(result.model(seed=1), expected.model(seed=1))
     with pytest.raises(NotHeld):
@@ -124,7 +157,9 @@ def check_common_errors(problem, result):
 
 if __name__ == "__main__":
     network = models.network(N, dtype="float32")
-    reference = simulate(network)
+    with with_drift_metric():
+        reference = simulate(network)
+    assert_close(reference.metrics["drift"], reference.metrics["consensus_distance"])
     check_shared_evaluation(network, reference)
     check_large_results(network, reference)
     check_common_errors(network, reference)

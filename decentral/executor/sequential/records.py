@@ -20,11 +20,13 @@ import numpy as np
 from decentral import ranks
 from decentral.executor.base import model_state_of
 from decentral.executor.evaluation import (
+    WORKER_METRICS,
     Models,
-    algorithm_metrics,
     distance_metrics,
     loss_recorder,
+    over_workers,
     with_worker_metrics,
+    worker_metrics,
 )
 from decentral.executor.model_metrics import batch_metrics, gradient_metrics, log_of, stacked_metrics
 from decentral.executor.sequential.gathering import gather, gather_numbers, stack
@@ -73,6 +75,7 @@ class Measurement:
         is_finite = np.isfinite(model_magnitudes(self._reader)).reshape(layout.replicas, -1).all(1)
         distances = []
         reported = []
+        of_workers = []
 
         def means() -> Iterator[View]:
             """Reduce the next seed only after the caller has released the mean of the previous one."""
@@ -80,9 +83,10 @@ class Measurement:
                 reduction = self.reduce(replica)
                 distances.append(reduction.distances)
                 reported.extend(reduction.reported)
+                of_workers.append(self._worker_metrics(replica, reduction.mean))
                 yield reduction.mean
 
-        losses = self._losses(means())  # This also fills `distances` and `reported`.
+        losses = self._losses(means())  # This also fills the three lists.
         metrics = _distances_on_all_ranks(distances)
         # The algorithm's reports and the logs of the training batches are gathered together.
         gathered = gather_numbers(self._store, reported + self._logs())
@@ -91,7 +95,8 @@ class Measurement:
         messages_sent, algorithm_values = jax.tree.map(
             lambda *values: np.array(values, np.float64).reshape(layout.replicas, -1), *reports
         )
-        metrics |= algorithm_metrics(messages_sent, algorithm_values, self._targets.members)
+        worker_values = stacked_metrics(of_workers) | algorithm_values
+        metrics |= over_workers(messages_sent, worker_values, self._targets.members)
         metrics["finite"] = np.asarray(is_finite, np.float64)
         metrics |= losses
         if logs:
@@ -128,6 +133,21 @@ class Measurement:
         targets = self._targets
         optimum = _row(targets.optimum, replica) if self._layout.per_problem else targets.optimum
         return distance_metrics(stored, flowed, optimum, _row(targets.weighted_optimum, replica))
+
+    def _worker_metrics(self, replica: int, mean: View) -> dict[str, np.ndarray]:
+        """Evaluate ``WORKER_METRICS`` in a second pass over one seed's models, with one value per model."""
+        if not WORKER_METRICS:
+            return {}
+        reader = self._reader
+        mean_params = self._copy_on_all_ranks(mean)
+        of_this_rank = []
+        for index in reader.of_replica(replica, members=None):
+            params = reader.parameters(index, self._elapsed[index])
+            if self._store.is_local(params.device):
+                of_this_rank.append((index, _as_json(worker_metrics(self._tensors(params), mean_params))))
+            self._store.release(params.buffers)
+        by_worker = dict(itertools.chain(*ranks.all_gather(of_this_rank, "the workers' metrics")))
+        return stacked_metrics([by_worker[index] for index in sorted(by_worker)])
 
     def _logs(self) -> list[View]:
         if self._layout.program.model_state is None:
@@ -225,9 +245,14 @@ class Measurement:
 
     def _on_all_ranks(self, view: View) -> PyTree:
         """Give every rank the tensors of a view, and release it."""
+        tensors = self._copy_on_all_ranks(view)
+        self._store.release(view.buffers)
+        return tensors
+
+    def _copy_on_all_ranks(self, view: View) -> PyTree:
         copies = self._store.broadcast(view.buffers, [view.device, *range(ranks.count())])
         tensors = self._tensors(view._replace(buffers=copies[self._device]))
-        self._store.release(itertools.chain(view.buffers, *copies.values()))
+        self._store.release(itertools.chain(*copies.values()))
         return tensors
 
     def _tensors(self, view: View) -> PyTree:
