@@ -21,6 +21,8 @@ test test-slow: export XLA_FLAGS += --xla_backend_optimization_level=0
 figures: export XLA_FLAGS += --xla_backend_optimization_level=1
 # Without .pyc files every import of JAX takes one second longer.
 unexport PYTHONDONTWRITEBYTECODE
+# The tests compile the modules that they import. Compiling all the others as well would double the time of the installation.
+test: PIP_FLAGS := --no-compile
 
 .DEFAULT_GOAL := help
 .PHONY: help install frameworks demo plan notebooks docs figures test test-slow bench validate-cost lint format hooks clean
@@ -39,7 +41,7 @@ $(VENV)/.installed-run: pyproject.toml | $(BIN)/python
 	@touch $@
 
 $(VENV)/.installed-%: pyproject.toml | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --editable '.[$*]'
+	$(BIN)/python -m pip install --quiet $(PIP_FLAGS) --editable '.[$*]'
 	@touch $@
 
 install: $(VENV)/.installed-test ## create .venv with the package (editable) and what the quick tests need

@@ -58,6 +58,22 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError(f"--recorded-dir: there is no .npz file in {folder}")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item):
+    """Fail a quick test that lacks a package, because CI installs the optional packages only for the slow tests."""
+    report = yield
+    if report.skipped and "could not import" in str(report.longrepr) and not item.get_closest_marker("slow"):
+        report.outcome = "failed"
+        report.longrepr = "This test needs an optional package. Mark it as slow, or CI never runs it."
+    return report
+
+
+def pytest_sessionfinish() -> None:
+    # pytest and Python collect garbage several times before the process ends. Once is enough to find unclosed files.
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _bounded_programs() -> None:
     """Many tests compile without starting a simulation, which would otherwise make this check."""

@@ -167,6 +167,7 @@ def test_stability_limits(algorithm, limit):
     assert found == pytest.approx(limit, rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "expected"),
     [
@@ -266,6 +267,7 @@ def test_the_timing_rule(group, warm_up, collective_s, sigma, speeds, seed):
         assert took[i] == pytest.approx(ns[start[i] : start[i] + done[i]].sum() / 1e9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("collective_s", [0.0, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0])
 def test_gradients_and_updates_against_the_time_of_a_collective(collective_s):
     """With slower collectives, ACCO's workers still compute all the time, and updates become rarer and larger (claim A5).

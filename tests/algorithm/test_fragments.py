@@ -207,6 +207,7 @@ def test_the_radial_merge_of_a_fragment_treats_each_tensor_separately():
     np.testing.assert_allclose(found, expected, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_always_asked_for_one_fragment_still_sends_the_others():
     algorithm = DecoupledDiLoCo(SGD, local_steps=2, fragments=2).resolve(PROBLEM, None)
     key, zeros = jax.random.key(0), jnp.zeros(4)

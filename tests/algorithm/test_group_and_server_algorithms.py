@@ -195,7 +195,6 @@ def test_muon_inside_diloco():
     np.testing.assert_allclose(state.x[0], theta, rtol=1e-10)
 
 
-@pytest.mark.slow
 def test_gasloc_is_local_steps_and_accelerated_gossip():
     n, steps, eta, alpha, gamma = 6, 3, 0.9, 0.7, 0.4
     problem, curvature, center = quadratic(n)
@@ -297,6 +296,7 @@ def test_local_sgd_leaves_all_workers_with_the_same_bits():
     assert np.ptp(local.x, axis=0).max() == 0.0
 
 
+@pytest.mark.slow
 def test_rounds_with_the_workers_that_are_up():
     """Workers that are not among the receivers keep their state."""
     problem, *_ = quadratic(4)

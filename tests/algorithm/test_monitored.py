@@ -79,7 +79,6 @@ def test_a_direction_has_no_length(inputs, levels):
         np.testing.assert_array_equal(code(0 * vector), np.zeros(32))
 
 
-@pytest.mark.slow
 def test_codes_of_two_random_directions_are_as_far_apart_as_said():
     vectors = jnp.asarray(RNG.standard_normal((400, 300)))
     for code in (Direction(), Direction(levels=4)):
@@ -244,7 +243,6 @@ def test_where_nothing_is_to_be_predicted_nothing_is_after_a_drift():
     assert (before != after)[before >= 0].all()
 
 
-@pytest.mark.slow
 def test_a_model_in_a_pipeline_drifts_with_its_data():
     """Workers 4 to 7 hold the second model."""
     model = reversible_mlp(8, data="digits", stages=4, hidden=4, batch_size=4)
@@ -429,6 +427,7 @@ def test_an_unsuitable_protocol_is_reported_with_the_name_of_the_wrapped_algorit
         decentral.simulate(quadratic(4), named("ring", n=4), Annealed(DPSGD(OPTIMIZER)), Poisson(), stop=5.0)
 
 
+@pytest.mark.slow
 def test_the_advice_after_a_divergence_names_the_learning_rate_of_the_wrapped_algorithm():
     algorithm = Annealed(decentral.Gossip({"learning_rate": 1e6}), until_s=1e3)
     with pytest.raises(RunFailed, match=r"optimizer\.learning_rate"):

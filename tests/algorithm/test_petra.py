@@ -243,6 +243,7 @@ def test_memory_of_each_stage():
     np.testing.assert_allclose(held, [2 * 4 * p + log + m for p, m in zip(parameters, moving, strict=True)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", list(VARIANTS))
 def test_what_a_variant_keeps(variant):
     """The memory is that of the stashes, which are empty for PETRA's reversible stages."""

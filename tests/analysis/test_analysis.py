@@ -335,6 +335,7 @@ def test_an_overview_of_eight_methods_has_error_bars_and_no_worst_worker():
     np.testing.assert_allclose(bars[:, 1, 1], (mean + half_width)[at])
 
 
+@pytest.mark.slow
 def test_a_figure_for_a_paper_is_as_wide_as_its_column_and_has_its_letters(tmp_path):
     size, settings = paper_style("icml", height=0.5)
     assert size == (3.25, 1.625)

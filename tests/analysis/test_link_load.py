@@ -112,7 +112,6 @@ def test_the_messages_of_collectives_are_reported_as_omitted():
     assert load.omitted_messages == 100 * 2 * 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "n", "cells"), [("ring", 8, None), ("complete", 40, 40), ("ring", 1000, 200)]
 )

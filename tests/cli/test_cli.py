@@ -566,6 +566,7 @@ def test_compare_shows_the_columns_asked_for_under_other_names(finished, decentr
     rejected(decentral("compare", finished, "--names", "gossip"), "--names:", "'gossip'", "OLD=NEW")
 
 
+@pytest.mark.slow
 def test_compare_reports_the_seeds_that_missed_the_target(decentral):
     decentral("run", "tiny.toml", "--smoke", "--out", "here", "--set", "record.target=1e-30")
     assert " not reached\n" in decentral("compare", "here", "--columns", "loss,time_s_to_target").out

@@ -85,7 +85,6 @@ def test_gpus_share_the_opus_of_the_cluster(answer):
     assert mentions(eight["notes"], "Bottleneck", "OPU")
 
 
-@pytest.mark.slow
 def test_diloco_survives_failures_that_restart_a_synchronous_job(answer):
     failures = "cluster.failures.device_mtbf_s=4000 cluster.failures.restart_s=250"
     methods = answer(f"{SMALL} --algorithms all_reduce,diloco --set {failures}")["algorithms"]
@@ -93,7 +92,6 @@ def test_diloco_survives_failures_that_restart_a_synchronous_job(answer):
     assert methods["all_reduce"]["useful_share"] < 0.61  # exp(-250 / 500), less the checkpoints
 
 
-@pytest.mark.slow
 def test_the_spec_of_a_run_prices_its_own_problem():
     spec = {
         "cluster": {"file": "a40_25gbe"},
@@ -151,6 +149,7 @@ def test_invalid_commands_are_rejected(capsys, arguments, expected):
     assert expected in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["message_bits=32", "links.host_s_per_byte=1e-8"])
 def test_all_reduce_does_not_escape_the_settings_of_messages(answer, setting):
     command = f"{SMALL} --algorithms all_reduce"

@@ -98,7 +98,6 @@ def test_a_cluster_that_makes_no_progress_is_rejected():
         price("diloco", decentral.Cluster(links={"nic_bytes_per_s": 1e-3}), **size)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "links", "paid"),
     [

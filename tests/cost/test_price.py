@@ -121,7 +121,6 @@ def test_rare_failures_cost_their_share_of_the_time(kind, up_s, down_s):
     assert priced(kind, cluster).useful_share == pytest.approx(up_s / (up_s + down_s), abs=0.015)
 
 
-@pytest.mark.slow
 def test_a_week_of_scheduled_outages_is_averaged_over_its_whole_span():
     day_s = 86400.0
     down = tuple((worker, 6 * day_s, 7 * day_s) for worker in range(4))

@@ -42,6 +42,7 @@ class AddsOnReceive(Probe):
         return state | {"seen": state["seen"] + 0.5}
 
 
+@pytest.mark.slow
 @EXECUTORS
 def test_float_update_of_an_integer_state_raises(executor):
     assert replay(GRADIENTS, QUADRATIC, AddsOnUpdate("float"), executor=executor).final["seen"][0] == 2.0
@@ -76,6 +77,7 @@ def test_a_state_that_changes_its_shape_raises(executor):
         replay(GRADIENTS, QUADRATIC, Shrinks(), executor=executor)
 
 
+@pytest.mark.slow
 def test_the_mean_of_integer_messages_is_not_truncated():
     result = simulate(QUADRATIC, RING, AveragesRanks(pattern="average"), Rounds(), stop=3.0)
     np.testing.assert_array_equal(result.final["seen"], [1.5] * N)
@@ -128,6 +130,7 @@ def test_a_message_key_is_independent_of_the_gradient_noise():
     assert abs(np.corrcoef(noise, drawn)[0, 1]) < 0.21
 
 
+@pytest.mark.slow
 def test_receiving_does_not_repeat_the_keys_of_sending():
     final = simulate(QUADRATIC, RING, Draws(pattern="push"), Mailbox(), stop=40.0).final
     assert np.unique([final["sent"], final["mine"]]).size == 2 * 8 * N
@@ -175,6 +178,7 @@ def test_pipeline_stages_do_not_share_message_keys():
     assert len(set(drawn)) == len(drawn) == 2 * exchanges > 0
 
 
+@pytest.mark.slow
 def test_optimizer_noise_is_independent_of_the_keys_of_init():
     @decentral.pytree
     class KeepsKeys(Probe):

@@ -81,6 +81,7 @@ def assert_metrics_close(got, expected, tolerance):
         )
 
 
+@pytest.mark.slow
 def test_draws_depend_on_seed_worker_and_count():
     """The noise of a gradient is the same for the same seed, worker and count, and differs otherwise."""
     problem = Quadratic.of(np.ones(4), np.zeros((4, 1)), noise=1.0)
@@ -172,6 +173,7 @@ def test_a_seed_that_stops_by_gradients_ends_at_its_own_time():
     assert_metrics_close(mine, alone.metrics, 1e-12)
 
 
+@pytest.mark.slow
 def test_divergence_after_the_last_record_is_noticed():
     wild = Gossip(optimizer={"kind": "sgd", "learning_rate": 1e100})
     with pytest.raises(decentral.Diverged) as raised:
@@ -227,6 +229,7 @@ def test_compiled_once_per_shape(small_chunks):
     assert row_loops(simulation.program).run_rows._cache_size() == 1, "another step size is no other program"
 
 
+@pytest.mark.slow
 def test_chunks_do_not_matter(small_chunks, monkeypatch):
     algorithm, problem = A2CiD2(optimizer=MOMENTUM), noisy()
     trace = timeline(algorithm)
@@ -423,11 +426,8 @@ def test_bad_seeds_are_rejected(seeds):
         decentral.simulate(noisy(), named("ring", n=N), Gossip(), stop=1.0, seeds=seeds)
 
 
-@pytest.mark.parametrize(
-    "d",
-    [37, pytest.param(100_003, marks=pytest.mark.slow)],
-    ids=["many_events_a_row", "few_events_a_row"],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("d", [37, 100_003], ids=["many_events_a_row", "few_events_a_row"])
 @pytest.mark.parametrize(
     ("protocol", "algorithm"),
     [

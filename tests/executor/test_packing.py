@@ -63,6 +63,7 @@ def unlike_tensors(x, y):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "shapes", "buffer_size"),
     [(adamw_step, SHAPES, 24), (unlike_tensors, SHAPES, 64), (adamw_step, [(24,), (), ()], 24)],

@@ -36,6 +36,7 @@ def assert_close(first, second):
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, rtol=1e-5, atol=1e-6), first, second)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("final", ["model", "none"])
 def test_large_models_are_averaged_on_their_devices_and_fetched_only_on_request(final, monkeypatch, tmp_path):
     problem = decentral.problem.quadratic(n=N, d=3)

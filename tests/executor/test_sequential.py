@@ -20,6 +20,7 @@ from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.topology import named
 from tests.helpers import golden, models
+from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 ADAM = {"kind": "adamw", "learning_rate": 0.01}
@@ -72,8 +73,7 @@ def assert_same(one, other, tolerance=0.0):
         np.testing.assert_allclose(first, second, rtol=tolerance, atol=tolerance)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("cell", every_algorithm_and_way())
+@pytest.mark.parametrize("cell", mostly_slow(every_algorithm_and_way(), ["adpsgd | recorded"]))
 def test_it_reproduces_the_golden_results(cell):
     with warnings.catch_warnings(action="ignore"):
         found = golden.plain(cell)
@@ -141,6 +141,7 @@ def test_gradients_in_messages_agree():
     assert_same(*(simulate(*arguments, stop=4.0, executor=name) for name in ("batched", "sequential")), 1e-9)
 
 
+@pytest.mark.slow
 def test_the_executor_follows_from_the_size_of_the_model():
     def chosen(problem):
         return prepare(problem, named("ring", n=3), decentral.Gossip(ADAM), stop=1e-3).executor.name

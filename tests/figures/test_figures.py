@@ -95,6 +95,7 @@ def change_manifest(folder, **changes):
     (folder / "manifest.json").write_text(json.dumps(manifest | changes))
 
 
+@pytest.mark.slow
 def test_only_a_finished_run_of_the_same_spec_is_opened(root):
     experiment, runs = tiny(root), root / "runs"
     assert_rejected(experiment, runs)
@@ -113,6 +114,7 @@ def test_only_a_finished_run_of_the_same_spec_is_opened(root):
     assert_rejected(experiment, runs)
 
 
+@pytest.mark.slow
 def test_a_run_of_other_code_is_made_again_and_the_old_folder_is_kept(root, monkeypatch):
     experiment, runs = tiny(root), root / "runs"
     experiment.make(runs)
@@ -253,6 +255,7 @@ def test_the_table_keeps_other_papers_claims_and_drops_those_of_scripts_that_are
     assert "a.py" not in write_table(root, {}, [b]).read_text()
 
 
+@pytest.mark.slow
 def test_curves_are_those_of_a_run_and_reject_other_names(root):
     tiny(root).make(root)
     run = tiny(root).open(root)

@@ -12,6 +12,8 @@ import pytest
 import decentral as dc
 from decentral.optimizer.base import as_optimizer
 
+pytestmark = pytest.mark.slow
+
 torch = pytest.importorskip("torch")
 nn = torch.nn
 
@@ -69,7 +71,6 @@ ALGORITHMS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_pytorch_and_jax_train_to_the_same_parameters(name):
     options = {"n": 2, "batch_size": 16}
@@ -148,7 +149,6 @@ def test_layouts_of_pytorch_layers(compute_dtype):
     assert expected.items() <= standard_shapes(problem)
 
 
-@pytest.mark.slow
 def test_layouts_and_roles_of_flax_attention():
     linen = pytest.importorskip("flax.linen")
 
@@ -179,7 +179,6 @@ def test_layouts_and_roles_of_flax_attention():
     )
 
 
-@pytest.mark.slow
 def test_layouts_and_roles_of_equinox_layers():
     eqx = pytest.importorskip("equinox")
     key = jax.random.key(0)

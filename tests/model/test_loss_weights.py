@@ -8,6 +8,7 @@ import pytest
 import decentral
 from decentral import Problem
 from decentral.problem import WeightedMean, classification_metrics
+from tests.helpers.cases import mostly_slow
 
 CPU = jax.devices("cpu")[0]
 TABLE = np.log(np.array([[0.9, 0.1]], np.float32))
@@ -60,7 +61,7 @@ def _metrics(problem):
     return problem.evaluate_model(problem.initial(jax.random.key(0)), None, CPU)
 
 
-@pytest.mark.parametrize("build", [_jax, _torch, _torch_with_smoothing, _flax])
+@pytest.mark.parametrize("build", mostly_slow([_jax, _torch, _torch_with_smoothing, _flax], [_jax]))
 def test_batching_changes_neither_gradients_nor_metrics(build):
     single, whole = (build(n=1, batch_size=size, validation=DATA, tokens_per_sample=9) for size in (1, 3))
     np.testing.assert_allclose(_gradient(single, [1], [0], [2]), _gradient(whole, [0, 1, 2]), atol=1e-5)

@@ -40,6 +40,7 @@ def assert_close(found, expected, tolerance=1e-10):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 def test_all_reduce_equals_a_hand_written_loop(executor):
     problem, params, state = models.network(N), models.parameters(), models.statistics()
@@ -191,6 +192,7 @@ def test_frozen_parameters_are_neither_trained_nor_sent(executor):
     assert_close(result.metrics["loss"][0, -1], loss(result.model(), None, models.data(), None, frozen)[0])
 
 
+@pytest.mark.slow
 def test_bfloat16_parameters_are_trained_with_a_float32_master_copy():
     seen = []
 

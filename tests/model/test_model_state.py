@@ -100,6 +100,7 @@ def test_local_parameters_follow_their_own_gradients(algorithm, protocol, execut
     assert result.model()["weight"].min() > 0.5
 
 
+@pytest.mark.slow
 def test_local_parameters_are_not_sent_but_count_in_the_clipped_norm():
     algorithm = dc.LocalSGD({"kind": "sgd", "learning_rate": 1.0, "clip": 1.0}, local_steps=1)
     result = dc.simulate(counting(local="bias"), GRAPH, algorithm, stop=1.0, record=ONCE)
@@ -119,6 +120,7 @@ def test_local_must_select_some_but_not_all_parameters(patterns):
         counting(local=patterns)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"model_state": "local"}, {"local": "1.*"}])
 def test_fedbn_keeps_whole_batch_norm_layers_on_the_clients(options):
     torch = pytest.importorskip("torch")
@@ -147,6 +149,7 @@ def test_the_warning_about_stale_statistics_gives_their_pace_and_a_remedy():
     assert run(counting(model_state="local", local=[])).model_state()["passes"] == 40
 
 
+@pytest.mark.slow
 def test_statistics_of_another_iterate_cause_a_warning():
     with pytest.warns(UserWarning, match="schedule-free"):
         dc.simulate(counting(), GRAPH, dc.SGD(optax.contrib.schedule_free_sgd(0.1)), stop=2.0, record=ONCE)

@@ -11,6 +11,8 @@ from decentral.apps.coordinate_check import coordinate_check
 from decentral.problem import Role
 from tests.helpers.errors import raises_invalid
 
+pytestmark = pytest.mark.slow
+
 torch = pytest.importorskip("torch")
 nn = torch.nn
 
@@ -117,7 +119,6 @@ def test_attention_that_cannot_be_corrected_gives_a_warning():
         problem_of(Bare(16, 64), Bare(16, 16))
 
 
-@pytest.mark.slow
 def test_gpt2_gets_an_initialization_that_shrinks_with_the_width():
     transformers = pytest.importorskip("transformers")
 
@@ -135,7 +136,6 @@ def test_gpt2_gets_an_initialization_that_shrinks_with_the_width():
     assert scales(problem)["transformer.ln_f.weight"] == 0.25
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "reference", "factors"), [("adamw", "AdamW", (1, 1 / 4, 1)), ("sgd", "SGD", (4, 1, 4))]
 )
@@ -168,7 +168,6 @@ def test_training_equals_a_loop_with_an_explicit_multiplier(kind, reference, fac
         np.testing.assert_allclose(ours[name], value, atol=2e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "is_mup"),
     [
@@ -187,7 +186,6 @@ def test_a_transformer_passes_the_coordinate_check_only_in_mup(optimizer, is_mup
     assert steepest < 0.2 if is_mup else steepest > 0.7
 
 
-@pytest.mark.slow
 def test_mulo_trains_a_transformer_whose_export_has_the_reported_loss():
     result = train(problem_of(Transformer(32), Transformer(8)), MULO, 60)
     logits = result.load_into(Transformer(32))(torch.tensor(DATA[0]))

@@ -86,6 +86,7 @@ def test_a_batch_survives_the_next_read_into_the_same_array():
     np.testing.assert_array_equal(batches, expected)
 
 
+@pytest.mark.slow
 def test_a_run_does_not_use_batches_that_were_prefetched_before_it():
     dataset = Logged(prefetch=True)
     problem = make(dataset)

@@ -16,6 +16,8 @@ from tests.helpers.staged_models import (
     stages_of,
 )
 
+pytestmark = pytest.mark.slow
+
 torch = pytest.importorskip("torch")
 nn = torch.nn
 F = nn.functional
@@ -191,7 +193,6 @@ def padded_text():
     return {"input_ids": tokens, "attention_mask": mask.astype(int), "labels": np.where(mask, tokens, -100)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "attention"), [("gpt2", "sdpa"), ("gpt2", "eager"), ("llama", "sdpa"), ("qwen2", "eager")]
 )
@@ -217,7 +218,6 @@ def train(problem, method, optimizer=0.05):
     return dc.simulate(problem, "complete", algorithm, stop=stop, record=dc.Record(count=2))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_pytorch_equals_jax(method):
     net = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
@@ -259,14 +259,12 @@ def test_a_flushed_pipeline_equals_a_pytorch_loop():
     assert_close(result.load_into(reversible(0.0)).state_dict(), net.state_dict(), 1e-6)
 
 
-@pytest.mark.slow
 def test_a_transformer_learns_in_bfloat16():
     problem = transformer_problem(0.1, compute_dtype="bfloat16")
     first, last = train(problem, "petra", {"kind": "adam", "learning_rate": 0.01}).metrics["loss"][0, [0, -1]]
     assert last < 0.7 * first
 
 
-@pytest.mark.slow
 def test_a_pipeline_needs_untied_embeddings():
     model = decoder("gpt2")
     with pytest.raises(dc.InvalidInput, match="Untie"):

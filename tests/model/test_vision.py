@@ -38,7 +38,6 @@ def everything(samples):
     return samples.read(np.arange(len(samples)))
 
 
-@pytest.mark.slow
 def test_batch_norm_tracks_statistics_and_uses_them_in_evaluation():
     network, images = ConvNet((6, 5, 3), 4, (2,), dropout=0.0, shift=0), IMAGES.astype(np.float32) / 50
     params, logits = jax.jit(network.init)(KEY), forward(network)

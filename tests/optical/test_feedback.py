@@ -14,6 +14,7 @@ from decentral.optical.feedback import NOISE, REGION, Feedback, as_feedback
 from decentral.problem import PROBLEMS, Stage, from_stages
 from decentral.protocol import AllReduce, Rounds, StopAtGradients
 from decentral.spec.spec import load_spec
+from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 UNIT, OTHER = jax.random.key(1), jax.random.key(2)
@@ -174,8 +175,10 @@ def test_the_controls_and_the_alignment():
         assert float(cosines[2]) == pytest.approx(expected, rel=1e-4)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("kind", "matrix"), list(zip(SMALL, itertools.cycle(["optical", "gaussian"]))))
+@pytest.mark.parametrize(
+    ("kind", "matrix"),
+    mostly_slow(list(zip(SMALL, itertools.cycle(["optical", "gaussian"]))), [("coordinates", "optical")]),
+)
 def test_every_network_takes_feedback(kind, matrix):
     task = PROBLEMS[kind](2, **SMALL[kind])
     params = task.initial(jax.random.key(0))

@@ -9,6 +9,7 @@ from jax.extend.random import threefry_2x32
 
 from decentral.optical import PROJECTIONS, projection
 from decentral.optical.projection import Dense, threefry, walsh_hadamard
+from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 DIGITAL = pytest.mark.parametrize("kind", ["gaussian", "hadamard", "count_sketch", "fastfood"])
@@ -81,9 +82,8 @@ def test_no_setting_of_jax_changes_a_matrix(kind):
         np.testing.assert_allclose(projected(), expected, rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.slow
 @DIGITAL
-@pytest.mark.parametrize("outputs", [10, 80])
+@pytest.mark.parametrize("outputs", mostly_slow([10, 80], [10]))
 def test_norms_are_unbiased_and_the_contraction_is_that_of_the_formula(kind, outputs):
     """E||Ax||^2 = ||x||^2, and E||A'Ax||^2 = ||x||^2 / delta."""
     x, cls = jnp.linspace(-1, 3, 24), PROJECTIONS[kind]

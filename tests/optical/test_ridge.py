@@ -53,7 +53,6 @@ def test_the_problem_with_shared_and_with_private_opus():
         assert private.evaluate(params, private.validation)[name] == pytest.approx(expected)
 
 
-@pytest.mark.slow
 def test_constants_and_optimum_of_the_problem():
     """The problem is ridge regression with a penalized intercept.
 

@@ -20,6 +20,7 @@ from decentral.optical import (
     OpticalUnit,
     Thermometer,
 )
+from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.paths import DATA, ROOT
 
@@ -123,8 +124,7 @@ def test_a_camera_has_a_full_scale_and_levels():
     np.testing.assert_allclose(levels, np.arange(8) * 32 * 4 / 7, rtol=1e-6)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("photons", [0.3, 7.0, 100.0])
+@pytest.mark.parametrize("photons", mostly_slow([0.3, 7.0, 100.0], [100.0]))
 def test_shot_noise_is_poisson(photons):
     read = Camera(None, None, photons).read(jnp.full(50_000, 3.0), 1.0, jax.random.key(0))
     counts = np.round(np.asarray(read) * photons)
@@ -135,7 +135,6 @@ def test_shot_noise_is_poisson(photons):
     assert np.abs(empirical - scipy.stats.poisson.cdf(values, 3 * photons)).max() < 0.009
 
 
-@pytest.mark.slow
 def test_noise_takes_a_key_and_the_same_key_is_the_same_noise():
     unit, x = OpticalUnit(0, 64, 50, camera=Camera(8, 5.0, 100.0, 0.1)), binary(64)
     with raises_invalid("key"):

@@ -17,6 +17,7 @@ N, STEPS, BATCH, SEEDS = 4, 200, 16, 3
 LEARNED = Optimizer("learned", meta_parameters="hand_made", step_multiplier=0.1, parametrization="mup")
 
 
+@pytest.mark.slow
 def test_averages_of_a_learned_optimizer_mix_and_its_count_stays():
     gossip = decentral.Gossip(Optimizer("learned", meta_parameters="hand_made"), accumulators="average")
     params = {"weight": jnp.ones((2, 3)), "scale": jnp.ones(())}

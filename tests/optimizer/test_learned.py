@@ -138,6 +138,7 @@ def test_without_epsilons_the_update_does_not_see_the_scale_of_gradients():
     assert float(jnp.abs(updates[0]["kernel"]).max()) > 1e-5
 
 
+@pytest.mark.slow
 def test_the_hand_made_one_is_momentum_over_its_root_mean_square():
     params, gradients = some()
     found = descend(hand_made(), params, gradients, step_multiplier=0.1)[0]
@@ -193,6 +194,7 @@ def test_meta_training_starts_as_in_the_released_code():
     assert not np.any(meta.momentum_decays)
 
 
+@pytest.mark.slow
 def test_meta_parameters_come_back_from_their_file(tmp_path):
     meta, path = initial_meta_parameters(jax.random.key(1), 6), tmp_path / "mine.npz"
     origin = {"seed": 1, "spec": {"a": [1]}}
@@ -265,6 +267,7 @@ def test_what_cannot_be_loaded_saved_or_used_is_named(tmp_path):
 TABLE = {"kind": "learned", "meta_parameters": "hand_made", "step_multiplier": 0.05}
 
 
+@pytest.mark.slow
 def test_a_table_and_the_optimizer_are_equivalent():
     optimizer = as_optimizer(TABLE)
     assert optimizer.as_dict() == TABLE

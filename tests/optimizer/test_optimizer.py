@@ -317,6 +317,7 @@ def test_an_outer_step_has_no_noise_of_its_own():
         DiLoCo(optimizer=SGD, outer_optimizer=noisy).resolve(None, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sign_sgd", "signum", "rprop"])
 def test_weight_decay_of_sign_based_optimizers_is_decoupled(kind):
     params, gradient = (

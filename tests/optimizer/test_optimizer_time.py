@@ -43,6 +43,7 @@ def rounds_of(algorithm, digits, protocol, cluster=None, **options):
     return environment, protocol.timeline(environment, StopAtGradients(5 * N), 0)
 
 
+@pytest.mark.slow
 def test_flops_of_a_step_are_those_that_xla_counts():
     """For a matrix, the FLOPs agree within 2 %."""
     weights = jnp.ones((64, 48))

@@ -93,6 +93,7 @@ def test_the_documented_diloco_recipe_equals_an_optax_loop(executor):
     assert found == pytest.approx(expected, rel=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "arguments", "expected"),
     [
@@ -167,7 +168,6 @@ def test_every_optimizer_has_masked_decay_of_both_kinds_and_a_schedule(kind):
     assert not np.array_equal(default["weight"], plain["weight"])
 
 
-@pytest.mark.slow
 def test_the_mask_reaches_the_arrays_that_muon_leaves_to_adam():
     params = {"weight": jnp.ones((2, 2)), "kernel": jnp.ones((2, 2, 2)), "bias": jnp.ones(2)}
     optimizer = Optimizer("muon", learning_rate=0.1, weight_decay=1, adam_weight_decay=2.0, decay="matrices")
@@ -205,6 +205,7 @@ def round_trip(kind, leaf, seed=0):
     return np.asarray(decompress(payload)), size_of(payload)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "size"), [("bf16", 202), ("fp16", 203), ("int4", 55), ("e3m0", 55)])
 def test_low_precision_messages_have_their_size_in_runs_and_in_pricing(kind, size):
     found, sent = round_trip(kind, jnp.zeros(101, jnp.float32))
@@ -222,6 +223,7 @@ def test_fp16_neither_overflows_nor_underflows(scale):
     np.testing.assert_array_equal(round_trip("fp16", values * np.float32(scale))[0], expected)
 
 
+@pytest.mark.slow
 def test_four_bit_formats_round_to_their_levels():
     found, _ = round_trip("e3m0", jnp.array([-64.0, 47.0, 49.0, -2.9, 0.6, 0.4, 0.0]))
     np.testing.assert_array_equal(found, [-64, 32, 64, -2, 1, 0, 0])

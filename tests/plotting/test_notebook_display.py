@@ -94,6 +94,7 @@ def test_what_a_notebook_shows(both):
     assert "script" not in {tag for tag, _ in page.tags}
 
 
+@pytest.mark.slow
 def test_results_side_by_side(both):
     assert [result.name for result in both] == ["gossip", "a2cid2"]
     assert "over 2 seeds, on the same events" in repr(both)
@@ -153,6 +154,7 @@ def test_which_side_of_a_metric_is_better():
         assert {better_direction(metric) for metric in metrics} == {side}
 
 
+@pytest.mark.slow
 def test_a_custom_score_needs_an_explicit_direction():
     """The parameter w moves from 0 to 1, so the score -|w - 1| rises from -1 to 0."""
     ones = np.ones((2, 3), np.float32)
@@ -202,6 +204,7 @@ def test_figures(both):
         assert not sys.modules["matplotlib.pyplot"].get_fignums()
 
 
+@pytest.mark.slow
 def test_idle_share_and_what_averaging_sends(both):
     """Three of four workers wait 3/4 of the time for a worker with 1/4 of their speed. Ideal clocks have no idle share."""
     assert both["gossip"].idle_share is None

@@ -168,6 +168,7 @@ def scaled(width: int):
     )
 
 
+@pytest.mark.slow
 def test_a_coordinate_check_measures_the_spread_of_the_change():
     """The samples 1 and 3 change by -0.01 width and -0.03 width, a standard deviation of 0.01 width. Layers keep their order."""
     check = coordinate_check(scaled, (2, 4, 8), Optimizer("sgd", learning_rate=0.01), steps=(1, 2), seeds=2)

@@ -205,6 +205,7 @@ def test_softmax_of_two_classes_is_logistic_regression():
     assert jax.jit(softmax.evaluate)(both, softmax.validation)["accuracy"] == pytest.approx(right)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
 def test_no_implicit_promotion_and_the_dtype_asked_for(name):
     with jax.numpy_dtype_promotion("strict"), jax.numpy_rank_promotion("raise"):
@@ -289,6 +290,7 @@ def test_accuracy_and_scores_are_both_measured():
     assert both.evaluate(np.ones(1), samples[0]) == {"loss": -1.0, "accuracy": 0.5, "twice": -2.0}
 
 
+@pytest.mark.slow
 def test_mini_batches_draw_every_own_sample_equally_often_and_no_other():
     data = [np.arange(4.0), 100 + np.arange(7.0)]
     problem = from_sample_loss(lambda x, s: x * s, np.zeros(()), data, batch_size=1)
@@ -457,6 +459,7 @@ def test_the_gradient_vanishes_at_the_optimum(name):
         assert objective(problem, x + 0.01 * somewhere(problem, seed)) > value
 
 
+@pytest.mark.slow
 def test_the_optimum_is_exact_in_float64_for_a_float32_run_without_x64():
     with jax.enable_x64(False):
         problem = small("logistic", dtype="float32")
@@ -471,6 +474,7 @@ def test_the_optimum_is_exact_in_float64_for_a_float32_run_without_x64():
     assert value == pytest.approx(double.optimal_value, rel=1e-13)
 
 
+@pytest.mark.slow
 def test_no_optimum_where_there_is_none_or_many():
     assert small("logistic", n=1, samples_per_worker=2, l2=0.0).optimum is None  # separable
     assert small("least_squares", n=1, samples_per_worker=3).optimum is None  # fewer samples than unknowns
@@ -533,6 +537,7 @@ def test_recorded_constants_and_minimizers(recorded_dir):
     assert seen >= 8
 
 
+@pytest.mark.slow
 def test_gradient_noise():
     d, sigma = 10, 0.5
     noisy = quadratic(4, d=d, noise=sigma)
@@ -576,6 +581,7 @@ def test_heterogeneity_of_quadratics_vanishes_at_a_shared_minimizer():
 # ------------------------------------------------------------------------------------------------------- partitions
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(
     st.lists(st.integers(0, 4), min_size=1, max_size=80),
@@ -636,6 +642,7 @@ def test_dirichlet_partition_rejects_a_minimum_size_that_it_cannot_reach(at_leas
         partition(labels, 4, "dirichlet", 0, alpha=0.001, at_least=at_least)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["breast_cancer", "digits"])
 def test_label_partition_is_heterogeneous(name):
     spread = {}

@@ -144,6 +144,7 @@ def test_each_seed_reads_its_own_data():
     assert_close(batched.metrics["loss"], sequential.metrics["loss"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "stages",
     [
@@ -157,6 +158,7 @@ def test_stages_take_their_own_entry_or_all_parameters(stages):
     assert task.stages.params.owners() == {"a": [0], "b": [1], "c": [2]}
 
 
+@pytest.mark.slow
 def test_only_equal_programs_share_a_kind():
     def scaled(factor):
         return Stage(lambda key: LAYERS[0], lambda weight, x: x @ weight * np.full(3, factor, np.float32))
@@ -203,6 +205,7 @@ def test_masks_frozen_stages_and_auxiliary_losses():
     assert_close(result.model(), jax.tree.map(lambda x, g: x - 0.1 * g, params, gradient))
 
 
+@pytest.mark.slow
 def test_tied_weights_are_summed_under_feedback_and_rejected_in_pipelines():
     def loss(weight, batch):
         return jnp.mean((batch[0] @ weight @ weight - batch[1]) ** 2)

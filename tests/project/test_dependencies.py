@@ -1,4 +1,4 @@
-"""Check for two bugs of JAX on CPUs, and for the version constraints that exclude them.
+"""Check the marks of tests with optional dependencies, two bugs of JAX on CPUs, and the versions that exclude these bugs.
 
 0.10.2: a jitted, vmapped matrix-vector product followed by a sum of squares returns wrong rows (jax-ml/jax#39103).
 0.11.1: a loop that writes per-step outputs rewrites the whole output each step (jax-ml/jax#40101).
@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 import tomllib
 from importlib.metadata import version
@@ -59,3 +60,11 @@ def test_faulty_versions_are_excluded(package):
     assert not any(bounds.contains(bad) for bad in ["0.10.0", "0.10.2", "0.11.0", "0.11.1"])
     assert all(bounds.contains(good) for good in ["0.10.1", "0.11.2", "0.12.0"])
     assert bounds.contains(version(package))
+
+
+def test_files_that_need_an_optional_package_are_slow():
+    """CI installs the optional packages after the quick tests, so it would never run a quick test in such a file."""
+    for path in (ROOT / "tests").rglob("test_*.py"):
+        source = path.read_text()
+        if re.search(r"^(\w+ = )?pytest.importorskip", source, re.MULTILINE):
+            assert "pytestmark = pytest.mark.slow" in source, path

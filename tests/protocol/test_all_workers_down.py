@@ -1,6 +1,5 @@
 """Every protocol ends, or continues, while all workers are down."""
 
-import itertools
 import math
 
 import numpy as np
@@ -55,9 +54,10 @@ def test_all_down_intervals():
     assert Faults(down=down[:1]).all_down_s(1).tolist() == [[1.0, 4.0]]
 
 
-@pytest.mark.parametrize(("name", "stagger_s"), list(zip(PROTOCOLS, itertools.cycle([0.0, 0.13]))))
-def test_a_run_ends_or_continues(name, stagger_s):
+@pytest.mark.parametrize("name", mostly_slow(PROTOCOLS, BASIC_PROTOCOLS))
+def test_a_run_ends_or_continues(name):
     """The events until the stop do not depend on whether the workers recover after it."""
+    stagger_s = 0.13 * (list(PROTOCOLS).index(name) % 2)
     temporary, permanent = (everyone(10.0, until_s, stagger_s=stagger_s) for until_s in (40.0, math.inf))
     continued = timeline(name, temporary, StopAtTime(55.0))
     assert gradients(continued, 0.0, 10.0) > 0

@@ -224,6 +224,7 @@ def test_edge_rates_stay_within_the_capacity_of_links_and_nics():
         np.testing.assert_allclose(environment.topology.edge_rates, total / 8)
 
 
+@pytest.mark.slow
 def test_simulate_limits_the_rates_by_the_size_of_the_algorithms_messages():
     cluster, ring = d.Cluster(links=d.Links(bandwidth_bytes_per_s=8.0)), topology.named("ring", n=4)
     with pytest.warns(UserWarning, match=r"exchanges_per_time_unit\D*3\D*0\.2"):
@@ -417,6 +418,7 @@ def test_a_replay_needs_the_network_for_the_weights(tmp_path):
         d.simulate(quadratic, ring, d.Gossip(SGD), d.Recorded(str(tmp_path / "trace.npz")), stop=30.0)
 
 
+@pytest.mark.slow
 def test_a_replay_of_a_rendezvous_needs_no_weights():
     quadratic, cluster = problem.quadratic(n=4, d=2), d.Cluster(faults=d.Faults(loss=0.2))
     result = d.simulate(
@@ -449,6 +451,7 @@ def test_settings_that_need_ideal_clocks_are_rejected_on_a_cluster():
 SITES = TableLinks(((0, 0.05, 2.0), (0.3, 0, 1.0), (3.0, 0.5, 0)))
 
 
+@pytest.mark.slow
 def test_dadao_converges_on_a_ring_with_latency():
     quadratic, cluster = problem.quadratic(n=16, d=5), d.Cluster(STEADY, d.Links(latency_s=0.05))
     result = d.simulate(quadratic, topology.named("ring", n=16), d.DADAO(), cluster=cluster, stop=375.0)
@@ -522,6 +525,7 @@ def rendezvous_counts(graph, pairing, cluster=None):
     return exchanges_per_edge(protocol.timeline(environment, d.StopAtTime(600.0), 0), graph)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "graph",
     [

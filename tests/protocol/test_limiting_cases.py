@@ -184,7 +184,6 @@ def test_a_slow_round_is_not_the_last_one():
     assert result.metrics["gradients"][0, -1] == 20
 
 
-@pytest.mark.slow
 def test_a_recorded_trace_must_have_a_pattern_of_the_algorithm(tmp_path):
     path = tmp_path / "log.csv"
     path.write_text("time_s,op,worker,peer\n0.5,exchange,0,1\n0.9,gradient,2,\n1.5,exchange,1,2\n")

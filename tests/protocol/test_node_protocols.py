@@ -179,6 +179,7 @@ def test_a_worker_may_send_any_number_of_messages_at_once():
     assert trace_of(protocol_of(on_start=on_start)).counts["receive"] == 4 * 5000
 
 
+@pytest.mark.slow
 def test_retries_keep_a_protocol_going_under_all_faults_and_the_model_learns():
     faults = d.Faults(loss=0.2, crash_every_s=20.0, down_s=2.0, partitions=((10.0, 20.0, 2),))
     cluster = d.Cluster(LogNormal(1.0, 0.3), d.Links(latency_s=0.1), faults)

@@ -108,6 +108,7 @@ def test_local_steps_come_from_the_algorithm_or_the_protocol():
     }
 
 
+@pytest.mark.slow
 def test_some_clients_take_part_and_all_have_their_mean():
     """In FedAvg, each round samples three of the eight clients anew, and each takes two steps."""
     protocol, problem = Rounds(participants=3), Quadratic.of(np.ones((8, 2)), np.arange(16.0).reshape(8, 2))
@@ -468,6 +469,7 @@ def dpsgd(topology, protocol, rounds=5):
     )
 
 
+@pytest.mark.slow
 def test_machines_of_an_edge_list_keep_their_data():
     """A line 0 - 1 - ... - 11, whose ids networkx reads as strings: "10" would sort before "2"."""
     text = "\n".join(f"{i} {i + 1}" for i in range(11)).encode()

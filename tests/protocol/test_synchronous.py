@@ -17,6 +17,7 @@ def environment_of(protocol, pattern, cluster, n=4):
     return protocol.environment(named("ring", n=n), Requirements(patterns=(pattern,)), cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "pattern"),
     [
@@ -39,6 +40,7 @@ def test_block_and_piece_sizes_do_not_change_the_trace(protocol, pattern, monkey
     np.testing.assert_array_equal(again.duration_s, whole.duration_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [Rounds(round_s=1e6), Rounds(local_steps=10**9)])
 def test_one_long_round_streams_in_bounded_memory(protocol, monkeypatch):
     monkeypatch.setattr(compute_times, "BUFFERED_DRAWS", 1024)

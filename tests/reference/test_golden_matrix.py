@@ -90,8 +90,7 @@ def covering_cells() -> list[str]:
     return cells
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("cell", covering_cells())
+@pytest.mark.parametrize("cell", mostly_slow(covering_cells(), ["monitored | rounds"]))
 def test_one_event_after_another(cell):
     assert not golden.changed({cell: RESULTS[cell]}, {cell: golden.plain(cell)})

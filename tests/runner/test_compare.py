@@ -60,6 +60,7 @@ def test_labels_protocols_and_tuned_values_survive_a_run_folder(tmp_path):
         compare(PROBLEM, "ring", methods, stop=12.0, out=tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_a_method_that_fails_to_learn_does_not_set_the_target():
     comparison = compare(PROBLEM, "ring", [Gossip(0.3), Gossip(1e-6)], stop=20.0)
     alone = decentral.simulate(PROBLEM, "ring", Gossip(0.3), stop=20.0)
@@ -107,7 +108,6 @@ def test_no_text_of_the_tuning_figure_overlaps_or_is_cut_off(values):
     assert not any(first.overlaps(second) for first, second in itertools.combinations(boxes, 2))
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*every tried point")
 def test_a_diverging_method_does_not_lose_the_others(tmp_path):
     methods = {"bad": Gossip(), "good": Gossip(0.3)}

@@ -104,6 +104,7 @@ with launcher_from("spawn:1", Path("jobs")) as opened:
 """
 
 
+@pytest.mark.slow
 def test_processes_end_with_a_caller_that_dies_and_its_script_is_not_run_again(tmp_path):
     """The script has no ``__main__`` guard, so Python's own process pools would run it again in each process."""
     (tmp_path / "script.py").write_text(SCRIPT)

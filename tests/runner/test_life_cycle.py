@@ -130,6 +130,7 @@ def test_simulate_run_sweep_and_load_give_the_same_result(cluster, tmp_path, mon
     assert_same_result(decentral.load(found.folder)[1], expected, rtol=1e-9)
 
 
+@pytest.mark.slow
 def test_simulate_reports_the_time_to_a_given_target():
     result = decentral.simulate(
         QUADRATIC, RING, decentral.Gossip(SGD), stop=20.0, record=Record(count=4, target=1e9)
@@ -215,6 +216,7 @@ def test_a_model_that_does_not_exist_is_rejected(arguments, name):
     assert caught.value.name == name
 
 
+@pytest.mark.slow
 def test_record_final_limits_what_is_stored(tmp_path):
     for final, stored in {"model": {"model_gossip.safetensors"}, "none": set()}.items():
         decentral.run(tables(record={"count": 4, "final": final}), out=tmp_path / final, plot=False)
@@ -231,6 +233,7 @@ def test_a_damaged_model_file_is_reported(tmp_path):
     assert caught.value.name == "model"
 
 
+@pytest.mark.slow
 def test_saving_overwrites_nothing_unless_asked(tmp_path):
     result = simulated(tables())
     result.save(tmp_path)
@@ -255,6 +258,7 @@ def test_a_callback_receives_every_record_when_it_is_made():
     assert_same_data(stacked, result.metrics, 0.0)
 
 
+@pytest.mark.slow
 def test_a_callback_cannot_change_what_others_receive():
     def erase(evaluation):
         for values in evaluation.metrics.values():
@@ -352,7 +356,6 @@ def test_an_extension_warns_that_it_keeps_realized_step_sizes(tmp_path):
     assert longer.info["hyper_parameters"] == shorter.info["hyper_parameters"]
 
 
-@pytest.mark.slow
 def test_a_streamed_run_is_extended(monkeypatch):
     monkeypatch.setattr("decentral.trace.stream.WINDOW_EVENTS", 256)
     arguments, record = (QUADRATIC, RING, decentral.A2CiD2(SGD)), Record(count=4, trace=False)
@@ -496,7 +499,6 @@ def test_an_extension_that_is_interrupted_between_two_files_is_resumed(
     assert not (folder / "checkpoint").exists()
 
 
-@pytest.mark.slow
 def test_a_failed_extension_keeps_the_finished_run(finished, tmp_path):
     def fail(evaluation):
         if evaluation.name == "a2cid2":  # The files of the first algorithm have been replaced by now.
@@ -512,6 +514,7 @@ def test_a_failed_extension_keeps_the_finished_run(finished, tmp_path):
         assert_same_result(actual, expected)
 
 
+@pytest.mark.slow
 def test_an_extension_leaves_nothing_out_of_date(finished, tmp_path):
     folder = shutil.copytree(finished[0], tmp_path / "run")
     (folder / "checkpoint").mkdir(exist_ok=True)

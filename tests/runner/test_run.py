@@ -154,6 +154,7 @@ def test_metrics_and_manifest(three):
         assert [replica.seed for replica in trace.replicas] == [3, 4]
 
 
+@pytest.mark.slow
 def test_summary(three):
     summary = json.loads((three / "summary.json").read_text())
     with np.load(three / "metrics.npz") as metrics:
@@ -350,6 +351,7 @@ def test_killed_before_the_first_checkpoint(whole, tmp_path):
     assert (folder / "trace_gossip.npz").exists()
 
 
+@pytest.mark.slow
 def test_killed_twice(whole, tmp_path, monkeypatch):
     folder = cut_off(tmp_path / "run", step=2)
     with np.load(folder / "checkpoint" / "gossip.npz") as file:
@@ -413,6 +415,7 @@ def test_a_damaged_checkpoint_is_reported_and_the_advice_works(cut, tmp_path):
     assert resume(folder).results["gossip"].metrics["loss"].shape == (2, RECORDS)
 
 
+@pytest.mark.slow
 def test_what_would_change_the_results_is_rejected(cut, tmp_path):
     folder = Path(shutil.copytree(cut, tmp_path / "run"))
     manifest, spec = manifest_of(folder), (folder / "spec.toml").read_text()
@@ -473,6 +476,7 @@ def test_checkpoints_take_a_tenth_of_the_time(tmp_path, monkeypatch):
 # -- failures ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_run_that_diverges(tmp_path):
     wild = [GOSSIP | {"optimizer": {"learning_rate": 1e30}}, {"kind": "a2cid2"}]
     stop, folder = {"kind": "time", "time_s": 100.0}, tmp_path / "run"
@@ -501,6 +505,7 @@ def test_a_run_that_diverges(tmp_path):
     assert (folder / "metrics.npz").read_bytes() == kept
 
 
+@pytest.mark.slow
 def test_a_loss_that_overflows_before_the_state_does(tmp_path):
     """In float32, values of 1e20 are finite but their squares are not."""
     wild = [GOSSIP | {"optimizer": {"learning_rate": 1e3}}]
@@ -653,6 +658,7 @@ def test_a_folder_that_is_taken(whole, tmp_path):
     assert (contents(tmp_path), contents(whole)) == before
 
 
+@pytest.mark.slow
 def test_overwriting_replaces_what_the_run_wrote_and_nothing_else(cut, tmp_path):
     folder = Path(shutil.copytree(cut, tmp_path / "run"))
     (folder / "notes.txt").write_text("precious")

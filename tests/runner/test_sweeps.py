@@ -120,6 +120,7 @@ def test_random_points():
     assert points_of({"a": ranges["a"]}, draws=5, seed=8) != points_of({"a": ranges["a"]}, draws=5, seed=7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -143,7 +144,6 @@ def test_what_is_wrong_is_reported_before_anything_is_written(arguments, words, 
     assert not Path("there").exists()
 
 
-@pytest.mark.slow
 def test_all_problems_at_once_with_the_messages_of_a_single_run():
     with pytest.raises(InvalidInputs) as caught:
         sweep_plan.plan_sweep(BASE, {"topology.n": [4, 0], "protocol.kind": ["poisson", "all_reduce"]})
@@ -180,6 +180,7 @@ def test_a_run_is_named_by_its_spec_and_points_that_are_one_run_are_folded():
     assert not plan.folder.exists()
 
 
+@pytest.mark.slow
 def test_runs_of_one_shape_are_computed_together(monkeypatch):
     axes = {"topology.n": [4, 8], RATE: [0.1, 0.2], "topology.kind": ["ring", "star"]}
     assert [len(runs) for runs in groups_of(sweep_plan.plan_sweep(BASE, axes)).values()] == [4, 4]
@@ -419,7 +420,6 @@ def test_a_dry_run_checks_the_launcher_and_writes_nothing(launcher, status):
     assert not Path("there").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("always")
 def test_the_command_line_plans_runs_and_reuses_a_sweep(capsys):
     Path("warns.toml").write_text(tomli_w.dumps(WARNS))
@@ -461,7 +461,6 @@ def test_a_long_run_that_keeps_no_trace_is_sized_as_a_stream():
     assert sizes["gossip"].memory_bytes < 2**30
 
 
-@pytest.mark.slow
 def test_a_batch_that_fails_is_reported_and_its_runs_are_computed_alone(monkeypatch):
     def broken(*arguments):
         raise RuntimeError("a fault in the batch")

@@ -309,7 +309,6 @@ def test_a_budget_allows_grids_of_different_sizes_but_needs_ordered_lists():
         load_spec(tables(rates(0.1, 0.2) | {"rescale": ["none", "nothing"]}, tune={"trials": 2}))
 
 
-@pytest.mark.slow
 def test_a_search_starts_at_the_given_values_keeps_its_budget_and_finds_the_optimum(tmp_path):
     """One step of local SGD with rate r multiplies the distance to the optimum by 1 - r, so r = 1 is best."""
     grid = rates(*(k / 8 for k in range(1, 15))) | {"protocol": {"local_steps": [1, 2, 4]}}

@@ -136,7 +136,6 @@ def test_plots_against_hours_and_tokens(runs, against, metric, unit):
     assert axes.get_yscale() == "linear"
 
 
-@pytest.mark.slow
 def test_the_validation_loss_is_the_default_metric(runs, tmp_path):
     slow = runs["slow"]
     assert "loss" not in slow.metrics

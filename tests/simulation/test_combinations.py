@@ -222,6 +222,7 @@ def test_rescaling_removes_the_bias_toward_fast_workers(algorithm, optimizer, ac
         assert run(case, problem)[0].model()[0] == pytest.approx(0.5, abs=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [*OPTIMIZERS.values(), optax.adam(0.01), optax.sgd(0.01)])
 def test_sample_weights_move_the_optimum_or_are_rejected(optimizer):
     """One worker has three samples at 0 and the other has one at 1, so the weighted optimum is 0.25 instead of 0.5."""
@@ -242,6 +243,7 @@ def test_sample_weights_move_the_optimum_or_are_rejected(optimizer):
     assert optimizer not in (OPTIMIZERS["sgd"], OPTIMIZERS["momentum"])
 
 
+@pytest.mark.slow
 def test_rescaling_reaches_an_update_that_bypasses_the_optimizer():
     @decentral.pytree
     class ByHand(decentral.Gossip):

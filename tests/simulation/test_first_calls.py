@@ -28,6 +28,7 @@ SPEC = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "shorthand",
     [
@@ -52,6 +53,7 @@ def test_a_shorthand_gives_the_result_of_the_full_form(shorthand):
     np.testing.assert_array_equal(simulate(PROBLEM, **full | shorthand, stop=5.0).model(), expected.model())
 
 
+@pytest.mark.slow
 def test_a_directed_graph_keeps_its_directions():
     result = simulate(PROBLEM, nx.cycle_graph(4, nx.DiGraph), decentral.SGP(SGD), stop=5.0)
     assert result.metrics["messages"][0, -1] == 4 * 5
@@ -78,6 +80,7 @@ def test_the_precision_of_a_spec_does_not_follow_jax():
             spec.problem_of(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "protocol"), [("a2cid2", "Poisson()"), ("local_sgd", "Rounds()"), ("acco", "Overlapped()")]
 )
@@ -107,6 +110,7 @@ def test_the_default_protocol_follows_from_the_requirements_and_passes_through_w
     assert decentral.Annealed(decentral.SGP(SGD)).default_protocol(4) == Rounds()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 def test_a_pickled_result_keeps_everything_but_the_problem(executor, tmp_path):
     arguments = (PROBLEM, "ring", Gossip(optax.sgd(0.05)))

@@ -58,6 +58,7 @@ def test_a_batched_run_must_fit_on_the_device(monkeypatch):
         decentral.replay(trace, problem, gossip)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["quadratic", "least_squares", "logistic"])
 def test_convex_gradients_and_their_mean_avoid_tf32(kind):
     problem = getattr(decentral.problem, kind)(n=3, d=2)

@@ -49,6 +49,7 @@ def test_a_saturated_link_raises_before_messages_are_allocated(kind, monkeypatch
     assert (peak, D) not in [array.shape for array in jax.live_arrays()]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="It tests the allocator of the GNU C library.")
 def test_memory_that_an_earlier_run_has_freed_counts_as_available(monkeypatch):
     def resident_bytes():

@@ -76,6 +76,7 @@ def test_finite_divergence_is_reported_whichever_points_are_recorded(record):
     assert result.diverged_seeds == (0,)
 
 
+@pytest.mark.slow
 def test_divergence_is_reported_without_any_error_metric():
     _, message = warning_of(lambda: descend(bowl(), 3.0, stop=50.0, record=Record(evaluate=False)))
     assert mentions(message, "state", f"{2.0**50:.2g}")
@@ -95,6 +96,7 @@ def test_only_the_seeds_that_diverge_are_named():
     assert result.diverged_seeds == (5,)
 
 
+@pytest.mark.slow
 def test_a_known_optimum_and_a_streamed_run(monkeypatch):
     monkeypatch.setattr(stream, "WINDOW_EVENTS", 64)
     quadratic, messages = problem.quadratic(n=8, d=3), []
@@ -150,6 +152,7 @@ def test_negative_losses():
     assert mentions(message, "loss", -2)
 
 
+@pytest.mark.slow
 def test_an_overshoot_that_recovers_is_no_divergence():
     method = decentral.SGD(optax.sgd(optax.linear_schedule(6.0, 0.5, 15)))
     loss = simulate(bowl(), RING, method, decentral.AllReduce(), stop=80.0).metrics["loss"][0]
@@ -175,6 +178,7 @@ def ring_with_slow_links():
     return topology.Topology.from_graph(graph)
 
 
+@pytest.mark.slow
 def test_starved_edges_are_named(monkeypatch):
     arguments = ring_with_slow_links(), GREEDY_PAIRING, Cluster(compute=NOISY_COMPUTE), 600.0
     run, message = warning_of(lambda: events(*arguments))
@@ -202,6 +206,7 @@ def test_a_worker_that_is_down_is_named_by_its_label():
     assert re.search(r"disconnected.*Bern \(0 of \d+\).*down", message)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("from_s", "disconnected"), [(0.0, True), (3.0, False)])
 def test_a_partition_of_a_dense_graph(from_s, disconnected):
     cluster = Cluster(compute=NOISY_COMPUTE, faults=Faults(partitions=((from_s, np.inf, 10),)))
@@ -218,6 +223,7 @@ def test_heavy_losses_in_synchronous_rounds():
     assert "97%" in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "n", "stop"), [("ring", 200, 6.0), ("complete", 200, 3.0), ("complete", 200, 60.0)]
 )
@@ -283,7 +289,6 @@ def spec(**tables):
     } | tables
 
 
-@pytest.mark.slow
 def test_the_command_line_the_summary_and_the_report_have_each_warning_once(tmp_path, capsys):
     tables = spec(
         protocol={"kind": "rendezvous"},
@@ -334,6 +339,7 @@ def test_a_sweep_warns_once_and_never_chooses_a_diverged_run(tmp_path):
     assert page.count("gossip: the run diverged") == 3
 
 
+@pytest.mark.slow
 def test_a_figure_may_diverge_on_purpose_without_a_warning(tmp_path):
     (tmp_path / "wild.toml").write_text(tomli_w.dumps(spec()))
     experiment = Experiment(str(tmp_path / "wild.toml"), folder="wild")
@@ -341,7 +347,6 @@ def test_a_figure_may_diverge_on_purpose_without_a_warning(tmp_path):
     assert experiment.open(tmp_path).results["gossip"].diverged_seeds == (0, 1)
 
 
-@pytest.mark.slow
 def test_the_leaderboard_counts_a_diverged_run_as_failed(tmp_path):
     algorithms = [
         {"kind": "gossip", "name": name, "optimizer": sgd(rate)}
@@ -352,6 +357,7 @@ def test_the_leaderboard_counts_a_diverged_run_as_failed(tmp_path):
     assert [row["eight",] is None for row in result.scores.values()] == [False, True]
 
 
+@pytest.mark.slow
 def test_a_bfloat16_state_that_overflows_is_blamed_for_the_divergence():
     overflowing = optax.GradientTransformation(
         lambda params: jnp.ones((), jnp.bfloat16),

@@ -64,6 +64,7 @@ def test_every_topology_protocol_and_stop_is_reachable():
         assert load_spec(tables(stop={"kind": kind} | needs)).stop_object() == STOPS[kind](**needs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", PROBLEMS)
 def test_every_problem_is_reachable(kind):
     needs = {"quadratic": {"d": 2}, "drifting": {"inner": "digits"}}

@@ -251,6 +251,7 @@ def test_elimination_and_conjugate_gradients_solve_the_same_system():
     assert spectra.conjugate_gradients(laplacian, right, 1e-12, 3) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["grid", "random_regular", "random_geometric"])
 def test_estimated_chi_2_is_within_its_stated_error(kind, monkeypatch):
     n = 1024
@@ -650,6 +651,7 @@ def test_rates_too_uneven_for_float64_are_rejected_instead_of_giving_noise():
         _ = uneven.chi_2
 
 
+@pytest.mark.slow
 def test_the_subpackage_never_imports_jax():
     program = (
         "import sys, decentral.topology as t; t.named('ring', n=8).summary(); sys.exit('jax' in sys.modules)"

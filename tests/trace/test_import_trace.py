@@ -66,6 +66,7 @@ def test_the_example(tmp_path):
     assert sorted(pairs) == [(1, 0), (1, 2), (2, 1)]
 
 
+@pytest.mark.slow
 def test_it_can_be_replayed(tmp_path):
     task = problem.quadratic(n=3, d=2, condition_number=1.0, seed=0)
     result = decentral.replay(

@@ -264,6 +264,7 @@ def test_an_unreachable_gradient_count_is_rejected(protocol, monkeypatch):
     assert output[0] == output[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "cluster"),
     [

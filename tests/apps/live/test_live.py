@@ -428,6 +428,7 @@ def test_dask_and_submitit_start_the_processes(tmp_path):
     assert verify(run(2, launcher="submitit?cluster=local&timeout_min=5", folder=tmp_path))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "rejected"),
     [

@@ -155,6 +155,7 @@ def test_it_learns_and_resuming_gives_the_same_result(toy):
         training_on(Bowl(size=5), Bowl()).restore(whole)
 
 
+@pytest.mark.slow
 def test_a_non_finite_gradient_stops_it_and_keeps_the_last_valid_state(toy):
     for good in (0, 5):
         while len(toy.losses) < good:
@@ -172,6 +173,7 @@ def test_a_non_finite_gradient_stops_it_and_keeps_the_last_valid_state(toy):
         toy.state = kept
 
 
+@pytest.mark.slow
 def test_invalid_arguments_are_rejected():
     small = problem.quadratic(n=1, d=3, dtype="float32")
     task = ProblemTask(small, {"kind": "learned", "meta_parameters": "hand_made"})

@@ -20,6 +20,7 @@ from decentral.config.overrides import packaged
 from decentral.cost.workload.config import model_from
 from decentral.problem import Quadratic
 from decentral.runner.launchers import launcher_from
+from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 FOUR_NODES = {"file": "a40_25gbe", "model": "300m", "devices": 16}
@@ -65,6 +66,7 @@ def test_a_run_has_the_seconds_bytes_and_cost_of_the_large_model(compressor, byt
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("inner", "protocol"), [(d.SGD, d.AllReduce()), (d.LocalSGD, d.Rounds())])
 def test_an_annealed_rate_falls_with_the_clock(inner, protocol):
     """The gradient is -1, and the steps at 0.5, 1, 1.5, 2 and 2.5 s of a 2 s schedule add up to 3/4 + 1/2 + 1/4."""
@@ -95,8 +97,7 @@ def test_a_shortened_all_reduce_counts_the_links_within_a_worker_once():
     assert trace.counts["step"] * question.stride == pytest.approx(question.steps, rel=0.01)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize("name", mostly_slow(METHODS, ["sparse_loco"]))
 def test_the_planner_can_simulate_every_method_and_an_unchanged_cluster_is_no_slower(name):
     question = ask(FOUR_NODES)
     one = Candidate(name, steps=METHODS[name].steps[0])
@@ -104,8 +105,7 @@ def test_the_planner_can_simulate_every_method_and_an_unchanged_cluster_is_no_sl
     assert slowdown(question, None, trial, {}) == pytest.approx(1.0)  # type: ignore[arg-type]  # No loss is needed.
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", packaged("topologies"))
+@pytest.mark.parametrize("name", mostly_slow(packaged("topologies"), ["opu_rack"]))
 def test_every_packaged_network_has_candidates_and_a_budget_sets_the_target(name):
     question = ask({"file": name, "model": "1b"}, "3h")
     assert question.ideal_s == pytest.approx(3 * 3600)
