@@ -7,6 +7,9 @@ from collections.abc import Callable
 from typing import Protocol as TypingProtocol
 from typing import Self, TypeVar
 
+import numpy as np
+
+from decentral.cluster.transport import LinkTable
 from decentral.errors import Conflict, RunFailed
 from decentral.protocol.base import Environment
 from decentral.protocol.stop import Stop, StopAtTime
@@ -17,6 +20,7 @@ PATIENCE = 256
 
 It then concludes that the workers have stopped computing gradients.
 """
+_SAMPLED_EDGES = 10_000
 
 
 class RoundIncomplete(Exception):
@@ -96,10 +100,27 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S], hea
             return events
         if n_gradients > previous_gradients:
             last_progress_s = working_s
-        elif working_s > PATIENCE * (last_progress_s + faults.down_s):
-            raise _too_few_gradients(stop.gradients, n_gradients, horizon_s, all_down_s)
+        patience_s = PATIENCE * (last_progress_s + faults.down_s)
+        if working_s > patience_s:
+            is_down_forever = any(until_s == math.inf for _, until_s in all_down_s)
+            if is_down_forever or working_s > patience_s + _longest_round_s(environment):
+                raise _too_few_gradients(stop.gradients, n_gradients, horizon_s, all_down_s)
         previous_gradients = n_gradients
         working_s *= 2
+
+
+def _longest_round_s(environment: Environment) -> float:
+    """Return the time of two messages per worker, one after another on the slowest link, during which gradients may pause."""
+    edges = environment.topology.edges
+    sampled = edges[:: 1 + len(edges) // _SAMPLED_EDGES]
+    source, target = np.concatenate([sampled, sampled[:, ::-1]]).T
+    n = environment.topology.n
+    links = environment.cluster_or_default.links.for_workers(n)
+    costs = environment.costs
+    message_bytes = max(costs.message_bytes, costs.reply_bytes)
+    table = LinkTable.between(links, source, target, message_bytes, environment.seed)
+    slowest_ns = (table.latency_ns + table.transmission_ns).max(initial=0.0)
+    return 2 * n * slowest_ns / 1e9
 
 
 def _with_downtime(working_s: float, all_down_s: list[list[float]]) -> float:

@@ -47,6 +47,13 @@ def gradients(trace, from_s, until_s=math.inf):
     return trace.gradients_of_events[(trace.time_s > from_s) & (trace.time_s <= until_s)].sum()
 
 
+@pytest.mark.parametrize("name", ["all-reduce", "rounds", "server"])
+def test_a_long_round_of_communication_is_not_mistaken_for_the_end_of_all_gradients(name):
+    protocol, environment = golden.asked(name, Cluster(Constant(1.0), Links(latency_s=1e6)))
+    trace = protocol.timeline(environment, StopAtGradients(3 * golden.N), 0)
+    assert trace.gradients_of_events.sum() == 3 * golden.N
+
+
 def test_all_down_intervals():
     down = (0, 1.0, 4.0), (1, 2.0, 3.0), (1, 3.5, 6.0), (0, 6.0, math.inf), (1, 8.0, math.inf)
     assert Faults(down=down).all_down_s(2).tolist() == [[2.0, 3.0], [3.5, 4.0], [8.0, math.inf]]
