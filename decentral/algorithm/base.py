@@ -460,6 +460,7 @@ class Algorithm:
         """Return custom metrics of one worker's ``state``, as a dict from names to scalars. The default is empty.
 
         For a metric called ``NAME``, a run records the mean over the workers as ``NAME`` and the maximum as ``NAME_worst``.
+        If the name says that higher is better, as in ``local_accuracy``, ``NAME_worst`` is the minimum.
         """
         return {}
 

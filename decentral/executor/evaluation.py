@@ -34,7 +34,7 @@ AT_ONCE = 256
 WORKER_METRICS: dict[str, Callable[[PyTree, PyTree], jax.Array]] = {}
 """Scalar functions of one worker's flowed parameters and of the average parameters, by the name of the metric.
 
-``NAME`` is recorded as the mean over the workers that are up, and ``NAME_worst`` as the maximum.
+``NAME`` is recorded as the mean over the workers that are up, and ``NAME_worst`` as the worst of their values.
 """
 
 
@@ -208,12 +208,16 @@ def with_worker_metrics(
             continue
         values = of_workers[name]
         metrics[f"{name}_workers"] = values.mean() if is_up is None else values.mean(where=is_up)
-        direction = better_direction(name)
-        if direction:
-            # If higher values are better, the worst is the smallest.
-            sign = -1 if direction == "above" else 1
-            metrics[f"{name}_worst"] = sign * _largest(sign * values, is_up)
+        if better_direction(name):
+            metrics[f"{name}_worst"] = _worst(name, values, is_up)
     return metrics
+
+
+def _worst(name: str, values: Any, mask: Any) -> Any:
+    """Return the minimum over the workers if the metric's name says that higher is better, and otherwise the maximum."""
+    if better_direction(name) == "above":
+        return -_largest(-values, mask)
+    return _largest(values, mask)
 
 
 def _largest(values: Any, mask: Any) -> Any:
@@ -290,7 +294,7 @@ def over_workers(sent: Any, reported: dict[str, Any], members: Any) -> dict[str,
     metrics = {} if sent is None else {"messages_sent": sent.sum(1)}
     for name, values in reported.items():
         metrics[name] = values.mean(1) if members is None else values.mean(1, where=members)
-        metrics[f"{name}_worst"] = _largest(values, members)
+        metrics[f"{name}_worst"] = _worst(name, values, members)
     return metrics
 
 
