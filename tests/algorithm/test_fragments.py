@@ -13,6 +13,7 @@ from decentral.analysis.activity import utilization
 from decentral.cluster.compute import LogNormal
 from decentral.cost import price
 from decentral.problem import Quadratic
+from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 N, SIZE, RATE = 4, 7, 0.1
@@ -61,8 +62,7 @@ def streaming_by_hand(steps, delay, parts, period=2, keep=0.3):
     return x
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("delay", [0, 1, 2, 3, 6])
+@pytest.mark.parametrize("delay", mostly_slow([0, 1, 2, 3, 6], [3]))
 def test_a_fragment_is_merged_delay_steps_after_it_is_sent(delay):
     result = final(
         PROBLEM, StreamingDiLoCo(SGD, local_steps=6, fragments=3, keep=0.3, delay=delay), Rounds(), 25

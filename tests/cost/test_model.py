@@ -316,6 +316,19 @@ def test_activations_are_korthikantis():
     assert stored(sequence_parallel=True, **tp) == pytest.approx(layers * s * b * h * 34 / 8 + scores / 8)
 
 
+def test_devices_that_share_an_expert_all_store_its_inputs():
+    """Each further device that shares an expert adds one 16-bit copy of the routed tokens."""
+    top_k = 2
+    model = replace(LLAMA, moe=cost.MoE(experts=8, top_k=top_k, ffn=2048))
+
+    def stored(etp):
+        layout = cost.Layout(dp=64, workers=1, global_batch=64, micro_batch=1, ep=8, etp=etp)
+        return float(cost.memory(model, layout, CLUSTER).parts["activations"])
+
+    routed_bytes = model.layers * model.sequence * top_k * model.hidden * 2
+    assert stored(4) - stored(1) == pytest.approx(3 * routed_bytes)
+
+
 def test_each_sharding_level_divides_its_state():
     def parts(sharding):
         layout = cost.Layout(dp=64, workers=1, global_batch=64, sharding=sharding)

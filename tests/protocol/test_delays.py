@@ -310,6 +310,14 @@ def test_receive_gets_the_weight_of_its_edge_in_every_seed():
         np.testing.assert_allclose(seen[j, 0, i] / seen[j, 1, i], expected)
 
 
+def test_the_expected_delay_is_that_of_a_processor_sharing_queue():
+    """A message takes 1 s alone, and each link carries one every 4 s."""
+    gradient_s = 2.0
+    cluster = d.Cluster(Constant(gradient_s), d.Links(bandwidth_bytes_per_s=1000.0))
+    delayed = environment_of(topology.named("ring", n=8), cluster, message_bytes=1000).delayed
+    np.testing.assert_allclose(delayed.delays * gradient_s, 1 / (1 - 1 / 4))
+
+
 def test_weights_and_constants_of_a_ring_have_closed_forms():
     n, rate, delay = 8, 0.5, 3.0  # The gradients take 2 s, so 6 s are three time units.
     delayed = environment_of(topology.named("ring", n=n), d.Cluster(Constant(2.0), d.Links(6.0))).delayed
