@@ -13,6 +13,7 @@ from decentral.cluster.transport import LinkTable
 from decentral.errors import Conflict, RunFailed
 from decentral.protocol.base import Environment
 from decentral.protocol.stop import Stop, StopAtTime
+from decentral.topology.base import Topology
 from decentral.trace.stream import Source
 
 PATIENCE = 256
@@ -20,7 +21,7 @@ PATIENCE = 256
 
 It then concludes that the workers have stopped computing gradients.
 """
-_SAMPLED_EDGES = 10_000
+_SAMPLED_ARCS = 10_000
 
 
 class RoundIncomplete(Exception):
@@ -111,16 +112,18 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S], hea
 
 def _longest_round_s(environment: Environment) -> float:
     """Return the time of two messages per worker, one after another on the slowest link, during which gradients may pause."""
-    edges = environment.topology.edges
-    sampled = edges[:: 1 + len(edges) // _SAMPLED_EDGES]
-    source, target = np.concatenate([sampled, sampled[:, ::-1]]).T
-    n = environment.topology.n
-    links = environment.cluster_or_default.links.for_workers(n)
+    topology = environment.topology
+    if isinstance(topology, Topology):
+        arcs = np.concatenate([topology.edges, topology.edges[:, ::-1]])
+    else:
+        arcs = topology.arcs
+    source, target = arcs[:: 1 + len(arcs) // _SAMPLED_ARCS].T
+    links = environment.cluster_or_default.links.for_workers(topology.n)
     costs = environment.costs
     message_bytes = max(costs.message_bytes, costs.reply_bytes)
     table = LinkTable.between(links, source, target, message_bytes, environment.seed)
     slowest_ns = (table.latency_ns + table.transmission_ns).max(initial=0.0)
-    return 2 * n * slowest_ns / 1e9
+    return 2 * topology.n * slowest_ns / 1e9
 
 
 def _with_downtime(working_s: float, all_down_s: list[list[float]]) -> float:

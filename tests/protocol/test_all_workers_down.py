@@ -47,7 +47,7 @@ def gradients(trace, from_s, until_s=math.inf):
     return trace.gradients_of_events[(trace.time_s > from_s) & (trace.time_s <= until_s)].sum()
 
 
-@pytest.mark.parametrize("name", ["all-reduce", "rounds", "server"])
+@pytest.mark.parametrize("name", ["all-reduce", "rounds", "server", "rounds, push-sum"])
 def test_a_long_round_of_communication_is_not_mistaken_for_the_end_of_all_gradients(name):
     protocol, environment = golden.asked(name, Cluster(Constant(1.0), Links(latency_s=1e6)))
     trace = protocol.timeline(environment, StopAtGradients(3 * golden.N), 0)

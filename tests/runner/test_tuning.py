@@ -16,6 +16,7 @@ from decentral.plotting.tuning import plot_tuning
 from decentral.runner.resume import resume
 from decentral.simulation.simulation import Simulation
 from decentral.spec.spec import load_spec
+from decentral.spec.tune import Tune, deciding
 from tests.helpers.errors import mentions, raises_invalid, raises_with
 
 RATE = "optimizer.learning_rate"
@@ -397,3 +398,11 @@ def test_overrides_of_nested_tables_cannot_hide_a_tuned_key(grid, override):
         f"--set algorithm.{override.partition('=')[0]}", f"tune.algorithm.{next(iter(grid))}"
     ):
         load_spec(tables(grid), overrides=[f"algorithm.{override}"])
+
+
+def test_the_direction_of_the_target_applies_only_to_the_targets_metric():
+    record = decentral.Record(target=0.5, target_metric="validation_score", target_direction="above")
+    recorded = ["validation_score", "loss"]
+    grid = {"optimizer": {"learning_rate": [0.1, 1.0]}}
+    assert deciding(Tune(grid), record, recorded) == ("validation_score", "above")
+    assert deciding(Tune(grid, metric="loss"), record, recorded) == ("loss", "below")
