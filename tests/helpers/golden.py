@@ -569,7 +569,6 @@ QUICK = (
     "sgd | server",
     "acco | overlapped",
     "halos | regions",
-    "demo | pairs",
 )
 """The cells that the quick suite runs, in 64-bit and in 32-bit mode."""
 

@@ -38,7 +38,7 @@ def test_step_sizes_of_theory_are_those_of_before():
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("cell", mostly_slow(RESULTS, golden.QUICK))
+@pytest.mark.parametrize("cell", mostly_slow(RESULTS, [*golden.QUICK, "demo | pairs"]))
 def test_results_equal_the_golden_values(cell, monkeypatch):
     """Run two seeds on the batched executor, in several windows if events are streamed, and resume halfway from a snapshot."""
     monkeypatch.setattr(stream, "window_events", lambda total_workers: 20)
