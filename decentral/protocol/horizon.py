@@ -103,7 +103,9 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S], hea
             last_progress_s = working_s
         patience_s = PATIENCE * (last_progress_s + faults.down_s)
         if working_s > patience_s:
-            is_down_forever = any(until_s == math.inf for _, until_s in all_down_s)
+            is_down_forever = any(
+                from_s < horizon_s and until_s == math.inf for from_s, until_s in all_down_s
+            )
             if is_down_forever or working_s > patience_s + _longest_round_s(environment):
                 raise _too_few_gradients(stop.gradients, n_gradients, horizon_s, all_down_s)
         previous_gradients = n_gradients
@@ -117,11 +119,18 @@ def _longest_round_s(environment: Environment) -> float:
         arcs = np.concatenate([topology.edges, topology.edges[:, ::-1]])
     else:
         arcs = topology.arcs
+    places = None
+    if environment.has_server:
+        # The graph has no arcs to the server, which is numbered after the workers. Worker 0 stands in for its location.
+        workers = np.arange(topology.n)
+        uploads = np.column_stack([workers, np.full_like(workers, topology.n)])
+        arcs = np.concatenate([arcs, uploads, uploads[:, ::-1]])
+        places = np.append(workers, 0)
     source, target = arcs[:: 1 + len(arcs) // _SAMPLED_ARCS].T
     links = environment.cluster_or_default.links.for_workers(topology.n)
     costs = environment.costs
     message_bytes = max(costs.message_bytes, costs.reply_bytes)
-    table = LinkTable.between(links, source, target, message_bytes, environment.seed)
+    table = LinkTable.between(links, source, target, message_bytes, environment.seed, places=places)
     slowest_ns = (table.latency_ns + table.transmission_ns).max(initial=0.0)
     return 2 * topology.n * slowest_ns / 1e9
 

@@ -54,6 +54,20 @@ def test_a_long_round_of_communication_is_not_mistaken_for_the_end_of_all_gradie
     assert trace.gradients_of_events.sum() == 3 * golden.N
 
 
+def test_a_slow_link_to_the_server_of_a_single_worker_is_waited_for():
+    cluster = Cluster(Constant(1.0), Links(latency_s=1e6))
+    protocol, pattern = golden.PROTOCOLS["server"]
+    environment = protocol.environment(named("complete", n=1), Requirements(patterns=(pattern,)), cluster)
+    assert protocol.timeline(environment, StopAtGradients(3), 0).gradients_of_events.sum() == 3
+
+
+def test_a_permanent_outage_after_the_stop_does_not_end_the_wait_for_a_long_round():
+    cluster = Cluster(Constant(1.0), Links(latency_s=1e6), everyone(1e9, math.inf))
+    protocol, environment = golden.asked("all-reduce", cluster)
+    trace = protocol.timeline(environment, StopAtGradients(golden.N), 0)
+    assert trace.gradients_of_events.sum() == golden.N
+
+
 def test_all_down_intervals():
     down = (0, 1.0, 4.0), (1, 2.0, 3.0), (1, 3.5, 6.0), (0, 6.0, math.inf), (1, 8.0, math.inf)
     assert Faults(down=down).all_down_s(2).tolist() == [[2.0, 3.0], [3.5, 4.0], [8.0, math.inf]]
