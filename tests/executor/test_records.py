@@ -88,12 +88,13 @@ def test_a_contributed_metric_is_recorded_over_the_workers_that_are_up(executor)
     assert_close(result.metrics["drift_worst"][1, -1], max(drifts))
 
 
-def test_the_worst_worker_has_the_lowest_value_if_higher_is_better():
+@pytest.mark.parametrize("executor", ["batched", "sequential"])
+def test_the_worst_worker_has_the_lowest_value_if_higher_is_better(executor):
     def accuracy(params, mean):
         return -squared_drift(params, mean)
 
     with with_drift_metric(), mock.patch.dict(evaluation.WORKER_METRICS, drift_accuracy=accuracy):
-        metrics = simulate(decentral.problem.quadratic(n=N, d=3)).metrics
+        metrics = simulate(decentral.problem.quadratic(n=N, d=3), executor=executor).metrics
     assert metrics["drift_worst"][0, -1] > metrics["drift"][0, -1]
     assert_close(metrics["drift_accuracy_worst"], -metrics["drift_worst"])
 
