@@ -86,4 +86,5 @@ def contraction(compressor: Compressor | None, params: PyTree) -> float:
     """Return the smallest ``Compressor.delta`` over a model's tensors, or 1 without a compressor."""
     if compressor is None:
         return 1.0
-    return min(compressor.delta(math.prod(leaf.shape)) for leaf in jax.tree.leaves(params))
+    sizes = [math.prod(leaf.shape) for leaf in jax.tree.leaves(params)]
+    return min((compressor.delta(size) for size in sizes if size), default=1.0)

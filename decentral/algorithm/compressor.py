@@ -80,17 +80,18 @@ class Compressor:
             key: A JAX random key, which is split so that each tensor gets its own.
 
         Returns:
-            A pytree of the same structure, with an :class:`Encoded` object in place of each tensor.
+            A pytree of the same structure, with an :class:`Encoded` object in place of each tensor that has entries.
         """
         leaves, structure = jax.tree.flatten(tree)
         layouts = jax.tree.leaves(layouts_like(self.layouts, tree))
         keys = jax.random.split(key, len(leaves))
         # A tensor gets the same random numbers whatever a framework calls it.
         ranks = np.argsort(np.argsort([layout.rank for layout in layouts], kind="stable")).tolist()
-        sent = [
-            Encoded(self.encode(layout.standardize(leaf), keys[rank]), self, layout, leaf.dtype)
-            for leaf, layout, rank in zip(leaves, layouts, ranks, strict=True)
-        ]
+        sent = list(leaves)
+        for index, (leaf, layout, rank) in enumerate(zip(leaves, layouts, ranks, strict=True)):
+            if leaf.size:
+                arrays = self.encode(layout.standardize(leaf), keys[rank])
+                sent[index] = Encoded(arrays, self, layout, leaf.dtype)
         return jax.tree.unflatten(structure, sent)
 
 

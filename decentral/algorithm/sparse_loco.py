@@ -70,6 +70,8 @@ class SparseLoCo(DiLoCo):
 
     def decode(self, message):
         def blocks(leaf):
+            if not isinstance(leaf, Encoded):  # An empty tensor.
+                return leaf
             return self.compressor.blocks(leaf.sent, leaf.layout.standard_shape)
 
         return message._replace(
@@ -78,6 +80,8 @@ class SparseLoCo(DiLoCo):
 
     def receive(self, state, message, mine, weight) -> DiLoCoState:
         def over_senders(means, layout):
+            if not means.size:
+                return means
             values, sent = means
             return layout.restore(
                 self.compressor.joined(values / jnp.where(sent > 0, sent, 1), layout.standard_shape)

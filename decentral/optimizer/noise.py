@@ -8,18 +8,15 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from decentral.arrays import unwrap_keys
+from decentral.arrays import unwrap_keys, wrap_keys
 from decentral.pytrees import PyTree
 
 
 def noisy_sgd(
     learning_rate: Any, eta: float = 0.01, gamma: float = 0.55, key: int = 0
 ) -> optax.GradientTransformation:
-    """Return ``optax.noisy_sgd`` with its key stored as integers, as a worker's state needs."""
-    noisy = optax.noisy_sgd(learning_rate, eta, gamma, key)
-    return optax.GradientTransformation(
-        lambda params: own_noise(noisy.init(params), jax.random.key(key)), noisy.update
-    )
+    """Return ``optax.noisy_sgd``, whose key has no default."""
+    return optax.noisy_sgd(learning_rate, eta, gamma, key)
 
 
 def own_noise(state: PyTree, key: jax.Array) -> PyTree:
@@ -37,6 +34,6 @@ def own_noise(state: PyTree, key: jax.Array) -> PyTree:
         seeds = old_keys.reshape(-1, old_keys.shape[-1])[:, -1]
         seeds += jnp.arange(seeds.size, dtype=seeds.dtype)
         keys = jax.vmap(lambda seed: jax.random.key_data(jax.random.fold_in(key, seed)))(seeds)
-        return node._replace(rng_key=keys.reshape(old_keys.shape))
+        return node._replace(rng_key=wrap_keys(keys.reshape(old_keys.shape), node.rng_key))
 
     return jax.tree.map(reseeded, state, is_leaf=is_noise)
