@@ -327,7 +327,7 @@ class Environment:
             ``topology`` have been replaced by rates that were measured in a simulation.
         exchanges_overlap: Whether a worker can have several pairwise exchanges in flight (True) or only one (False). It is
             None unless workers exchange asynchronously on a cluster.
-        seed: The seed of the random worker speeds and link latencies that the default step sizes assume.
+        seed: The seed of the random worker speeds, link latencies and crashes. It is 0 if the cluster has none.
         has_server: Whether the protocol has a server besides the workers.
         observer: The object through which a protocol reads the workers' states, such as their parameters. It is set only while a
             protocol generates events that depend on these states, and is None otherwise.
@@ -367,15 +367,14 @@ class Environment:
         return DelayedGossip(nominal, self.costs.message_bytes, realized=self.undirected)
 
     def for_seed(self, seed: int) -> Environment:
-        """Return a copy of this environment that uses the random worker speeds and link latencies of the seed ``seed``.
+        """Return a copy of this environment with the random worker speeds, link latencies and crashes of a seed.
 
-        Asynchronous pairwise gossip on a cluster needs this, because its default step sizes depend on the speeds and latencies
-        (see :attr:`delayed`). For other protocols, or if speeds and latencies are not random, the environment is returned
-        unchanged.
+        Step sizes may depend on them (see :attr:`delayed`). If none is random, all seeds have the same cluster, and the
+        environment is returned unchanged.
         """
         cluster = self.cluster_or_default
-        is_random = cluster.speed_sigma or cluster.slow_workers or cluster.links.latency_sigma
-        if is_random and self.exchanges_overlap is not None:
+        has_random_times = cluster.speed_sigma or cluster.slow_workers or cluster.links.latency_sigma
+        if has_random_times or cluster.faults.crash_every_s < math.inf:
             return dataclasses.replace(self, seed=seed)
         return self
 
