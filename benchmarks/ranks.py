@@ -134,6 +134,7 @@ def train_with_sleeps(options: argparse.Namespace) -> Measurement:
 def run_rank(options: argparse.Namespace) -> None:
     from decentral import ranks
 
+    ranks.initialize()
     train = train_transformer if options.part == "scaling" else train_with_sleeps
     measurements = ranks.all_gather(asdict(train(options)))
     if ranks.is_first():

@@ -19,10 +19,7 @@ imported from their own packages under ``decentral.apps``.
 
 import lazy_loader
 
-from decentral.ranks.startup import prepare_rank as _prepare_rank
 from decentral.version import __version__ as __version__
 
 # The public names are listed in __init__.pyi. Each is imported on first use, so importing the package does not import JAX.
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
-
-_prepare_rank()

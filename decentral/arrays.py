@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 from typing import Any
 
 import jax
@@ -118,25 +117,3 @@ def default_device() -> Any:
     if chosen is None or isinstance(chosen, str):
         return jax.local_devices(backend=chosen)[0]
     return chosen
-
-
-def separate_conversions_by_precision() -> None:
-    """Give JAX 0.10.1 one cache of converted NumPy arrays for each value of ``jax_enable_x64``.
-
-    Its single cache returns an array with the dtype of the mode that converted it first. This would break any loss that
-    closes over a 64-bit array, because a problem's optimum and hash are not always computed in the mode of the run.
-    """
-    if jax.__version__ != "0.10.1":
-        return
-    handlers = importlib.import_module("jax._src.dtypes").canonicalize_value_handlers
-    weak_cache = importlib.import_module("jaxlib.weakref_lru_cache").weak_key_weak_value_cache
-    convert = handlers[np.ndarray]
-    # A view is a new object, so JAX's own cache has no entry for it.
-    caches = {has_x64: weak_cache(lambda array: convert(array.view())) for has_x64 in (False, True)}
-
-    def convert_in_current_mode(array: np.ndarray) -> np.ndarray:
-        if array.itemsize < 8:  # Narrower types are converted alike in both modes.
-            return convert(array)
-        return caches[bool(jax.config.read("jax_enable_x64"))](array)
-
-    handlers[np.ndarray] = convert_in_current_mode

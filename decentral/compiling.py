@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from decentral import compat
 from decentral.cache import cache_root
 from decentral.untrusted import import_numba
 
@@ -22,7 +23,7 @@ NONE = -1
 """The index that refers to no element of an array."""
 
 # Counting the references to arrays would take most of the time of an event loop, and is needed only to allocate them.
-_IN_PLACE = {"_nrt": False, "error_model": "numpy", "no_cfunc_wrapper": True}
+_IN_PLACE = compat.WITHOUT_REFERENCE_COUNTS | {"error_model": "numpy", "no_cfunc_wrapper": True}
 _module_digests: dict[str, str] = {}
 
 
@@ -36,11 +37,13 @@ def njit(function: Callable, **options: Any) -> Any:
     before = config.CACHE_DIR
     try:
         config.CACHE_DIR = str(cache_root() / "numba" / _register_module(function))
-        return numba.njit(cache=True, **options)(function)
+        dispatcher = numba.njit(cache=True, **options)(function)
     except RuntimeError:  # There is no home directory, or no folder that can be written.
         return numba.njit(**options)(function)
     finally:
         config.CACHE_DIR = before
+    compat.tolerate_cache_faults(dispatcher)
+    return dispatcher
 
 
 def kernel(function: Callable) -> Any:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from decentral import compat
 from decentral.errors import Conflict
 
 _READ_ON_IMPORT = {
@@ -47,7 +48,7 @@ def _import_elsewhere(package: str) -> None:
 def _import(package: str) -> Any:
     module = importlib.import_module(package)
     if package == "numba":
-        module.config._config_fname = ""  # numba looks for the file again before every compilation.
+        compat.ignore_configuration_file(module)
     return module
 
 
@@ -95,12 +96,6 @@ def safe_path() -> Iterator[None]:
             os.environ["PYTHONSAFEPATH"] = "1"
             restore.callback(os.environ.pop, "PYTHONSAFEPATH", None)
         if sys.flags.ignore_environment and not sys.flags.safe_path:
-            # pipx runs commands with -E. multiprocessing passes that flag on, so its children would ignore the variable,
-            # and it has no public way to add a flag.
-            import multiprocessing.util
-
-            util: Any = multiprocessing.util
-            original_flags = util._args_from_interpreter_flags
-            util._args_from_interpreter_flags = lambda: [*original_flags(), "-P"]
-            restore.callback(setattr, util, "_args_from_interpreter_flags", original_flags)
+            # pipx runs commands with -E. multiprocessing passes that flag on, so its children would ignore the variable.
+            restore.enter_context(compat.interpreter_flag("-P"))
         yield

@@ -132,6 +132,7 @@ def main() -> None:
     options = parser.parse_args()
     enable_compilation_cache()
     if options.train:
+        decentral.ranks.initialize()
         train(options.train[0], Path(options.train[1]))
         return
     rng = random.Random(options.seed)

@@ -6,9 +6,10 @@ import argparse
 from collections.abc import Callable
 from typing import Any
 
+from decentral import compat
 from decentral.errors import InvalidInput
 
-Commands = argparse._SubParsersAction
+Commands = compat.Subparsers
 
 
 def add_command(

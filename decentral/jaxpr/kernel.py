@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
-from jax.sharding import SingleDeviceSharding
+from jax.sharding import make_single_device_sharding
 
 from decentral.jaxpr.external import Cut, cut_at_calls, needed_equations, rewired
 from decentral.jaxpr.fusion import fuse_tensors
@@ -172,7 +172,7 @@ class Kernel:
     def executable(self, call: Call, device: Any) -> Any:
         """Compile ``call``, which computes some outputs of the traced function, for one device. The result is cached."""
         if device not in call.executables:
-            sharding = SingleDeviceSharding(device)
+            sharding = make_single_device_sharding(device)
             jitted = jax.jit(call.function, donate_argnums=range(call.donated), out_shardings=sharding)
             shapes = shapes_like([self.input_shapes[k] for k in call.inputs], sharding)
             # Floating-point results are always fully optimized, so that their rounding does not depend on their size.

@@ -112,6 +112,18 @@ def _size(variables: Any) -> int:
     return sum(var.aval.size for var in variables)
 
 
+def scan_carries(equation: Any) -> range:
+    """Return the positions of a scan's carries, which follow its constants and precede the scanned arrays."""
+    # The scan's parameters describe this differently in each version of JAX. Only scanned arrays lose an axis in the body.
+    (body,) = jaxprs_in_params(equation.params)
+
+    def count_unscanned(outside: Sequence[Any], inside: Sequence[Any]) -> int:
+        return sum(outer.aval.ndim == inner.aval.ndim for outer, inner in zip(outside, inside, strict=True))
+
+    first_scanned = count_unscanned(equation.invars, body.invars)
+    return range(first_scanned - count_unscanned(equation.outvars, body.outvars), first_scanned)
+
+
 def _add_bodies(total: Operations, equation: Any, reads_data: list[bool]) -> None:
     """Add the operations inside a call, a loop or the most expensive branch of a conditional.
 
@@ -120,9 +132,8 @@ def _add_bodies(total: Operations, equation: Any, reads_data: list[bool]) -> Non
     name = equation.primitive.name
     options = equation.params
     if name == "scan":  # A carry that starts as zeros depends on the samples from the second iteration on.
-        # The operands of a scan are its constants, then its carries, and then the scanned arrays.
-        for index in range(options.get("num_carry", 0)):
-            reads_data[options["num_consts"] + index] = any(reads_data)
+        for index in scan_carries(equation):
+            reads_data[index] = any(reads_data)
     bodies = [count_operations(body, reads_data) for body in jaxprs_in_params(options)]
     if name == "cond":
         bodies = [max(bodies, key=lambda body: body.flops)]

@@ -12,7 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import SingleDeviceSharding
+from jax.sharding import make_single_device_sharding
 
 from decentral.arrays import is_key
 from decentral.data.checks import check_dtype
@@ -293,7 +293,7 @@ class JaxModel(Model):
 
     def _executable(self, function: Any, arguments: tuple, device: Any) -> Any:
         """Compile a jitted function for ``device``, once for both memory estimates and calls."""
-        shapes = shapes_like((*arguments, self.frozen), SingleDeviceSharding(device))
+        shapes = shapes_like((*arguments, self.frozen), make_single_device_sharding(device))
         leaves, structure = jax.tree.flatten(shapes)
         key = function, structure, tuple(leaves), bool(jax.config.read("jax_enable_x64"))
         if key not in self._compiled:

@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend import core
 
+from decentral.model.flops import scan_carries
 from decentral.model.layouts import Attention, Layout, Observation, Use
 from decentral.pytrees import PyTree
 
@@ -87,7 +88,7 @@ class _Interpreter:
             return [_Value(result, result_view) for result in results]
         if name == "scan":
             # The body runs once more, only to record the uses of the first iteration.
-            first_scanned = settings["num_consts"] + settings["num_carry"]
+            first_scanned = scan_carries(equation).stop
             first_slices = [_first_slice(operand) for operand in operands[first_scanned:]]
             self.run(settings["jaxpr"], operands[:first_scanned] + first_slices)
             return list(map(_Value, results))

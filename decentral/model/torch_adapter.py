@@ -18,6 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
+from decentral import compat
 from decentral.arrays import default_device
 from decentral.data.checks import check_dtype
 from decentral.errors import Conflict, InvalidInput
@@ -105,7 +106,7 @@ class TorchModel(Model):
         torch_devices.warn_of_preallocation(default_device())
 
         self.parameter_names = {
-            identifier_of(parameter): name.replace("_orig_mod.", "")  # torch.compile adds this prefix.
+            identifier_of(parameter): compat.uncompiled_name(name)
             for name, parameter in module.named_parameters()
         }
         self.frozen_parameters = sum(parameter.numel() for parameter in self._frozen.values())
@@ -346,9 +347,11 @@ class TorchModel(Model):
                     for name, view in tensors_by_name(state, copy=True).items()
                 }
             buffers = shared_buffers | worker_buffers
-            # PyTorch counts a tensor's in-place changes in _version. Shared buffers must have none.
+            # Shared buffers must not change.
             shared_versions = {
-                name: buffer._version for name, buffer in shared_buffers.items() if name not in worker_buffers
+                name: compat.in_place_changes(buffer)
+                for name, buffer in shared_buffers.items()
+                if name not in worker_buffers
             }
             try:
                 self._load_parameters(params)
@@ -356,7 +359,7 @@ class TorchModel(Model):
                     self._frozen[name].data = tensor
                 for name, buffer in buffers.items():
                     for layer, attribute in self._buffer_owners[name]:
-                        layer._buffers[attribute] = buffer
+                        compat.own_buffers(layer)[attribute] = buffer
                 # The flags are set directly, because an overridden train() may modify weights.
                 for layer, is_training in self._training_flags:
                     vars(layer)["training"] = training and is_training
@@ -372,7 +375,7 @@ class TorchModel(Model):
     def _check_unchanged(self, buffers: Mapping[str, torch.Tensor], versions: Mapping[str, int]) -> None:
         for name, version in versions.items():
             is_replaced = self._buffer(name) is not buffers[name] and not self._is_cache(name)
-            if is_replaced or buffers[name]._version != version:
+            if is_replaced or compat.in_place_changes(buffers[name]) != version:
                 raise Conflict(
                     "module",
                     f"The module changed its buffer {name} during training. All workers share this buffer, because it "
@@ -393,12 +396,12 @@ class TorchModel(Model):
 
     def _buffer(self, name: str) -> Any:
         layer, attribute = self._buffer_owners[name][0]
-        return layer._buffers.get(attribute)
+        return compat.own_buffers(layer).get(attribute)
 
     def _is_cache(self, name: str) -> bool:
         """Return whether a buffer is non-persistent, so that the module may replace it."""
         layer, attribute = self._buffer_owners[name][0]
-        return attribute in layer._non_persistent_buffers_set
+        return not compat.is_persistent(layer, attribute)
 
     def _checked_buffer(self, name: str, buffer: Any) -> torch.Tensor:
         """Return the new value of a buffer, after checking that it has kept its shape."""
@@ -652,9 +655,8 @@ def _overflow(name: str) -> Conflict:
 
 def load_into(module: Any, params: Any, state: Any) -> Any:
     """Copy trained parameters and buffers (``state``) into a PyTorch module in place, and return the module."""
-    # torch.compile adds the prefix _orig_mod, which the saved names lack.
-    parameters = {name.replace("_orig_mod.", ""): tensor for name, tensor in module.named_parameters()}
-    buffers = {name.replace("_orig_mod.", ""): tensor for name, tensor in module.named_buffers()}
+    parameters = {compat.uncompiled_name(name): tensor for name, tensor in module.named_parameters()}
+    buffers = {compat.uncompiled_name(name): tensor for name, tensor in module.named_buffers()}
     trainable = [name for name, parameter in parameters.items() if parameter.requires_grad]
     advice = "If it was frozen during training, set its requires_grad to False."
     conventions.check_match(params, parameters, trainable, advice)

@@ -12,7 +12,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import torch
-from torch._utils import _flatten_dense_tensors
 
 from decentral.data.datasets import seeded_globally
 from decentral.jaxpr.packing import Packed, Packing, Segment
@@ -64,7 +63,7 @@ def joined(packing: Packing, tensor_of: Callable[[str], torch.Tensor]) -> Iterat
     """Yield the buffers of a packed dictionary, requesting the tensors of one buffer at a time by name."""
     for names in _views(packing):
         tensors = [tensor_of(name) for name in names]
-        yield tensors[0] if len(tensors) == 1 else _flatten_dense_tensors(tensors)
+        yield tensors[0] if len(tensors) == 1 else torch.cat([tensor.flatten() for tensor in tensors])
 
 
 class _View(NamedTuple):

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from decentral import compat
 from decentral.model.layer_lists import coupled
 
 
@@ -53,7 +54,7 @@ def decoder_stages(model: Any) -> list[Any] | None:
         return model.lm_head(decoder.ln_f(hidden) if is_gpt2 else decoder.norm(hidden))
 
     rotary = None if is_gpt2 else decoder.rotary_emb
-    has_fused_attention = model.config._attn_implementation == "sdpa"
+    has_fused_attention = compat.attention_implementation(model) == "sdpa"
     blocks = decoder.h if is_gpt2 else decoder.layers
     return [embed, *(_DecoderBlock(block, rotary, has_fused_attention) for block in blocks), head]
 

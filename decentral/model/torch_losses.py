@@ -14,8 +14,9 @@ from typing import Any
 import jax
 import torch
 from torch.nn import functional
-from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
+from torch.overrides import TorchFunctionMode
 
+from decentral import compat
 from decentral.errors import Conflict, InvalidInput
 from decentral.model.losses import (
     LOG_PERPLEXITY,
@@ -106,8 +107,8 @@ def skipping(backbone: torch.nn.Module | None) -> Iterator[None]:
     pause = contextlib.ExitStack()
 
     def before(*_: Any) -> None:
-        if isinstance(_get_current_function_mode(), _CrossEntropies):
-            pause.enter_context(_pop_mode_temporarily())
+        if isinstance(compat.current_function_mode(), _CrossEntropies):
+            pause.enter_context(compat.paused_function_mode())
 
     with (
         pause,  # Ctrl-C skips the hooks.

@@ -14,8 +14,8 @@ import jax
 import numpy as np
 import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from decentral import compat
 from decentral.model.layouts import Attention, Layout, Observation, Use
 from decentral.model.torch_profile import PRODUCTS, address
 
@@ -57,7 +57,7 @@ def observe(
     return observer.observation
 
 
-class _Observer(TorchDispatchMode):
+class _Observer(compat.dispatch_mode_class()):
     """A context that records uses of parameters, attention and scalar factors."""
 
     def __init__(self, parameters: list[torch.Tensor], conventional: list[Layout]) -> None:
@@ -82,7 +82,7 @@ class _Observer(TorchDispatchMode):
             for tensor in jax.tree.leaves(args)
             if isinstance(tensor, torch.Tensor) and address(tensor) in self._leaf_at
         ]
-        if name == "_to_copy" and read_parameters:
+        if name == compat.CONVERSION and read_parameters:
             self._leaf_at[address(result)] = self._leaf_at[address(read_parameters[0])]
             self._casts.append(result)  # This keeps its address from being reused.
             return result
@@ -106,7 +106,7 @@ class _Observer(TorchDispatchMode):
                 # An operator such as baddbmm multiplies its product by alpha.
                 self.observation.add_scaling(kwargs.get("alpha", 1), result.numel())
         elif (
-            name in ("_softmax", "_safe_softmax")
+            name in (compat.SOFTMAX, compat.ATTENTION_SOFTMAX)
             and self._candidate
             and result.numel() == self._candidate.sizes[-1]
         ):

@@ -10,9 +10,9 @@ from typing import Any
 
 import jax
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 
+from decentral import compat
 from decentral.cost.workload.models import Product
 from decentral.errors import Conflict, InvalidInput
 from decentral.model.flops import UNKNOWN_FLOPS_PER_VALUE, Operations
@@ -26,7 +26,7 @@ PRODUCTS = {
     "bmm": 0,
     "mv": 0,
     "dot": 0,
-    "_grouped_mm": 0,
+    compat.GROUPED_PRODUCT: 0,
     "addmm": 1,
     "addmv": 1,
     "baddbmm": 1,
@@ -50,7 +50,7 @@ def modified_parameter(name: str) -> InvalidInput:
     )
 
 
-class Profile(TorchDispatchMode):
+class Profile(compat.dispatch_mode_class()):
     """A context manager that measures the FLOPs and the memory of the PyTorch operators that run inside it.
 
     It raises ``InvalidInput`` if an operator is about to modify one of the model's parameters in place.
@@ -105,7 +105,7 @@ class Profile(TorchDispatchMode):
         return result
 
     def _record_writes(self, func: Any, args: tuple, kwargs: dict) -> None:
-        for position, argument in enumerate(func._schema.arguments):
+        for position, argument in enumerate(compat.operator_arguments(func)):
             if argument.alias_info is not None and argument.alias_info.is_write:
                 target = args[position] if position < len(args) else kwargs.get(argument.name)
                 for written in _addresses(target):
@@ -135,7 +135,7 @@ class Profile(TorchDispatchMode):
             left, right = args[first_factor : first_factor + 2]
             outputs = right.shape[-1] if right.ndim > 1 else 1
             product = Product(left.shape[:-1].numel(), left.shape[-1], outputs)
-            if name == "_grouped_mm" and left.ndim > right.ndim:
+            if name == compat.GROUPED_PRODUCT and left.ndim > right.ndim:
                 # left is (groups, rows, inputs), and each column of right meets only one group's matrix.
                 product = product._replace(rows=left.shape[1])
             operations.flops += product.flops
@@ -144,7 +144,7 @@ class Profile(TorchDispatchMode):
             flops = flop_formula(*args, **kwargs, out_val=result)
             operations.flops += flops
             self._count_fused(name, flops, func, args, kwargs, result)
-        elif name == "_safe_softmax" and self.is_forward and operations.products:
+        elif name == compat.ATTENTION_SOFTMAX and self.is_forward and operations.products:
             # This softmax marks an attention that runs unfused here, but would be one kernel on a GPU.
             self._recount_as_fused_attention()
         elif func.namespace not in ("aten", "prim", "profiler") or _COSTLY.search(name):
@@ -172,7 +172,7 @@ class Profile(TorchDispatchMode):
         """
         operations = self.operations
         if "attention" in name:
-            argument_names = (argument.name for argument in func._schema.arguments)
+            argument_names = (argument.name for argument in compat.operator_arguments(func))
             arguments_by_name = dict(zip(argument_names, args, strict=False)) | kwargs
             is_causal = arguments_by_name.get("is_causal")
             unmasked_flops = flops / 2 if is_causal else flops
@@ -221,13 +221,10 @@ class Profile(TorchDispatchMode):
 def _flop_formulas() -> dict[Any, Any]:
     """Return the function that counts the FLOPs of each operator that has one."""
     aten = torch.ops.aten
-    formulas = FlopCounterMode(display=False).flop_registry
+    formulas = dict(FlopCounterMode(display=False).flop_registry)
     # FlopCounterMode has no formulas for the fused CPU kernels.
+    formulas |= {on_cpu: formulas[on_gpu] for on_cpu, on_gpu in compat.fused_cpu_attention().items()}
     return formulas | {
-        aten._scaled_dot_product_flash_attention_for_cpu: formulas[aten._scaled_dot_product_flash_attention],
-        aten._scaled_dot_product_flash_attention_for_cpu_backward: formulas[
-            aten._scaled_dot_product_flash_attention_backward
-        ],
         aten.mkldnn_rnn_layer: _recurrent_flops,
         aten.mkldnn_rnn_layer_backward: lambda *args, **kwargs: 2 * _recurrent_flops(*args),
     }

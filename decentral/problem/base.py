@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import contextlib
 import hashlib
 import importlib
 from collections.abc import Callable, Mapping, Sequence
@@ -13,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.arrays import separate_conversions_by_precision
+from decentral.compat import separate_conversions_by_precision
 from decentral.data.stacked import pad
 from decentral.errors import Conflict, InvalidInput, check_choice
 from decentral.model.base import ADDRESS, Model, array_digest
@@ -21,7 +22,9 @@ from decentral.model.sharing import LocalArrays
 from decentral.problem.evaluation import Evaluator
 from decentral.pytrees import PyTree
 
-separate_conversions_by_precision()
+# A later JAX that lacks these private names must still be usable.
+with contextlib.suppress(ImportError, AttributeError):
+    separate_conversions_by_precision()
 
 INITIAL = ("zeros", "common", "per_worker")
 WEIGHTS = ("workers", "samples")

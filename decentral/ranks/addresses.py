@@ -6,7 +6,7 @@ import contextlib
 import ipaddress
 import random
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from decentral.errors import Conflict, InvalidInput
 
@@ -27,19 +27,35 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def resolve(host: str) -> str:
+    """Return the IP address of a host, preferring IPv4."""
+    with _reaching(host):
+        *_, address = min(socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM))
+    return str(address[0])
+
+
 def interface_toward(host: str) -> str:
-    """Return the IP address of the interface through which this machine reaches a host, preferring IPv4."""
+    """Return the IP address of the interface through which this machine reaches a host."""
+    address = resolve(host)
+    with _reaching(host), socket.socket(_family(address), socket.SOCK_DGRAM) as probe:
+        probe.connect((address, 1))  # This looks up the route, and sends nothing.
+        return probe.getsockname()[0]
+
+
+@contextlib.contextmanager
+def _reaching(host: str) -> Iterator[None]:
     try:
-        family, kind, _, _, address = min(socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM))
-        with socket.socket(family, kind) as probe:
-            probe.connect(address)  # This looks up the route, and sends nothing.
-            return probe.getsockname()[0]
+        yield
     except OSError as error:
         message = (
             f"This machine cannot reach {host} ({error}). Set this environment variable to HOST:PORT on all ranks, with "
             "an address of rank 0's machine that all machines can reach."
         )
         raise Conflict("JAX_COORDINATOR_ADDRESS", message) from None
+
+
+def _family(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
 def reachable_interface(own: str, of_ranks: Sequence[str]) -> str:
@@ -63,6 +79,5 @@ def transfer_port(interface: str, rank: int, count: int) -> int:
 
 def free_port(interface: str, port: int = 0) -> int:
     """Return ``port``, or any free port if it is 0. An ``OSError`` means that the port is in use."""
-    family = socket.AF_INET6 if ":" in interface else socket.AF_INET
-    with socket.create_server((interface, port), family=family) as server:
+    with socket.create_server((interface, port), family=_family(interface)) as server:
         return server.getsockname()[1]

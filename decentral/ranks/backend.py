@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import importlib.util
+import ipaddress
 import os
 import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
 
+from decentral import compat
 from decentral.errors import Conflict
 from decentral.ranks import addresses, watchdog
 from decentral.ranks.launch import (
     INDEPENDENT,
-    LOOPBACK,
     Launch,
 )
 
@@ -32,10 +33,7 @@ def connect(launch: Launch) -> None:
     import jax
 
     coordinator = launch.require_coordinator()
-    host, port = addresses.split_address(coordinator)
-    interface = addresses.interface_toward(host)
-    if launch.rank == 0:
-        _check_port(interface, port)
+    bind_address = listening_address(launch) if launch.rank == 0 else None
     # This service would take over SIGTERM, and the process would then ignore the signal.
     jax.config.update("jax_enable_preemption_service", False)
     # Ranks only copy arrays. Gloo would open another port, at an address that it derives from the machine's name.
@@ -56,8 +54,7 @@ def connect(launch: Launch) -> None:
                 local_device_ids=None if os.environ.get("JAX_LOCAL_DEVICE_IDS") else [launch.gpu],
                 cluster_detection_method="deactivate",
                 heartbeat_timeout_seconds=watchdog.HEARTBEAT_TIMEOUT_S,
-                # The service has no authentication, so a job on one machine does not offer it to the network.
-                coordinator_bind_address=coordinator if host == LOOPBACK else None,
+                coordinator_bind_address=bind_address,
             )
     finally:
         reminder.cancel()
@@ -67,7 +64,6 @@ def connect(launch: Launch) -> None:
 def _surviving_deaths() -> Iterator[None]:
     """Connect such that JAX does not abort the survivors of a dead rank, so that the watchdog can explain it."""
     import jax
-    from jax._src.lib import utils  # pyright: ignore[reportPrivateImportUsage]
 
     if _RECOVERABILITY in jax.config.values:
         jax.config.update(_RECOVERABILITY, True)
@@ -76,8 +72,8 @@ def _surviving_deaths() -> Iterator[None]:
     has_default_level = os.environ.get("TF_CPP_MIN_LOG_LEVEL") == str(_LOG_WARNINGS)
     with contextlib.ExitStack() as stack:
         if has_default_level and jax.config.values["jax_logging_level"] in (None, "NOTSET"):
-            utils.absl_set_min_log_level(_LOG_WARNINGS + 1)
-            stack.callback(utils.absl_set_min_log_level, _LOG_WARNINGS)
+            compat.set_xla_log_level(_LOG_WARNINGS + 1)
+            stack.callback(compat.set_xla_log_level, _LOG_WARNINGS)
         yield
 
 
@@ -88,16 +84,32 @@ def start_watchdog(connection: Any) -> None:
     watchdog.start(connection, detects_deaths=bool(jax.config.values.get(_RECOVERABILITY)))
 
 
-def _check_port(interface: str, port: int) -> None:
-    """Reject a port that is in use, which gRPC would silently share with another job."""
+def listening_address(launch: Launch) -> str:
+    """Return the free ``IP:PORT`` on which rank 0 listens.
+
+    The coordinator has no authentication, and by default JAX would offer it to every network.
+    """
+    if chosen := os.environ.get("JAX_COORDINATOR_BIND_ADDRESS"):
+        return chosen
+    host, port = addresses.split_address(launch.require_coordinator())
+    interface = addresses.resolve(host)
+    # Debian resolves a machine's own name to a loopback address, at which other machines would wait in vain.
+    is_hidden = ipaddress.ip_address(interface).is_loopback and host not in (interface, "localhost")
+    if is_hidden and not launch.is_on_one_machine:
+        message = (
+            f"On rank 0, {host} stands for {interface}, which other machines cannot reach. Set this environment "
+            "variable to IP:PORT on all ranks, with an IP address of rank 0's machine."
+        )
+        raise Conflict("JAX_COORDINATOR_ADDRESS", message)
     try:
-        addresses.free_port(interface, port)
+        addresses.free_port(interface, port)  # gRPC would silently share a port with another job.
     except OSError as error:
         message = (
-            f"Rank 0 cannot listen on port {port} ({error.strerror}). Set this environment variable to HOST:PORT on all "
-            "ranks, with the name of rank 0's machine and a free port."
+            f"Rank 0 cannot listen on port {port} of {interface} ({error.strerror}). Set this environment variable to "
+            "HOST:PORT on all ranks, with the name of rank 0's machine and a free port."
         )
         raise Conflict("JAX_COORDINATOR_ADDRESS", message) from None
+    return addresses.join_address(interface, port)
 
 
 def configure_gpus() -> None:

@@ -6,13 +6,16 @@ All ranks must call the functions that exchange values in the same order, and fr
 from __future__ import annotations
 
 import functools
+import inspect
 import itertools
 import json
-import sys
 import threading
+import traceback
+import warnings
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
+from decentral import compat
 from decentral.errors import Conflict, InvalidInput, RunFailed, described
 from decentral.ranks import addresses, backend, watchdog
 from decentral.ranks.launch import (
@@ -52,8 +55,9 @@ def is_first() -> bool:
 def initialize() -> None:
     """Connect the ranks and start JAX's devices, unless that has been done or there is only one process.
 
-    Under ``torchrun``, ``srun`` or ``mpirun``, this happens automatically when JAX is first used after ``import decentral``. With
-    another launcher, call ``jax.distributed.initialize`` and then this function, before you create any array.
+    A script that runs under ``torchrun``, ``srun`` or ``mpirun`` must call this function before it creates any JAX array. The
+    command ``decentral`` does so by itself. With another launcher, call ``jax.distributed.initialize`` first. From then on, only
+    rank 0 shows this package's warnings.
 
     Raises:
         Conflict: JAX started its devices before the ranks were connected, or the address of rank 0 is unusable.
@@ -61,10 +65,9 @@ def initialize() -> None:
     if _initialized.is_set() or count() == 1:
         return
     import jax
-    from jax._src import xla_bridge
 
     launch = current_launch()
-    if xla_bridge.backends_are_initialized():
+    if compat.has_started_devices():
         # It is too late to configure the devices, so they must already be able to reach the other ranks.
         backend.check_started_devices(count())
         backend.start_watchdog(_connection())
@@ -75,16 +78,42 @@ def initialize() -> None:
         backend.start_watchdog(_connection())
         backend.configure_transfers(_interface(), rank(), count())
     _initialized.set()
+    if not is_first():
+        _hide_own_warnings()
     jax.devices()  # The ranks can only start their devices together.
+
+
+def _require_initialized() -> None:
+    if not _initialized.is_set():
+        message = (
+            f"This process is one of {count()} ranks, but they are not connected. Call decentral.ranks.initialize() at the "
+            "start of the script, before the first JAX array is created. If the processes should each run their own "
+            f"simulations, set {INDEPENDENT}=1."
+        )
+        raise Conflict("ranks", message)
+
+
+def _hide_own_warnings() -> None:
+    """Hide the warnings from calls of this package. A filter would also remove them from this rank's results."""
+    show_warning = warnings.showwarning
+
+    def show(message: Any, category: type[Warning], *location: Any, **keywords: Any) -> None:
+        _, *callers = traceback.walk_stack(inspect.currentframe())
+        modules = (frame.f_globals.get("__name__", "") for frame, _ in callers)
+        is_own = issubclass(category, UserWarning) and any(name.startswith("decentral.") for name in modules)
+        if not is_own:
+            show_warning(message, category, *location, **keywords)
+
+    warnings.showwarning = show
 
 
 def devices() -> list[Any]:
     """Return the first JAX device of each rank, in the order of the ranks."""
     import jax
 
-    initialize()
     if count() == 1:
         return jax.local_devices()[:1]
+    _require_initialized()
     return [jax.local_devices(process_index=index)[0] for index in range(count())]
 
 
@@ -96,7 +125,7 @@ def all_gather(value: Any, name: str = "an exchange of values") -> list[Any]:
     """
     if count() == 1:
         return [value]
-    initialize()
+    _require_initialized()
     return _exchange(value, name)
 
 
@@ -152,16 +181,13 @@ def require_one_process(work: str) -> None:
 
 
 def client() -> Any:
-    """Return the client of the key-value store of ``jax.distributed``, for which JAX has no public name."""
+    """Return the client of the key-value store of ``jax.distributed``."""
     return _connection().client
 
 
 def _connection() -> Any:
     """Return the state of ``jax.distributed`` if this process is a connected rank, without importing JAX."""
-    state = getattr(sys.modules.get("jax._src.distributed"), "global_state", None)
-    if state is None or state.client is None or is_independent():
-        return None
-    return state
+    return None if is_independent() else compat.distributed_state()
 
 
 def _interface() -> str:

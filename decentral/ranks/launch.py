@@ -8,11 +8,11 @@ from __future__ import annotations
 import functools
 import os
 import re
-import sys
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from decentral import compat
 from decentral.errors import Conflict, InvalidInput
 from decentral.ranks.addresses import PORTS, join_address
 
@@ -86,6 +86,7 @@ class Launch:
         count: The number of processes in the job.
         gpu: The index of the process's GPU among those that it sees.
         coordinator: The ``host:port`` at which rank 0 serves ``jax.distributed``, or None if the launcher does not tell.
+        is_on_one_machine: Whether the launcher says that all ranks share a machine.
     """
 
     launcher: str
@@ -93,6 +94,7 @@ class Launch:
     count: int
     gpu: int
     coordinator: str | None
+    is_on_one_machine: bool
 
     def require_coordinator(self) -> str:
         """Return the address of the coordinator, or raise an error that says how to set it."""
@@ -129,8 +131,7 @@ def current_launch() -> Launch | None:
 @functools.cache
 def is_independent() -> bool:
     """Return whether this process runs its own simulations, as the user asked or as a Dask worker does."""
-    dask = sys.modules.get("distributed.worker")
-    return _is_independent(os.environ) or bool(dask and getattr(dask.Worker, "_instances", None))
+    return _is_independent(os.environ) or compat.is_dask_worker()
 
 
 def launched_count() -> int:
@@ -158,7 +159,14 @@ def _read_launch(environment: Mapping[str, str], names: _Variables) -> Launch | 
     visible = environment.get("CUDA_VISIBLE_DEVICES") or environment.get("ROCR_VISIBLE_DEVICES")
     if visible:
         gpu %= len(visible.split(","))
-    return Launch(names.launcher, rank, count, gpu, _coordinator(environment, names))
+    return Launch(
+        names.launcher,
+        rank,
+        count,
+        gpu,
+        _coordinator(environment, names),
+        _is_on_one_machine(environment, names),
+    )
 
 
 def _read_integer(environment: Mapping[str, str], name: str) -> int:
@@ -180,8 +188,12 @@ def _coordinator(environment: Mapping[str, str], names: _Variables) -> str | Non
     return join_address(host.strip("[]"), port)
 
 
+def _is_on_one_machine(environment: Mapping[str, str], names: _Variables) -> bool:
+    return environment.get(names.local_count) == environment[names.count]
+
+
 def _first_host(environment: Mapping[str, str], names: _Variables) -> str | None:
-    if environment.get(names.local_count) == environment[names.count]:
+    if _is_on_one_machine(environment, names):
         return LOOPBACK
     if names.launcher == "srun":
         return _first_node(environment["SLURM_STEP_NODELIST"])

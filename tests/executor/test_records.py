@@ -168,6 +168,7 @@ def check_common_errors(problem, result):
 
 
 if __name__ == "__main__":
+    ranks.initialize()
     network = models.network(N, dtype="float32")
     with with_drift_metric():
         reference = simulate(network)

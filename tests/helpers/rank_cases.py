@@ -161,6 +161,7 @@ def _check_store(interpreter) -> None:
 
 
 def main(folder: str, *names: str) -> None:
+    ranks.initialize()
     jax.config.update("jax_enable_x64", True)
     # These tiny arrays are then overwritten and acknowledged as those of a large model are.
     runner.SMALLEST_DONATED_BYTES = 0

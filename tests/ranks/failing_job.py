@@ -54,10 +54,12 @@ def die_during_third_checkpoint(folder: Path) -> None:
     patch.setattr(folders, "write_arrays", write_or_die)
     patch.setattr(Checkpoints, "after_step", always_due)
     patch.setattr("decentral.runner.checkpoints._MOST_GROWTH", 1.5)
+    ranks.initialize()
     decentral.run(SPEC, out=folder, plot=False)
 
 
 def resume_and_be_stopped(folder: Path) -> None:
+    ranks.initialize()
     decentral.resume(folder, plot=False)
 
     def stop(evaluation):

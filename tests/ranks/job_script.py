@@ -47,6 +47,7 @@ def error_of(function, *arguments, **options) -> str:
 
 
 def main() -> None:
+    decentral.ranks.initialize()
     rank = decentral.ranks.rank()
     problem = (
         regression()

@@ -1,4 +1,4 @@
-"""An unchanged script on two real ranks prints, logs and writes once, and is stopped if the ranks' inputs differ."""
+"""A script on two real ranks prints, logs and writes once, and is stopped if the ranks' inputs differ."""
 
 import json
 
@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 import decentral
+from decentral.ranks.addresses import free_port
 from tests.helpers.ranks import run_ranks
 from tests.ranks import job_script
 
@@ -61,3 +62,14 @@ def test_a_script_can_initialize_jax_distributed_itself(tmp_path):
     (tmp_path / "jax_plugins").mkdir()
     processes = run_ranks(2, ["-c", OWN_CONNECTION], cwd=tmp_path)
     assert [process.stdout.split() for process in processes] == [["0", "2"], ["1", "2"]]
+
+
+def test_the_coordinator_of_a_real_job_is_bound_to_its_address():
+    script = """
+import psutil, decentral
+decentral.ranks.initialize()
+print(*{socket.laddr.ip for socket in psutil.Process().net_connections() if socket.status == "LISTEN"})
+"""
+    address = f"localhost:{free_port('127.0.0.1')}"
+    first, _ = run_ranks(2, ["-c", script], env={"JAX_COORDINATOR_ADDRESS": address})
+    assert {ip.removeprefix("::ffff:") for ip in first.stdout.split()} == {"127.0.0.1"}

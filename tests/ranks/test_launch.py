@@ -8,7 +8,9 @@ import pytest
 
 from decentral import InvalidInput
 from decentral.ranks.addresses import split_address
+from decentral.ranks.backend import listening_address
 from decentral.ranks.launch import detect_launch
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 from tests.helpers.ranks import job_variables
 
@@ -80,6 +82,32 @@ def test_an_incomplete_launch_is_explained(environment, name):
         detect_launch(variables(environment)).require_coordinator()
 
 
+@pytest.mark.parametrize(
+    ("host", "local_ranks", "expected"),
+    [
+        ("localhost", 4, "127.0.0.1"),
+        ("127.0.0.2", 4, "127.0.0.2"),
+        ("head", 8, "127.0.1.1"),
+        ("head", 4, None),
+    ],
+)
+def test_the_coordinator_listens_only_on_the_selected_address(host, local_ranks, expected, monkeypatch):
+    look_up = socket.getaddrinfo
+    hosts = {"head": "127.0.1.1"}  # As in Debian's /etc/hosts.
+    monkeypatch.setattr(
+        socket, "getaddrinfo", lambda name, *more, **named: look_up(hosts.get(name, name), *more, **named)
+    )
+    monkeypatch.setattr("decentral.ranks.addresses.free_port", lambda interface, port: port)
+    launch = detect_launch(
+        variables(f"{TORCHRUN} LOCAL_WORLD_SIZE={local_ranks} JAX_COORDINATOR_ADDRESS={host}:62000")
+    )
+    if expected:
+        assert listening_address(launch) == f"{expected}:62000"
+    else:
+        with raises_invalid("JAX_COORDINATOR_ADDRESS", "127.0.1.1"):
+            listening_address(launch)
+
+
 @pytest.fixture
 def as_first_rank(monkeypatch):
     """A function that runs Python as rank 0 of a job whose other rank never starts."""
@@ -111,6 +139,12 @@ def test_a_command_that_would_be_repeated_is_rejected(as_first_rank):
 
 
 @pytest.mark.slow
+def test_a_script_that_does_not_connect_is_told_how(as_first_rank):
+    script = "import decentral as d; d.simulate(d.problem.quadratic(n=2, d=2), 'complete', d.Gossip(0.1), stop=2.0)"
+    assert "Call decentral.ranks.initialize() at the start" in as_first_rank("-c", script).stderr
+
+
+@pytest.mark.slow
 def test_connecting_too_late_is_explained(as_first_rank):
     process = as_first_rank("-c", "import jax; jax.devices(); import decentral; decentral.ranks.initialize()")
     assert "JAX started its devices before" in process.stderr
@@ -120,5 +154,7 @@ def test_connecting_too_late_is_explained(as_first_rank):
 def test_the_port_of_another_job_is_rejected(as_first_rank):
     with socket.create_server(("127.0.0.1", 0), reuse_port=True) as other_job:
         address = f"127.0.0.1:{other_job.getsockname()[1]}"
-        process = as_first_rank("-c", "import decentral, jax; jax.devices()", JAX_COORDINATOR_ADDRESS=address)
+        process = as_first_rank(
+            "-c", "import decentral; decentral.ranks.initialize()", JAX_COORDINATOR_ADDRESS=address
+        )
     assert "Rank 0 cannot listen on port" in process.stderr

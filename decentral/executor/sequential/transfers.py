@@ -14,7 +14,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import SingleDeviceSharding
+from jax.sharding import make_single_device_sharding
 
 from decentral.arrays import is_key, unwrap_keys, wrap_keys
 
@@ -35,7 +35,7 @@ class Transfers:
     """
 
     def __init__(self, devices: Sequence[Any]) -> None:
-        self._shardings = [SingleDeviceSharding(device) for device in devices]
+        self._shardings = [make_single_device_sharding(device) for device in devices]
         self._rank_of = [device.process_index for device in devices]
         self._rank = jax.process_index()
         self._unconfirmed_bytes: Counter[tuple[int, int]] = Counter()
