@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from decentral import compat
 from decentral.errors import Conflict, InvalidInput
 from decentral.model import conventions
 
@@ -36,6 +37,12 @@ def _check_layers(module: torch.nn.Module) -> None:
                 "a torch.nn.Module that is not compiled to TorchScript",
                 "Pass the original module, without torch.jit.script or torch.jit.trace.",
             )
+        if compat.is_compiled(layer) and compat.has_call_hooks(layer):
+            message = (
+                "The result of torch.compile has hooks, which would be lost because the module runs without compilation. "
+                "Register them on the original module."
+            )
+            raise Conflict("module", message)
         if ".quantized" in kind.__module__ or getattr(layer, "is_quantized", False):
             raise InvalidInput(
                 "module",
@@ -50,6 +57,13 @@ def _check_tensors(module: torch.nn.Module) -> None:
     first_name_by_address: dict[Any, str] = {}
     for name, tensor in (*module.named_parameters(), *module.named_buffers()):
         is_parameter = isinstance(tensor, torch.nn.Parameter)
+        # A hook cannot be moved to the workers' parameters, because it may refer to the original ones.
+        if compat.has_gradient_hooks(tensor):
+            message = (
+                f"The tensor {name} has a gradient hook, which would not run. Remove the hook. To hold weights at zero, use "
+                "torch.nn.utils.prune. To change gradients in another way, use an optax optimizer."
+            )
+            raise Conflict("module", message)
         if torch.nn.parameter.is_lazy(tensor):
             defect = "lazy"
             advice = "Call the module on one batch first."
@@ -94,7 +108,10 @@ def private_copy(module: Any) -> Any:
     try:
         # Tensors that are created in inference mode could not be trained.
         with torch.inference_mode(False):
-            copied = _uncompiled(copy.deepcopy(module, memo))
+            copied = compat.uncompiled(copy.deepcopy(module, memo))
+            # A copy of a parameter lacks the attributes that the user has given it.
+            for parameter in module.parameters():
+                vars(memo[id(parameter)]).update(copy.deepcopy(vars(parameter), memo))
     except (TypeError, RuntimeError) as error:
         allowed = "a module that copy.deepcopy can copy"
         raise InvalidInput(
@@ -109,14 +126,6 @@ def private_copy(module: Any) -> Any:
         if is_hugging_face(layer) and getattr(layer.config, "use_cache", False):
             layer.config.use_cache = False
     return copied
-
-
-def _uncompiled(module: Any) -> Any:
-    module = module._modules.get("_orig_mod", module)
-    for name, child in module._modules.items():
-        if child is not None:
-            module._modules[name] = _uncompiled(child)
-    return module
 
 
 def is_hugging_face(module: Any) -> bool:

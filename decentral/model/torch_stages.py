@@ -15,8 +15,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from decentral import compat
 from decentral.arrays import default_device
 from decentral.errors import Conflict
 from decentral.jaxpr.external import external_call
@@ -224,7 +224,8 @@ class StagedTorchModel(TorchModel):
             name: np.asarray(array) + 0.01 * generator.standard_normal(array.shape, np.float32)
             for name, array in self._params.items()
         }
-        module_output, expected_loss, expected_state = self._run_whole(params, batch)
+        with _hooked_calls(self._module) as called_by_module:
+            module_output, expected_loss, expected_state = self._run_whole(params, batch)
         as_module_output = functools.partial(_as_returned, self._module, _form_of(module_output))
         # The user's loss calls forward_by_layers, which leaves its observations in these lists.
         last_layer_outputs = []
@@ -250,10 +251,12 @@ class StagedTorchModel(TorchModel):
             self.holding(params, self._state, seed=0) as device,
             torch.no_grad(),
             _Reads(self._module) as reads,
+            _hooked_calls(self._module) as called_by_stages,
             reporting_errors("stages", "The loss failed on the output of the last stage"),
         ):
             loss = self._loss_with(forward_by_layers, batch, device).value + sum(auxiliary_losses)
             new_state = self.new_state(self._state)
+        _check_hooks_run(self._module, called_by_module - called_by_stages)
         check_same_loss(loss, expected_loss, self.compute_dtype or self.dtype)
         if self.compute_dtype is not None:
             # In 16 bits, any two untrained classifiers have the same loss up to rounding.
@@ -475,7 +478,7 @@ _FOREIGN = ""
 """The name that stands for any trainable parameter outside the model."""
 
 
-class _Reads(TorchDispatchMode):
+class _Reads(compat.dispatch_mode_class()):
     """A context manager that collects, in ``names``, the parameters and buffers of a module that operators read."""
 
     def __init__(self, module: Any) -> None:
@@ -534,6 +537,30 @@ def _check_same_output(output: torch.Tensor, result: Any, compute_dtype: Any) ->
         )
 
 
+@contextlib.contextmanager
+def _hooked_calls(module: Any) -> Iterator[set[str]]:
+    """Yield a set that receives the names of the submodules that have hooks and are called."""
+    called: set[str] = set()
+    with contextlib.ExitStack() as stack:
+        for name, layer in module.named_modules():
+            if compat.has_call_hooks(layer):
+                stack.enter_context(layer.register_forward_pre_hook(lambda *_, name=name: called.add(name)))
+        yield called
+
+
+def _check_hooks_run(module: Any, bypassed: set[str]) -> None:
+    """Reject the hooks of modules that the stages replace."""
+    names = sorted(bypassed)
+    if compat.has_backward_hooks(module):  # Its forward hooks still run, as a part of the loss.
+        names.append(type(module).__name__)
+    if names:
+        message = (
+            f"The hooks of {', '.join(names)} would not run, because no single stage calls that module. Register them on "
+            "a layer inside a stage."
+        )
+        raise Conflict("stages", message)
+
+
 def _named_tensors(module: Any) -> list[tuple[str, torch.Tensor]]:
     return [*module.named_parameters(), *module.named_buffers()]
 
@@ -542,7 +569,7 @@ def _named_parts(module: Any) -> Iterator[tuple[str, Any]]:
     """Yield the submodules and tensors of a module under names that ``torch.compile`` does not change."""
     for named in (module.named_modules, module.named_parameters, module.named_buffers):
         for name, part in named(remove_duplicate=False):
-            yield ".".join(step for step in name.split(".") if step != "_orig_mod"), part
+            yield compat.uncompiled_name(name), part
 
 
 def _reversible_parts(layer: Any) -> list[Any]:

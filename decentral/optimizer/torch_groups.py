@@ -15,7 +15,8 @@ from typing import Any
 
 import optax
 
-from decentral.errors import Conflict
+from decentral import compat
+from decentral.errors import Conflict, InvalidInput
 from decentral.model.torch_identity import identifier_of
 from decentral.optimizer.schedules import times
 from decentral.optimizer.torch_rules import RULES
@@ -23,6 +24,9 @@ from decentral.pytrees import PyTree
 
 _UNTRAINED = -1
 """The label of the parameters that are in no group."""
+
+_NO_RULE_OPTIONS = {"params", "param_names", "lr", "foreach", "fused", "capturable", "differentiable"}
+"""The keys of a group that are read separately, or that only select PyTorch's implementation."""
 
 _SCHEDULER = (
     "A PyTorch learning-rate scheduler cannot be translated, because the training loop decides when it advances. Create the "
@@ -172,11 +176,8 @@ def _check(optimizer: Any) -> None:
             "The optimizer has state from earlier steps, but workers start with a new one. Create a new optimizer, or call "
             "optimizer.state.clear().",
         )
-    if (
-        optimizer._optimizer_step_pre_hooks
-        or optimizer._optimizer_step_post_hooks
-        or "step" in vars(optimizer)  # The method has been replaced on this instance.
-    ):
+    has_replaced_step = "step" in vars(optimizer)
+    if compat.has_step_hooks(optimizer) or has_replaced_step:
         message = "The optimizer has step hooks, which would not run. Remove them. To clip, pass Optimizer(optimizer, clip=1.0)."
         raise Conflict("optimizer", message)
 
@@ -199,6 +200,18 @@ def _group(rule: str, group: Mapping[str, Any]) -> Group:
         return value.item() if hasattr(value, "item") else value
 
     accepted = inspect.signature(RULES[rule]).parameters
+    for name, value in group.items():
+        is_label = name == "name" or name.endswith("_name")
+        if name not in accepted and name not in _NO_RULE_OPTIONS and not is_label:
+            message = (
+                f"A parameter group has the option {name} = {value!r}, which would have no effect. Remove it. The "
+                f"options of {rule} are lr, {', '.join(accepted)}."
+            )
+            raise Conflict("optimizer", message)
+    if group.get("adjust_lr_fn") not in (None, "original", "match_rms_adamw"):
+        raise InvalidInput(
+            "optimizer.adjust_lr_fn", group["adjust_lr_fn"], "None, 'original' or 'match_rms_adamw'"
+        )
     settings = tuple((name, plain(group[name])) for name in accepted if name in group)
     names = group.get("param_names") or [None] * len(group["params"])
     members = tuple(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -60,13 +61,6 @@ def adam(
     if decoupled_weight_decay:
         return optax.chain(sign, normalize, decay)
     return optax.chain(sign, decay, normalize)
-
-
-def adamw(
-    betas: tuple[float, float], eps: float, amsgrad: bool, weight_decay: float, maximize: bool
-) -> optax.GradientTransformation:
-    """Return the direction of ``torch.optim.AdamW``."""
-    return adam(betas, eps, amsgrad, weight_decay, maximize, decoupled_weight_decay=True)
 
 
 def _scale_by_amsgrad(b1: float, b2: float, eps: float) -> optax.GradientTransformation:
@@ -140,7 +134,7 @@ def _orthogonalized(
 RULES: dict[str, Callable[..., optax.GradientTransformation]] = {
     "SGD": sgd,
     "Adam": adam,
-    "AdamW": adamw,
+    "AdamW": partial(adam, decoupled_weight_decay=True),  # A group can switch this off.
     "Muon": stored_axes_muon,
 }
 """The direction of each supported class of ``torch.optim``. A step is the direction times minus the learning rate."""

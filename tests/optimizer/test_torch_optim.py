@@ -8,9 +8,14 @@ import optax
 import pytest
 
 import decentral as dc
+from tests.helpers.errors import raises_invalid
 
 torch = pytest.importorskip("torch")
 optim = torch.optim
+prune = pytest.importorskip("torch.nn.utils.prune")
+register_optimizer_step_post_hook = pytest.importorskip(
+    "torch.optim.optimizer"
+).register_optimizer_step_post_hook
 pytestmark = pytest.mark.slow
 STEPS = 6
 
@@ -61,7 +66,7 @@ def mixture(net):
     return [
         optim.SGD(sgd, lr=0.1, weight_decay=0.1),
         optim.Adam(adam, lr=0.02, weight_decay=0.2),
-        optim.AdamW([net[4].weight], lr=torch.tensor(0.01)),
+        optim.AdamW([{"params": [net[4].weight], "name": "head"}], lr=torch.tensor(0.01)),
     ]
 
 
@@ -170,3 +175,53 @@ def test_a_parameter_in_no_group_causes_a_warning_only_if_it_moves(net):
     ):
         with pytest.warns(UserWarning, match=r"in no group.*0\.bias"):
             trained(problem, algorithm)
+
+
+def test_a_group_can_switch_off_the_decoupling_of_adamw(net):
+    optimizer = optim.AdamW([{"params": net.parameters(), "decoupled_weight_decay": False}], weight_decay=0.5)
+    assert_equals_loop(trained(problem_of(net), dc.SGD(optimizer)).model(), net, [optimizer])
+
+
+def test_an_option_that_only_a_training_loop_would_read_is_rejected(net):
+    with raises_invalid("optimizer", "lr_scale"):
+        dc.Optimizer(optim.SGD([{"params": net.parameters(), "lr_scale": 0.1}]))
+
+
+def test_a_hook_for_all_optimizers_is_rejected(net):
+    with register_optimizer_step_post_hook(lambda *_: None), raises_invalid("optimizer", "hooks"):
+        dc.Optimizer(optim.SGD(net.parameters()))
+
+
+def test_pruning_parametrizations_attributes_and_hooks_of_layers_equal_a_loop(net):
+    prune.l1_unstructured(net[0], "weight", amount=0.5)
+    torch.nn.utils.parametrizations.weight_norm(net[2])
+    net[3].weight.gain = 3.0
+    net[3].register_forward_hook(lambda layer, _, output: output * getattr(layer.weight, "gain", 1.0))
+    net[4].register_full_backward_pre_hook(lambda _, gradients: (-gradients[0],))
+    net.register_parameter("marker", torch.nn.Parameter(torch.empty(0)))
+    optimizer = optim.SGD(net.parameters(), lr=0.1)
+    assert_equals_loop(trained(problem_of(net), dc.SGD(optimizer)).model(), net, [optimizer])
+
+
+@pytest.mark.parametrize("method", ["register_hook", "register_post_accumulate_grad_hook"])
+def test_gradient_hooks_are_rejected(net, method):
+    getattr(net[2].bias, method)(lambda _: None)
+    with raises_invalid("module", "2.bias", "hook"):
+        problem_of(net)
+
+
+def test_hooks_on_the_wrapper_of_torch_compile_are_rejected(net):
+    compiled = torch.compile(net)
+    compiled.register_forward_hook(lambda _, __, output: 2 * output)
+    with raises_invalid("module", "hooks"):
+        problem_of(compiled)
+
+
+@pytest.mark.filterwarnings("ignore:Full backward hook is firing")
+def test_hooks_that_stages_would_bypass_are_rejected(net):
+    outer = torch.nn.Sequential(net)
+    net[2].register_full_backward_pre_hook(lambda *_: None)
+    assert dc.Problem.from_torch(outer, data(), n=2, batch_size=4, stages=list(net)).stages is not None
+    net.register_full_backward_pre_hook(lambda *_: None)
+    with raises_invalid("stages", "hooks"):
+        dc.Problem.from_torch(outer, data(), n=2, batch_size=4, stages=list(net))
