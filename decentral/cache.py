@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import os
 import platform
 import re
@@ -208,14 +209,15 @@ def _processor_folder() -> str:
 
 
 def _trim_cache(root: Path) -> None:
-    """Delete the oldest files under a cache directory until its size is at most ``LARGEST_BYTES``."""
+    """Delete the oldest files of JAX and numba under a cache directory until their size is at most ``LARGEST_BYTES``."""
     # Walking the cache is slow, so a marker file limits it to once per TRIM_INTERVAL_S.
     stamp = root / ".trimmed"
     if stamp.exists() and abs(time.time() - stamp.stat().st_mtime) < TRIM_INTERVAL_S:
         return
     stamp.touch()
     entries = []
-    for folder, _, names in os.walk(root):  # This covers the caches of both JAX and numba.
+    own_folders = [root / "numba", *filter(_is_per_processor, root.iterdir())]
+    for folder, _, names in itertools.chain.from_iterable(map(os.walk, own_folders)):
         for name in names:
             path = os.path.join(folder, name)
             with contextlib.suppress(FileNotFoundError):  # Another process has just removed the file.

@@ -8,6 +8,7 @@ import math
 import numbers
 import pickle
 import re
+import shlex
 import traceback
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -44,6 +45,11 @@ settings that it ignores, under their dotted keys.
 LONGEST_SHOWN = 500
 """The maximum number of characters of a value that an error message quotes."""
 _CONTROLS = re.compile(r"[\0-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+
+
+def quoted(argument: object) -> str:
+    """Return a path or a name as one word of a command that the user may paste into a shell."""
+    return shlex.quote(str(argument))
 
 
 def printable(text: str, kept: str = "\n\t") -> str:
@@ -269,7 +275,7 @@ class ProtocolError(RunFailed):
 
 
 class Interrupted(KeyboardInterrupt):
-    """The exception for a run that was stopped by Ctrl-C. The command line exits with status 130.
+    """The exception for a run that was stopped by Ctrl-C or SIGTERM. The command line exits with status 130 or 143.
 
     Completed work is kept, and the message explains how to continue. This class is not an ``Exception``, so that a loop which
     catches failed runs does not swallow Ctrl-C.

@@ -20,6 +20,7 @@ import csv
 import importlib
 import io
 import os
+import secrets
 import time
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -30,13 +31,21 @@ import numpy as np
 
 from decentral import files, ranks, untrusted
 from decentral.errors import InvalidInput, MissingExtra, check_choice
-from decentral.results.folder import LOGS, no_link
+from decentral.results.folder import LOGS, claim, no_link
 from decentral.results.result import Evaluation
 
 __all__ = ["CSVLogger", "Logger", "TensorBoardLogger", "WandbLogger", "from_name"]
 
 _PACKAGES = {"tensorboard": "tensorboardX", "wandb": "wandb"}
 """The package that a logger needs, by the logger's name, which is also the name of its extra."""
+_WANDB_ID_PREFIX = "decentral-"
+_OWN_FILES = {
+    "csv": "metrics.csv",
+    "tensorboard": "tensorboard/*/events.out.tfevents.*.decentral",
+    "wandb": f"wandb/*run-*-{_WANDB_ID_PREFIX}*",
+}
+"""The names that each logger claims in a run folder. The user's own loggers may write beside them."""
+
 _KEY_COLUMNS: tuple[str, ...] = ("run", "algorithm", "seed", "record")
 
 
@@ -251,7 +260,9 @@ class TensorBoardLogger(Logger):
             folder.mkdir(parents=True, exist_ok=True)
             # TensorBoard reads the files of a directory in alphabetical order.
             seconds, nanoseconds = divmod(time.time_ns(), 10**9)
-            file = folder.absolute() / f"events.out.tfevents.{seconds}.{nanoseconds:09d}.{os.getpid()}"
+            file = (
+                folder.absolute() / f"events.out.tfevents.{seconds}.{nanoseconds:09d}.{os.getpid()}.decentral"
+            )
             self._writers[name] = RecordWriter(str(file))
             events += [
                 Event(wall_time=times_s[""], file_version="brain.Event:2"),
@@ -368,13 +379,12 @@ def from_name(name: str, folder: str | os.PathLike) -> Logger:
     untrusted.check_wandb_links(folder)
     # To save the code, wandb runs git diff, which executes the programs that the folder's .git/config names.
     settings = {"disable_git": True, "save_code": False}
-    # If the folder already has wandb runs, the latest one is continued. Its file is named run-ID.wandb.
-    earlier_run_files = sorted(path.glob("*run-*/run-*.wandb"))
-    resume_options = (
-        {"id": earlier_run_files[-1].stem.removeprefix("run-"), "resume": "allow"}
-        if earlier_run_files
-        else {}
-    )
+    # If the folder already has wandb runs of ours, the latest one is continued. Its file is named run-ID.wandb.
+    earlier_run_files = sorted(path.glob(f"*run-*/run-{_WANDB_ID_PREFIX}*.wandb"))
+    if earlier_run_files:
+        resume_options = {"id": earlier_run_files[-1].stem.removeprefix("run-"), "resume": "allow"}
+    else:
+        resume_options = {"id": _WANDB_ID_PREFIX + secrets.token_hex(8)}
     return WandbLogger(dir=str(folder), name=folder.resolve().name, settings=settings, **resume_options)
 
 
@@ -394,6 +404,9 @@ def check_names(log: str | Sequence[str] | None) -> list[str]:
 @contextlib.contextmanager
 def opened(names: Sequence[str], folder: Path) -> Iterator[list[Logger]]:
     """Yield the named loggers for a run folder, and close them afterwards."""
+    if ranks.is_first():
+        for name in names:
+            claim(folder, _OWN_FILES[name])
     with contextlib.ExitStack() as stack:
         yield [stack.enter_context(from_name(name, folder)) for name in names]
 

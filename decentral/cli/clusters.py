@@ -18,7 +18,7 @@ from decentral.cli.arguments import (
     add_overrides,
     save_requested_figure,
 )
-from decentral.errors import Conflict, InvalidInput, suggest
+from decentral.errors import Conflict, InvalidInput, quoted, suggest
 
 
 def add_commands(commands: Commands) -> None:
@@ -158,7 +158,7 @@ def topology(options: argparse.Namespace) -> None:
         raise Conflict(
             "--set rate",
             "The exchange rate is not an argument of the graph, so it has its own option. "
-            f"Use --rate {arguments['rate']} instead.",
+            f"Use --rate {quoted(arguments['rate'])} instead.",
             arguments["rate"],
         )
     summary = _graph_summary(arguments, options.rate)
@@ -285,5 +285,5 @@ def plan(options: argparse.Namespace) -> None:
     )
     folder = recommendation.folder
     print(
-        f"\n{recommendation}\n\nfigure    {folder / 'plan.png'}\nmethod 1  decentral run {folder / 'winner.toml'}"
+        f"\n{recommendation}\n\nfigure    {folder / 'plan.png'}\nmethod 1  decentral run {quoted(folder / 'winner.toml')}"
     )

@@ -1,7 +1,8 @@
 """The entry point of the command line: it parses the arguments, runs a command and turns errors into exit statuses.
 
 Each group of commands has its own module. A command imports what it needs when it runs, so that ``--help`` is fast.
-The exit status is 0 for success, 1 for a failed run, 2 for invalid input (nothing is written) and 130 after Ctrl-C.
+The exit status is 0 for success, 1 for a failed run, 2 for invalid input (nothing is written), 130 after Ctrl-C
+and 143 after SIGTERM.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 interruption.end(str(error) if isinstance(error, Interrupted) else "interrupted")
             if isinstance(error, KeyboardInterrupt):
                 message = str(error) or "interrupted"
-                status = interruption.STATUS
+                status = error.status if isinstance(error, interruption.Terminated) else interruption.STATUS
             elif isinstance(error, RunFailed):
                 message = f"the run failed\n{error}"
                 status = 1

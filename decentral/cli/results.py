@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from decentral.cli.arguments import Commands, add_command, add_imports, save_requested_figure
-from decentral.errors import Conflict, InvalidInput, suggest
+from decentral.errors import Conflict, InvalidInput, quoted, suggest
 
 if TYPE_CHECKING:
     from decentral.trace.trace import Trace
@@ -161,7 +161,7 @@ def trace(options: argparse.Namespace) -> None:
 
             name = next(iter(traces))
             print(f"From the events of {name}:\n{write_cluster(traces[name], options.cluster)}")
-            print(f"To simulate these machines: decentral run SPEC --cluster {options.cluster}")
+            print(f"To simulate these machines: decentral run SPEC --cluster {quoted(options.cluster)}")
         if options.gantt:
             _draw_gantt_charts(traces, options.gantt)
             print(sharing_notes, end="")

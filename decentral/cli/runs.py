@@ -5,14 +5,13 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import shlex
 import sys
 from typing import TYPE_CHECKING
 
 from decentral import ranks
 from decentral.cli.arguments import Commands, add_command, add_imports, add_launcher, add_overrides, add_spec
 from decentral.cli.meta_training import print_meta_training
-from decentral.errors import Conflict
+from decentral.errors import Conflict, quoted
 
 if TYPE_CHECKING:
     from decentral.results.comparison import Comparison
@@ -151,8 +150,8 @@ def run(options: argparse.Namespace, processes: EventSource | None = None) -> No
     )
     _print_results(finished)
     if processes is not None:
-        imports = "".join(f" --import {module}" for module in options.imports or ())
-        print(f"to verify   decentral verify {finished.folder}{imports}")
+        imports = "".join(f" --import {quoted(module)}" for module in options.imports or ())
+        print(f"to verify   decentral verify {quoted(finished.folder)}{imports}")
 
 
 def live(options: argparse.Namespace) -> None:
@@ -232,7 +231,7 @@ def _print_results(finished: Comparison) -> None:
         result.info.get("timeline", {}).get("idle_mean") is not None for result in finished.results.values()
     )
     if timed:
-        print(f"timelines   decentral trace {shlex.quote(str(finished.folder))} --gantt gantt.png")
+        print(f"timelines   decentral trace {quoted(finished.folder)} --gantt gantt.png")
 
 
 def _print_costs(name: str, result: Result) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Container
 from typing import TYPE_CHECKING
 
 from decentral.cli.arguments import Commands, add_command, add_imports, add_launcher, add_spec
-from decentral.errors import Conflict, check_integer
+from decentral.errors import Conflict, check_integer, quoted
 
 if TYPE_CHECKING:
     from decentral.results.sweep import Sweep
@@ -236,5 +236,5 @@ def _print_sweep(completed: Sweep, requested: Container[str]) -> int:
             print(f"grid edge     {edge}: extend the grid in this direction")
     print(f"sweep folder  {completed.folder}")
     if n_finished and len(completed.having("finished")) > TABLE_RUNS:
-        print(f"table         decentral compare {completed.folder}")
+        print(f"table         decentral compare {quoted(completed.folder)}")
     return 0 if n_finished else 1

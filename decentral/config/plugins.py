@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from decentral.errors import Conflict, InvalidInput, described
+from decentral.errors import Conflict, InvalidInput, described, quoted
 
 NAMED = ("algorithm", "optimizer", "problem", "protocol", "topology")
 """The categories of components that can be registered as plug-ins."""
@@ -136,7 +136,7 @@ def needed(tables: Any) -> list[str]:
 
 def flags(tables: Any) -> str:
     """Return the options that import a spec's plug-ins, each with a leading space."""
-    return "".join(f" --import {name}" for name in needed(tables))
+    return "".join(f" --import {quoted(name)}" for name in needed(tables))
 
 
 def code_of(tables: Any) -> list[str]:
@@ -151,7 +151,7 @@ def require_imported(listed: Any) -> None:
         raise InvalidInput("import", listed, "a list of module names")
     missing = [name for name in names if name not in sys.modules]
     if missing:
-        flags = " ".join(f"--import {name}" for name in missing)
+        flags = " ".join(f"--import {quoted(name)}" for name in missing)
         raise Conflict(
             "import",
             f"The spec needs the modules {missing}, which have not been imported. Reading a spec never executes code. "

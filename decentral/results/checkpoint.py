@@ -28,8 +28,13 @@ _SHARDS = "shards"
 """The name of the array that lists the suffixes of a checkpoint's shards."""
 
 
-def write_checkpoint(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
-    """Replace a checkpoint atomically. Every rank must call this function with the arrays that it holds."""
+def write_checkpoint(folder: Path, name: str, arrays: Mapping[str, np.ndarray]) -> None:
+    """Replace the checkpoint ``NAME.npz`` atomically. Every rank must call this function with the arrays that it holds."""
+    path = folder / f"{name}.npz"
+    if ranks.is_first():
+        folders.claim(folder, f"{name}.npz")
+        if ranks.count() > 1:
+            folders.claim(folder, f"{name}.????????-*.shard")
     shard_suffixes = []
     if ranks.count() > 1:
         # New names keep the shards of the previous checkpoint intact.

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from decentral import files
-from decentral.errors import Conflict, InvalidInput, suggest
+from decentral.errors import Conflict, InvalidInput, quoted, suggest
 from decentral.plotting.metrics import plot_metric
 from decentral.results import folder as folders
 from decentral.results.result import Result, RunFolder, details_html
@@ -336,7 +336,7 @@ def _check_unfinished(run: RunFolder) -> None:
         # The run was made from Python objects, so it has no spec to resume from.
         remedy = "If it is no longer running, repeat the call that wrote it."
     else:
-        remedy = f"If it is no longer running, continue it with: decentral resume {run.path}"
+        remedy = f"If it is no longer running, continue it with: decentral resume {quoted(run.path)}"
     if status not in ("running", "interrupted") or not run.results:
         if status == "failed":
             advice = f"Its error was: {run.manifest.get('error')}"

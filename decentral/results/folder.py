@@ -3,12 +3,15 @@
 A run folder contains the resolved ``spec.toml``, ``manifest.json`` with the provenance and the status, ``metrics.npz``,
 ``summary.json``, ``trace_NAME.npz``, ``model_NAME.safetensors``, the checkpoint ``final_NAME.npz`` from which the run can be
 extended, and PNG plots. An unfinished run also has ``checkpoint/``. All files can be read without this package.
+
+The folder may also hold the user's files. We therefore *claim* a name before we first write to it, and delete only claimed files.
 """
 
 from __future__ import annotations
 
 import contextlib
 import datetime
+import fnmatch
 import itertools
 import json
 import os
@@ -26,25 +29,12 @@ from decentral import files
 from decentral.errors import Conflict, InvalidInput
 from decentral.files import TEMPORARY, replacing
 
-WRITTEN = (
-    "spec.toml",
-    "metrics.npz",
-    "summary.json",
-    "overview.png",
-    "tuning.json",
-    "tuning.png",
-    "links.npz",
-    "history.npz",
-    "meta_parameters.npz",
-    "meta_loss.png",
-    "report.html",
-)
-"""The files that a run may write, in addition to ``manifest.json``, ``checkpoint/`` and the files of each algorithm."""
-OF_ALGORITHMS = ("trace_{}.npz", "states_{}.npz", "model_{}.safetensors", "final_{}.npz")
+CLAIMS = "decentral-files.txt"
+"""The list of a run folder's claimed names, one per line. A name is relative to the folder, and may have wildcards."""
 SHARD_SUFFIX = r"\.[0-9a-f]{8}-[0-9]+\.shard"
 """The end of the name of one rank's part of a checkpoint, with a random version and the rank."""
 LOGS = {"csv": "metrics.csv", "tensorboard": "tensorboard", "wandb": "wandb"}
-"""The file or folder of each logger that a manifest can list under ``log``."""
+"""The file or folder of each logger in a run folder."""
 META_TRAINING = "meta-training"
 """The value of ``kind`` in the manifest of a meta-training. The manifest of an ordinary run has no ``kind``."""
 SAVED = "saved"
@@ -65,15 +55,13 @@ def require_free(out: str | os.PathLike | None, overwrite: bool = False) -> None
     existing_names = {
         path.name for path in (*folder.glob("*"), *folder.glob("checkpoint/*")) if not path.match(TEMPORARY)
     }
-    if existing_names <= {"checkpoint", "lock"}:  # A run that never began leaves only these.
+    if existing_names <= {"checkpoint", "lock", CLAIMS}:  # A run that never began leaves only these.
         return
     if not overwrite:
         message = f"The folder {folder} is not empty. Choose another folder, or add --overwrite (overwrite=True in Python)."
         raise Conflict("--out", message, str(folder))
-    if not (folder / "manifest.json").is_file():
-        message = (
-            f"Only a run folder can be overwritten, but {folder} has no manifest.json. Choose another folder."
-        )
+    if not (folder / CLAIMS).is_file():
+        message = f"Only a run folder of decentral can be overwritten, but {folder} has no {CLAIMS}. Choose another folder."
         raise Conflict("--overwrite", message, str(folder))
 
 
@@ -90,21 +78,83 @@ def create(
             folder.mkdir(parents=True, exist_ok=True)
         with exclusive(folder):
             require_free(folder, overwrite)  # Another run may have used the folder in the meantime.
-            if (folder / "manifest.json").is_file():
-                _remove_earlier_run(folder, manifest)
-            write_json(folder / "manifest.json", manifest)
+            remove(folder, "*")
+            begin_claims(folder)
+            write_json(claim(folder, "manifest.json"), manifest)
     except OSError as error:
         where = "runs" if out is None else str(out)
         raise InvalidInput("--out", where, "a writable folder", f"Writing failed: {error}.") from None
     return folder
 
 
-def _remove_earlier_run(folder: Path, manifest: Mapping[str, Any]) -> None:
-    for path in _written(folder, manifest):
-        if path.name in LOGS.values() and path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        else:
-            path.unlink()
+def begin_claims(folder: Path) -> None:
+    """Start a folder's list of claimed names, unless it has one."""
+    if _read_claims(folder) is None:
+        _write_claims(folder, [])
+
+
+def claim(folder: Path, name: str) -> Path:
+    """Note that we write a file in a run folder, and return its path. In other folders, nothing is noted.
+
+    Raises:
+        Conflict: Someone else has written a file of this name.
+    """
+    path = folder / name
+    claims = _read_claims(folder)
+    if claims is None or name in claims:
+        return path
+    if path.is_file() and not path.is_symlink():
+        message = f"{path} was not written by decentral, which needs this name. Move or rename the file."
+        raise Conflict("DIR", message, str(path))
+    _write_claims(folder, [*claims, name])
+    return path
+
+
+def remove(folder: Path, pattern: str) -> None:
+    """Delete the claimed files whose names match a pattern, and the subfolders that this leaves empty."""
+    claims = _read_claims(folder)
+    if claims is None:
+        return
+    for path in _claimed_files(folder, fnmatch.filter(claims, pattern)):
+        path.unlink()
+        for parent in path.relative_to(folder).parents[:-1]:
+            remove_if_empty(folder / parent)
+    _write_claims(folder, [name for name in claims if not fnmatch.fnmatch(name, pattern)])
+
+
+def discard(folder: Path) -> None:
+    """Delete all our files in a folder, and the folder itself unless the user has files in it."""
+    remove(folder, "*")
+    tidy(folder)
+    if list(folder.glob("*")) == [folder / CLAIMS]:
+        (folder / CLAIMS).unlink()
+    remove_if_empty(folder)
+
+
+def remove_if_empty(folder: Path) -> None:
+    """Remove a folder unless it has contents."""
+    with contextlib.suppress(OSError):
+        folder.rmdir()
+
+
+def _claimed_files(folder: Path, claims: Sequence[str]) -> list[Path]:
+    """List the files with claimed names. Links are not followed, so all of them are inside the folder."""
+    by_name = {
+        path.relative_to(folder).as_posix(): path
+        for path in folder.rglob("*")
+        if path.is_symlink() or not path.is_dir()
+    }
+    return sorted({by_name[name] for claimed in claims for name in fnmatch.filter(by_name, claimed)})
+
+
+def _read_claims(folder: Path) -> list[str] | None:
+    if not os.path.lexists(folder / CLAIMS):
+        return None
+    return files.read_text(folder / CLAIMS, "DIR", "an intact file written by decentral", DAMAGED).split()
+
+
+def _write_claims(folder: Path, names: Sequence[str]) -> None:
+    write_bytes(folder / CLAIMS, "".join(f"{name}\n" for name in names).encode())
 
 
 @contextlib.contextmanager
@@ -118,8 +168,7 @@ def fresh(out: str | os.PathLike | None, name: str) -> Iterator[Path]:
     try:
         yield folder
     except BaseException:
-        with contextlib.suppress(OSError):
-            folder.rmdir()
+        remove_if_empty(folder)
         raise
 
 
@@ -135,40 +184,24 @@ def _create_numbered(root: Path, name: str) -> Path:
     raise AssertionError
 
 
-def _written(folder: Path, manifest: Mapping[str, Any]) -> list[Path]:
-    """List the files that the earlier run wrote or the new run will write, but not the user's."""
-    earlier = read_manifest(folder)
-    algorithms = {*earlier.get("trace", {}), *manifest.get("trace", {})}  # Its keys name the algorithms.
-    file_names = {*WRITTEN, *(template.format(name) for template in OF_ALGORITHMS for name in algorithms)}
-    file_names |= {LOGS[name] for name in (*logs_of(earlier), *logs_of(manifest))}
-    paths = [path for path in folder.iterdir() if path.name in file_names]
-    for name in algorithms:
-        if _NAME.fullmatch(name):
-            paths += shards_of(folder / f"final_{name}.npz")
-    paths += folder.glob("checkpoint/*.shard")
-    return [*paths, *folder.glob(TEMPORARY), *folder.glob("checkpoint/*.npz")]
-
-
 def prepare_extension(folder: Path) -> None:
     """Back up a finished run, and remove its outdated figure and report.
 
     The backup consists of hard links, which is safe because files are replaced and never modified.
     """
-    backup = no_link(folder / BEFORE_EXTENSION)
-    shutil.rmtree(backup, ignore_errors=True)
-    backup.mkdir()
-    run_files = [*_written(folder, manifest={}), folder / "manifest.json"]
-    for path in run_files:
-        is_in_checkpoint_folder = path.parent != folder
-        if is_in_checkpoint_folder or path.match(TEMPORARY):
-            path.unlink()  # The finished run was killed before it could remove these.
-        elif path.name not in LOGS.values():  # Logs grow in place, so a link would not preserve them.
-            try:
-                os.link(path, backup / path.name)
-            except OSError:  # Some file systems have no hard links.
-                shutil.copyfile(path, backup / path.name)
-    for name in ("overview.png", "report.html"):
-        (folder / name).unlink(missing_ok=True)
+    remove(folder, "checkpoint/*")  # The finished run may have been killed before it could remove these.
+    no_link(folder / BEFORE_EXTENSION).mkdir(exist_ok=True)
+    # Logs grow in place, so a link would not preserve them.
+    claims = [name for name in _read_claims(folder) or () if name.partition("/")[0] not in LOGS.values()]
+    for path in _claimed_files(folder, [*claims, CLAIMS]):
+        backup = claim(folder, f"{BEFORE_EXTENSION}/{path.name}")
+        try:
+            os.link(path, backup)
+        except OSError:  # Some file systems have no hard links.
+            with open(path, "rb") as source, replacing(backup) as file:
+                shutil.copyfileobj(source, file)
+    remove(folder, "overview.png")
+    remove(folder, "report.html")
 
 
 def before_extension_advice(folder: Path, manifest: Mapping[str, Any]) -> str:
@@ -179,17 +212,13 @@ def before_extension_advice(folder: Path, manifest: Mapping[str, Any]) -> str:
     return f" The finished run from before the extension is in {backup}. To go back to it, move that folder elsewhere."
 
 
-def logs_of(manifest: Mapping[str, Any]) -> list[str]:
-    """Return the names of the loggers that have written to a run folder, according to its manifest."""
-    listed = manifest.get("log")
-    return [name for name in LOGS if isinstance(listed, list) and name in listed]
-
-
 def tidy(folder: Path) -> None:
-    """Remove a finished run's intermediate checkpoints and temporary files."""
-    shutil.rmtree(folder / "checkpoint", ignore_errors=True)
-    for path in folder.glob(TEMPORARY):
-        path.unlink()
+    """Remove the intermediate checkpoints, the temporary files and the lock of work that has ended."""
+    remove(folder, "checkpoint/*")
+    checkpoints = no_link(folder / "checkpoint")
+    for path in (*folder.glob(TEMPORARY), *checkpoints.glob(TEMPORARY), checkpoints / "lock"):
+        path.unlink(missing_ok=True)
+    remove_if_empty(checkpoints)
 
 
 def no_link(path: Path) -> Path:
@@ -311,6 +340,7 @@ KINDS = {
     "warnings": list,
     "resumed": list,
     "seeds": list,
+    "log": list,
     "diverged": bool,
     "input_hashes": dict,
     "warning_kinds": dict,

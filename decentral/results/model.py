@@ -123,12 +123,16 @@ class FinalModels:
 
     def save(self, path: Path, seeds: Sequence[int]) -> None:
         """Write all models and their averages to a safetensors file atomically."""
+        from safetensors import SafetensorError
         from safetensors.numpy import save_file
 
         tensors, header = self.contents(seeds)
         # Writing by name needs no copy of the tensors in memory.
         with files.replacing_path(path) as temporary:
-            save_file(tensors, temporary, {"decentral": header})
+            try:
+                save_file(tensors, temporary, {"decentral": header})
+            except SafetensorError as error:  # This is how safetensors reports a full disk.
+                raise OSError(f"{path} could not be written: {error}") from error
 
     def contents(self, seeds: Sequence[int]) -> tuple[dict[str, np.ndarray], str]:
         """Return the tensors of the safetensors file by name, and the JSON text that describes their nesting."""

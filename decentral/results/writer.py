@@ -146,6 +146,10 @@ class RunWriter:
             self.end("interrupted" if failure.is_signal else "failed", str(failure))
         return ""
 
+    def claim(self, name: str) -> Path:
+        """Return the path of a file that rank 0 is about to write. See :func:`decentral.results.folder.claim`."""
+        return folders.claim(self.path, name)
+
     def end(self, status: str, error: str | None = None) -> None:
         """Write the manifest with the final status of the run."""
         self.update(status=status, end=folders.now(), error=error)
@@ -159,19 +163,19 @@ class RunWriter:
     @ranks.first_only
     def write_spec(self, text: bytes) -> None:
         """Write ``text``, the configuration of the run, to ``spec.toml`` in the run folder."""
-        folders.write_bytes(self.path / "spec.toml", text)
+        folders.write_bytes(self.claim("spec.toml"), text)
 
     @ranks.first_only
     def write_trace(self, name: str, trace: Any) -> None:
         """Write the events of a run to ``trace_NAME.npz`` in the run folder, where ``NAME`` is ``name``."""
-        trace.save(self.path / f"trace_{name}.npz")
+        trace.save(self.claim(f"trace_{name}.npz"))
 
     @ranks.first_only
     def write_metrics(
         self, name: str, metrics: Mapping[str, np.ndarray], *, is_complete: bool = False
     ) -> None:
         """Store an algorithm's metrics. Unless complete, they never replace longer ones."""
-        file = self.path / "metrics.npz"
+        file = self.claim("metrics.npz")
         if self._metrics is None:  # The caller holds the lock, so the file needs to be read only once.
             self._metrics = folders.read_metrics(self.path) if file.exists() else {}
         arrays = self._metrics
@@ -188,16 +192,16 @@ class RunWriter:
         self.write_metrics(result.name, result.metrics, is_complete=True)
         self.manifest.setdefault("wall_s", {})[result.name] = result.wall_s
         if ranks.is_first() and final != "none" and result.final_models is not None:
-            result.final_models.save(self.path / f"model_{result.name}.safetensors", result.seeds)
+            result.final_models.save(self.claim(f"model_{result.name}.safetensors"), result.seeds)
         if final in (None, "checkpoint"):
             checkpoint = result.checkpoint()
             if checkpoint is not None:
-                write_checkpoint(self.path / f"final_{result.name}.npz", checkpoint)
+                write_checkpoint(self.path, f"final_{result.name}", checkpoint)
 
     @ranks.first_only
     def write_summary(self, results: Sequence[Any]) -> None:
         """Write ``summary.json`` and ``links.npz`` for all the results of the run."""
-        folders.write_json(self.path / "summary.json", summary_of(self.manifest, results))
+        folders.write_json(self.claim("summary.json"), summary_of(self.manifest, results))
         loads = {}
         arrays = {}
         for result in results:
@@ -207,7 +211,7 @@ class RunWriter:
                 loads[traffic] = result.link_load() or {}
             arrays |= {f"{result.name}/{field}": values for field, values in loads[traffic].items()}
         if arrays:
-            folders.write_arrays(self.path / "links.npz", arrays)
+            folders.write_arrays(self.claim("links.npz"), arrays)
 
 
 def event_entries(

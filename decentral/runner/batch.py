@@ -11,9 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import shutil
 from collections.abc import Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,13 +22,12 @@ from decentral.results import folder as folders
 from decentral.results.result import Result
 from decentral.results.sweep import status_of
 from decentral.results.writer import RunWriter, keeping_warnings, new_manifest
-from decentral.runner.checkpoints import Checkpoints
+from decentral.runner.checkpoints import Checkpoints, run_with_checkpoints
 from decentral.runner.output import write_inputs
 from decentral.runner.resume import resume
 from decentral.runner.run import run
 from decentral.simulation.batch import group_by_kind, kind_of, outcomes, together
 from decentral.simulation.common_target import with_target
-from decentral.simulation.driver import run_to_end
 from decentral.simulation.events import with_events
 from decentral.simulation.setup import Setup
 from decentral.spec.build import Shared, build_setups
@@ -82,10 +79,11 @@ def write_failure(
     try:
         manifest = folders.read_manifest(folder)
     except InvalidInput:
-        folder.mkdir(exist_ok=True)
         manifest = new_manifest(
             spec.name, command_line, device=False, source_hash=source_hash(spec), warnings=list(warnings)
         )
+        folders.create(folder, spec.name, manifest, overwrite=True)
+        folders.tidy(folder)
     RunWriter(folder, manifest).end("failed", message)
 
 
@@ -144,9 +142,7 @@ def _run_merged(
             if len(batch_ids) < 2 or not set(batch_ids) & set(missing):
                 continue
             try:
-                # A batch's checkpoints are named after its first run. no_link rejects symbolic links.
-                checkpoint_root = folders.no_link(runs.parent / "checkpoint")
-                checkpoint_folder = folders.no_link(checkpoint_root / batch_ids[0])
+                checkpoint_folder = _batch_folder(runs.parent, batch_ids[0])
                 results = _run_batch(
                     {run_id: setups[run_id] for run_id in batch_ids}, manifests, checkpoint_folder
                 )
@@ -157,10 +153,20 @@ def _run_merged(
                     _write_member(
                         runs / run_id, manifests[run_id], specs[run_id], setups[run_id], results[run_id]
                     )
-                shutil.rmtree(checkpoint_folder, ignore_errors=True)
+                remove_batch_checkpoints(runs.parent, batch_ids[0])
             except Exception as error:
                 errors |= dict.fromkeys(batch_ids, described(error))
     return errors
+
+
+def _batch_folder(sweep_folder: Path, first_id: str) -> Path:
+    """Return the folder for the checkpoints of a batch, which is named after its first run."""
+    return folders.no_link(folders.no_link(sweep_folder / "checkpoint") / first_id)
+
+
+def remove_batch_checkpoints(sweep_folder: Path, first_id: str) -> None:
+    """Remove the checkpoints of the batch that begins with this run, if there are any."""
+    folders.discard(_batch_folder(sweep_folder, first_id))
 
 
 def _run_batch(
@@ -170,8 +176,9 @@ def _run_batch(
 
     ``setups`` has one setup per algorithm for each run id. Warnings are added to the runs' ``manifests``.
     """
-    checkpoint_folder.mkdir(parents=True, exist_ok=True)
-    checkpoints = Checkpoints(checkpoint_folder)
+    folders.no_link(checkpoint_folder / "checkpoint").mkdir(parents=True, exist_ok=True)
+    folders.begin_claims(checkpoint_folder)
+    checkpoints = Checkpoints(checkpoint_folder, run_id=" ".join(setups))
     results: dict[str, list[Result]] = {run_id: [] for run_id in setups}
     non_finite_ids: set[str] = set()
     # Each batch holds the setups of one algorithm, one from every run.
@@ -182,7 +189,7 @@ def _run_batch(
         except InvalidInput:
             # The checkpoint is damaged, and a part of it may have been loaded, so the batch starts again.
             simulation = together(batch, batch[0].name)
-        run_to_end(simulation, after_step=partial(checkpoints.after_step, simulation))
+        run_with_checkpoints(simulation, checkpoints)
         # The runs split the wall time evenly, except for "timeline", the generation of their own events.
         wall_s_per_run = {stage: value / len(batch) for stage, value in simulation.wall_s.items()}
         for run_id, outcome in zip(setups, outcomes(simulation, batch), strict=True):
@@ -202,9 +209,8 @@ def _write_member(
     folder: Path, manifest: dict[str, Any], spec: Spec, setups: Sequence[Setup], results: Sequence[Result]
 ) -> None:
     """Write the folder of a batched run, without figures, which take longer than the run."""
-    shutil.rmtree(folder, ignore_errors=True)
     record = spec.record_object()
-    with RunWriter.create(folder, manifest) as writer:
+    with RunWriter.create(folder, manifest, overwrite=True) as writer:
         write_inputs(writer, spec, setups)
         for result in results:
             writer.write_result(result, record.final)

@@ -1,4 +1,4 @@
-"""Reliable handling of Ctrl-C, which ends the process whatever it is doing.
+"""Reliable handling of Ctrl-C, which ends the process whatever it is doing, and of SIGTERM.
 
 Files are written atomically, so a run can be resumed no matter when it was interrupted.
 """
@@ -24,15 +24,66 @@ GRACE_S = 5.0
 _resume_hints: list[list[str]] = []
 
 
+class Terminated(Interrupted):
+    """The interruption of resumable work by SIGTERM. The command line exits with status 143."""
+
+    status = 128 + signal.SIGTERM
+
+
+class _Sigterm:
+    """The handler of SIGTERM, whose ``action`` raises ``Terminated`` unless that has been postponed."""
+
+    def __init__(self) -> None:
+        self.action: Callable[[], None] = _terminate
+        self.has_arrived = False
+        self._pid = os.getpid()
+
+    def __call__(self, number: int, frame: object) -> None:
+        if os.getpid() != self._pid:  # A forked child, such as a data loader, has inherited the handler.
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        if not self.has_arrived:  # A scheduler may signal both the process and its group.
+            self.has_arrived = True
+            self.action()
+
+
+def _terminate() -> None:
+    raise Terminated
+
+
+@contextlib.contextmanager
+def postponing_sigterm(on_arrival: Callable[[], None]) -> Iterator[Callable[[], bool]]:
+    """Let SIGTERM only call ``on_arrival`` until the block ends, and yield a function that tells whether it has arrived."""
+    handler = signal.getsignal(signal.SIGTERM)
+    if not isinstance(handler, _Sigterm):
+        yield lambda: False
+        return
+    handler.action = on_arrival
+    try:
+        yield lambda: handler.has_arrived
+    finally:
+        handler.action = _terminate
+    if handler.has_arrived:
+        raise Terminated
+
+
 @contextlib.contextmanager
 def interruptible() -> Iterator[Callable[[str], None]]:
     """Make Ctrl-C reliable, and yield a function that sets the hint on how to resume.
 
     Python discards a ``KeyboardInterrupt`` inside some of JAX's callbacks, so it is raised again.
-    Once a hint is set, Ctrl-C raises ``Interrupted`` with the latest one.
+    Once a hint is set, Ctrl-C raises ``Interrupted`` with the latest one, and SIGTERM raises ``Terminated``.
     """
     previous_hook = sys.unraisablehook
     hints: list[str] = []
+    sigterm = _Sigterm()
+
+    def set_hint(hint: str) -> None:
+        hints.append(hint)
+        # The user, an outer block or the watchdog of the ranks may handle the signal already.
+        is_unhandled = signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+        if is_unhandled and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, sigterm)
 
     def raise_again() -> None:
         time.sleep(0.05)  # Wait until the callback has returned.
@@ -51,12 +102,16 @@ def interruptible() -> Iterator[Callable[[str], None]]:
     try:
         # In a job with several ranks, the watchdog ends the process, so it needs the hint too.
         with watchdog.on_failure(lambda failure: hints[-1] if hints else ""):
-            yield hints.append
-    except KeyboardInterrupt:
+            yield set_hint
+    except KeyboardInterrupt as error:
+        if hints and (sigterm.has_arrived or isinstance(error, Terminated)):
+            raise Terminated(f"Stopped by SIGTERM. {hints[-1]}") from None
         if hints:
             raise Interrupted(f"Interrupted. {hints[-1]}") from None
         raise
     finally:
+        if signal.getsignal(signal.SIGTERM) is sigterm:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
         # list.remove compares by value, so it could remove the equal hints of another block.
         _resume_hints[:] = (other for other in _resume_hints if other is not hints)
         sys.unraisablehook = previous_hook

@@ -15,6 +15,7 @@ import math
 import os
 import platform
 import shlex
+import shutil
 import signal
 import sys
 import threading
@@ -29,6 +30,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 from urllib.parse import parse_qsl
 
+from decentral import compat
 from decentral.cache import enable_compilation_cache
 from decentral.config.plugins import import_module, modules
 from decentral.errors import InvalidInput, MissingExtra, RunFailed, described
@@ -210,9 +212,7 @@ def launcher_from(launcher: str | Launcher, folder: Path) -> Iterator[tuple[Laun
 
 def _require_spawning(launcher: Launcher) -> None:
     """Reject an executor that uses threads or forked processes."""
-    context = getattr(launcher, "_mp_context", None)
-    forks = context is not None and context.get_start_method() == "fork"
-    if forks or isinstance(launcher, ThreadPoolExecutor):
+    if compat.forks(launcher) or isinstance(launcher, ThreadPoolExecutor):
         advice = "JAX hangs in forked processes, and threads would share its global state. "
         advice += 'Use ProcessPoolExecutor(4, mp_context=multiprocessing.get_context("spawn")).'
         raise InvalidInput("launcher", launcher, "an executor that spawns new processes", advice)
@@ -338,6 +338,16 @@ def _submitit(arguments: dict[str, Any], folder: Path) -> Any:
             stacklevel=2,
         )
     return launcher
+
+
+def remove_job_files(folder: Path) -> None:
+    """Remove the randomly named subfolders that submitit launchers have created, and the folder if that empties it."""
+    if folder.is_symlink():
+        return
+    for job_folder in folder.glob("[0-9a-f]" * len(uuid.uuid4().hex)):
+        shutil.rmtree(job_folder, ignore_errors=True)
+    with contextlib.suppress(OSError):
+        folder.rmdir()
 
 
 def _installed(package: str, what: str) -> Any:

@@ -8,6 +8,7 @@ from typing import Any
 
 from decentral.plotting.style import save_figure
 from decentral.plotting.tuning import plot_tuning
+from decentral.results import folder as folders
 from decentral.results.arithmetic import arithmetic_settings
 from decentral.results.comparison import Comparison
 from decentral.results.result import RunFolder
@@ -52,7 +53,9 @@ def write_figures(results: Comparison) -> list[Path]:
     """Draw the overview, and the tuning figure if there is one, and return their paths."""
     assert results.folder is not None
     run = RunFolder(results.folder)
-    paths = [save_figure(results.plot(title=run.name), run.path / "overview.png")]
+    paths = [save_figure(results.plot(title=run.name), folders.claim(run.path, "overview.png"))]
     if run.tuning:
-        paths.append(plot_tuning(run.tuning, run.path / "tuning.png", run.manifest.get("titles")))
+        paths.append(
+            plot_tuning(run.tuning, folders.claim(run.path, "tuning.png"), run.manifest.get("titles"))
+        )
     return paths

@@ -20,7 +20,7 @@ import numpy as np
 
 from decentral import files, loggers, ranks
 from decentral.config.plugins import flags
-from decentral.errors import Conflict, InvalidInput, RunWarning
+from decentral.errors import Conflict, InvalidInput, RunWarning, quoted
 from decentral.protocol import AnyStop
 from decentral.protocol.stop import STOPS, as_stop
 from decentral.results import folder as folders
@@ -156,7 +156,7 @@ def resume(
             warn_of_inexact_resumption(manifest)
             mark_resumed(manifest)
             if log:
-                manifest["log"] = list(dict.fromkeys([*folders.logs_of(manifest), *log]))
+                manifest["log"] = list(dict.fromkeys([*manifest.get("log", ()), *log]))
             with writer.recording_status(), explaining_failures(writer):
                 set_resume_hint(resume_hint)
                 writer.update()
@@ -197,7 +197,7 @@ def _update_inputs(writer: RunWriter, spec: Spec, setups: Sequence[Setup], *, ju
     """Write the inputs that tuning or an extension has changed, or that may be missing."""
     if just_tuned or writer.manifest.get("extended"):
         if ranks.is_first():
-            (writer.path / "summary.json").unlink(missing_ok=True)
+            folders.remove(writer.path, "summary.json")
         write_inputs(writer, spec, setups)
     else:
         write_traces(writer, setups)  # The first start may have ended before it wrote them.
@@ -277,8 +277,8 @@ def _require_resumable(path: Path, stop: AnyStop | None) -> None:
         )
     if stop is not None and not is_finished:
         raise conflict(
-            f"The run in {path} cannot be extended because it has not finished. Finish it first with "
-            f"'decentral resume {path}'.{folders.before_extension_advice(path, manifest)}"
+            f"The run in {path} cannot be extended because it has not finished."
+            f"{folders.before_extension_advice(path, manifest)} To finish it, run: decentral resume {quoted(path)}"
         )
     # The runs of a sweep are in SWEEP/runs/ID.
     if stop is not None and is_sweep(path.resolve().parent.parent):
@@ -444,11 +444,11 @@ def _restored(writer: RunWriter, setups: Sequence[Setup], *, starts_extension: b
     before its folder is changed. A simulation with neither kind of file starts from the beginning.
     """
     path = writer.path
-    checkpoints = Checkpoints(path / "checkpoint")
+    checkpoints = Checkpoints.of_run(path, writer.manifest)
+    needed_files = [path / f"final_{setup.name}.npz" for setup in setups]
     if not starts_extension:
-        for file in checkpoints.folder.glob("*.npz"):
-            verify_checkpoint(file)
-    for file in path.glob("final_*.npz"):
+        needed_files += [checkpoints.path(setup.name) for setup in setups]
+    for file in filter(Path.exists, needed_files):
         verify_checkpoint(file)
     if (path / "metrics.npz").exists():
         folders.read_metrics(path)  # This rejects a damaged file.

@@ -20,12 +20,12 @@ import jax
 from decentral import loggers, ranks
 from decentral.config.overrides import overridden, read_tables
 from decentral.config.plugins import flags
-from decentral.errors import Conflict, InvalidInput, RunFailed
+from decentral.errors import Conflict, InvalidInput, RunFailed, quoted
 from decentral.results import folder as folders
 from decentral.results.comparison import Comparison, titled
 from decentral.results.result import Callback, Place, Result, RunFolder, without_large_state
 from decentral.results.writer import RunWriter, keeping_warnings, new_manifest
-from decentral.runner.checkpoints import CHECKPOINT_EVERY_S, Checkpoints
+from decentral.runner.checkpoints import CHECKPOINT_EVERY_S, Checkpoints, run_with_checkpoints
 from decentral.runner.interrupt import interruptible
 from decentral.runner.output import write_figures, write_inputs
 from decentral.runner.tuning import trial_setups, tuned
@@ -230,7 +230,6 @@ def _manifest(spec: Spec, destination: Destination | None, entries: Mapping[str,
     if destination is None:
         return dict(entries)
     manifest = new_manifest(spec.name, destination.command_line, **entries)
-    # A later run with overwrite=True uses this entry to find the files to delete.
     manifest["trace"] = {name: name for name in spec.algorithm_names()}
     if destination.log:
         manifest["log"] = list(destination.log)
@@ -260,7 +259,7 @@ def how_to_continue(writer: RunWriter, when: str = "To continue") -> str:
         return "A live run cannot be resumed. Start it again."
     if writer.manifest.get("kind") == folders.SAVED:
         return "A comparison of Python objects cannot be resumed. Call compare again with overwrite=True."
-    return f"{when}: decentral resume {writer.path}"
+    return f"{when}: decentral resume {quoted(writer.path)}"
 
 
 @contextlib.contextmanager
@@ -289,7 +288,7 @@ def execute(
     """Run the simulations in turn, and write their results if there is a run folder."""
     checkpoints = None
     if writer is not None and checkpoint_every_s is not None:
-        checkpoints = Checkpoints(writer.path / "checkpoint", checkpoint_every_s)
+        checkpoints = Checkpoints.of_run(writer.path, writer.manifest, checkpoint_every_s)
     results = []
     for simulation in simulations:
         record_options = simulation.record
@@ -332,8 +331,6 @@ def _run_one(
 
     def after_step() -> None:
         nonlocal written_records, next_write_s
-        if checkpoints is not None:
-            checkpoints.after_step(simulation)
         began_s = time.perf_counter()
         # Other processes can load the run while it is in progress.
         if len(simulation.recorded) > written_records and began_s >= next_write_s:
@@ -343,8 +340,22 @@ def _run_one(
             # Writing takes at most about a twentieth of the time.
             next_write_s = ended_s + max(METRICS_EVERY_S, 20 * (ended_s - began_s))
 
+    def mark_interrupted() -> None:
+        # The scheduler may kill the process before a long step has ended.
+        with contextlib.suppress(OSError):
+            writer.end("interrupted", "interrupted")
+
     try:
-        return run_to_end(simulation, progress=progress, callback=callbacks, after_step=after_step)
+        if checkpoints is None:
+            return run_to_end(simulation, progress=progress, callback=callbacks, after_step=after_step)
+        return run_with_checkpoints(
+            simulation,
+            checkpoints,
+            progress=progress,
+            callback=callbacks,
+            after_step=after_step,
+            on_sigterm=mark_interrupted,
+        )
     except (Exception, KeyboardInterrupt):
         writer.manifest.setdefault("wall_s", {})[simulation.name] = dict(simulation.wall_s)
         # On a full disk, the original error is the one to report.

@@ -13,7 +13,6 @@ lists the ids of the runs to compute. ``at_once`` is the maximum number of tasks
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -25,9 +24,9 @@ from decentral.errors import Conflict, InvalidInput
 from decentral.progress import bar, write_line
 from decentral.results import folder as folders
 from decentral.results.sweep import FILE, Sweep, is_sweep, read, status_of
-from decentral.runner.batch import run_together, write_failure
+from decentral.runner.batch import remove_batch_checkpoints, run_together, write_failure
 from decentral.runner.interrupt import interruptible
-from decentral.runner.launchers import Launcher, launcher_from, run_tasks
+from decentral.runner.launchers import Launcher, launcher_from, remove_job_files, run_tasks
 from decentral.runner.sweep_plan import SweepPlan, label_of, plan_sweep, show_warnings
 from decentral.spec.spec import validate
 
@@ -124,11 +123,20 @@ def run_plan(plan: SweepPlan, *, launcher: str | Launcher = "inline", progress: 
         with folders.exclusive(folder, what="a sweep"):
             _write_record(plan)
             _compute_and_report(plan, workers, at_once, resume_hint, progress)
-            shutil.rmtree(folder / "checkpoint", ignore_errors=True)
+            _remove_checkpoints(plan)
     completed = Sweep.load(folder)
     if not completed.having("failed"):  # Otherwise the job logs are kept, because they may show the cause.
-        shutil.rmtree(folder / "jobs", ignore_errors=True)
+        remove_job_files(folder / "jobs")
     return completed
+
+
+def _remove_checkpoints(plan: SweepPlan) -> None:
+    """Remove the locks of the groups, and the checkpoints that failed batches have left."""
+    for run in plan.record["runs"]:
+        remove_batch_checkpoints(plan.folder, run["id"])
+    for group in range(1 + max(run["group"] for run in plan.record["runs"])):
+        (plan.folder / "checkpoint" / f"group_{group}").unlink(missing_ok=True)
+    folders.tidy(plan.folder)
 
 
 def _require_importable_plugins(plan: SweepPlan, launcher: str | Launcher) -> None:
@@ -174,7 +182,7 @@ def _compute_and_report(
 
 
 def _write_record(plan: SweepPlan) -> None:
-    """Update ``sweep.json``, and delete the folders of the failed runs that are to be retried."""
+    """Update ``sweep.json``, and delete the files of the failed runs that are to be retried."""
     current = read(plan.folder) if is_sweep(plan.folder) else None
     if current != plan.before:
         message = (
@@ -184,7 +192,7 @@ def _write_record(plan: SweepPlan) -> None:
     folders.write_json(plan.folder / FILE, plan.record)
     for key in plan.todo:
         if plan.status[key] == "failed":
-            shutil.rmtree(plan.folder / "runs" / key)
+            folders.discard(plan.folder / "runs" / key)
 
 
 def _computed(plan: SweepPlan, launcher: Launcher, at_once: float) -> Iterator[dict[str, Any]]:

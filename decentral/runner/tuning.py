@@ -208,7 +208,7 @@ def tuned(
 
     def save() -> None:
         if writer is not None and ranks.is_first():
-            folders.write_json(writer.path / "tuning.json", record)
+            folders.write_json(writer.claim("tuning.json"), record)
             writer.manifest["tuning_wall_s"] = {name: entry["wall_s"] for name, entry in entries.items()}
 
     save()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -165,3 +166,10 @@ def test_a_table_of_a_registered_algorithm_can_be_set_and_tuned(key):
     assert spec.algorithms()["adam"].settings == {"depth": 2}
     spec = load_spec("quickstart", smoke=True, overrides=[own, f"tune.{key}=[1, 2]"])
     assert spec.grids() == {"adam": {"settings.depth": [1, 2]}}
+
+
+def test_advice_on_imports_is_safe_to_paste():
+    name = "helpers; touch marker"
+    with pytest.raises(decentral.InvalidInput) as error:
+        decentral.run({"import": [name]})
+    assert f"--import {shlex.quote(name)}" in str(error.value)

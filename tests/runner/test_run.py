@@ -463,7 +463,8 @@ def test_checkpoints_take_a_tenth_of_the_time(tmp_path, monkeypatch):
 
     monkeypatch.setattr("time.perf_counter", lambda: clock[0])
     monkeypatch.setattr(folders, "write_arrays", write)
-    checkpoints = Checkpoints(tmp_path, 10.0)
+    (tmp_path / "checkpoint").mkdir()
+    checkpoints = Checkpoints(tmp_path, "a run", 10.0)
     while clock[0] < 100:
         clock[0] += 1.0
         checkpoints.after_step(Slow())

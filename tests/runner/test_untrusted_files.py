@@ -133,19 +133,15 @@ def test_nothing_is_written_through_a_link(tmp_path):
     assert (mine / "lock").read_text() == "precious"
 
 
-def test_overwriting_knows_its_files_by_name(tmp_path):
-    for name in ("new", "empty"):
-        (tmp_path / "empty").mkdir(exist_ok=True)
-        folder = folders.create(tmp_path / name, "next", {"status": "running"}, overwrite=True)
-        assert folders.read_manifest(folder)["status"] == "running"
+def test_a_list_of_claims_reaches_nothing_outside_its_folder(tmp_path):
+    outside = tmp_path / "outside" / "precious.txt"
+    outside.parent.mkdir()
+    outside.write_text("x")
     run = make_run(tmp_path / "run")
-    theirs = ["my_own_photo.png", "trace_of_mine.npz", "notes.tmp", "checkpoint/notes.txt"]
-    (run / "checkpoint").mkdir()
-    for name in ("trace_gossip.npz", "model_gossip.safetensors", "overview.png", *theirs):
-        (run / name).write_text("x")
+    (run / "link").symlink_to(outside.parent)
+    (run / folders.CLAIMS).write_text(f"../outside/precious.txt\n{outside}\nlink/*\nmanifest.json\n")
     folders.create(run, "next", {"status": "running"}, overwrite=True)
-    left = {path.relative_to(run).as_posix() for path in run.rglob("*") if path.is_file()}
-    assert left == {"manifest.json", "checkpoint/lock", *theirs}
+    assert outside.exists()
 
 
 def test_a_run_that_finished_meanwhile_stays(tmp_path, monkeypatch):

@@ -201,12 +201,28 @@ def test_the_oldest_files_of_a_full_cache_are_deleted_from_time_to_time(tmp_path
 
     def programs_after_a_start():
         subprocess.run([sys.executable, "-c", program], env=environment, check=True)
-        return {path.stem for path in root.glob("*.program")}
+        return {path.stem for path in root.rglob("*.program")}
 
     programs_after_a_start()
-    for name in ("old", "new"):
-        (root / f"{name}.program").write_bytes(bytes(10))
-    os.utime(root / "old.program", (0, 0))
-    assert programs_after_a_start() == {"old", "new"}
+    (compiled,) = root.glob("compiled-*")
+    for path in (compiled / "old.program", compiled / "new.program", root / "foreign.program"):
+        path.write_bytes(bytes(10))
+    os.utime(compiled / "old.program", (0, 0))
+    os.utime(root / "foreign.program", (0, 0))
+    assert programs_after_a_start() == {"old", "new", "foreign"}
     os.utime(root / ".trimmed", (0, 0))
-    assert programs_after_a_start() == {"new"}
+    assert programs_after_a_start() == {"new", "foreign"}
+
+
+@pytest.mark.slow
+def test_compiled_code_runs_if_its_cache_has_no_room(tmp_path):
+    program = tmp_path / "program.py"
+    program.write_text("""
+import resource
+from decentral.compiling import njit
+
+resource.setrlimit(resource.RLIMIT_FSIZE, (100, 100))
+assert njit(lambda x: 2 * x)(21) == 42
+""")
+    environment = os.environ | {"XDG_CACHE_HOME": str(tmp_path), "PYTHONDONTWRITEBYTECODE": "1"}
+    subprocess.run([sys.executable, program], env=environment, check=True)

@@ -257,10 +257,11 @@ class Processes:
         """
 
         def keep(name: str, trace: Trace, kept: dict[int, Kept]) -> None:
-            trace.save(folder / f"trace_{name}.npz")
+            trace.save(folders.claim(folder, f"trace_{name}.npz"))
             arrays = ChainMap(*(states.arrays(seed) for seed, states in kept.items()))
-            folders.write_arrays(folder / f"states_{name}.npz", arrays)
+            folders.write_arrays(folders.claim(folder, f"states_{name}.npz"), arrays)
 
+        folders.claim(folder, "checkpoint/live-????????/*")  # The logs that a failed run keeps.
         processes = dataclasses.replace(self, folder=self.folder or folder / "checkpoint")
         return processes.run(setups, keep, progress=progress)
 

@@ -19,6 +19,7 @@ from decentral.errors import (
     Conflict,
     InvalidInput,
     check_integer,
+    quoted,
 )
 from decentral.optimizer.meta_parameters import (
     MetaParameters,
@@ -140,7 +141,7 @@ def run_meta_training(
             input_hashes=input_hashes(spec.as_dict()),
         )
         with RunWriter.create(out, manifest, overwrite=overwrite) as writer:
-            set_interrupt_hint(f"To continue, run: decentral resume {writer.path}")
+            set_interrupt_hint(f"To continue, run: decentral resume {quoted(writer.path)}")
             writer.write_spec(spec_toml)
             return _execute(writer, spec, training, progress)
 
@@ -155,7 +156,7 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
             "DIR", f"The meta-training in {path} is already finished, so it cannot be resumed.", str(path)
         )
     with interruptible() as set_interrupt_hint, folders.exclusive(path):
-        set_interrupt_hint(f"To continue, run: decentral resume {path}")
+        set_interrupt_hint(f"To continue, run: decentral resume {quoted(path)}")
         if hash_of(folders.read_spec(path).encode()) != manifest.get("spec_hash"):
             raise Conflict(
                 "spec.toml",
@@ -164,7 +165,7 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
         spec = load_meta_spec(path / "spec.toml")
         require_same_inputs(spec.as_dict(), manifest.get("input_hashes", {}))
         training = spec.training(manifest["devices"])
-        checkpoints: Any = Checkpoints(path / "checkpoint")
+        checkpoints: Any = Checkpoints.of_run(path, manifest)
         checkpoints.restore(training)
         mark_resumed(manifest)
         writer = RunWriter(path, manifest)
@@ -175,21 +176,18 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
 
 def _execute(writer: RunWriter, spec: MetaSpec, training: MetaTraining, progress: bool) -> MetaTrained:
     """Train to the end and write the results. After an error or Ctrl-C, save the progress first."""
-    path = writer.path
     # A MetaTraining has the methods that Checkpoints needs from a simulation.
-    checkpoints: Any = Checkpoints(path / "checkpoint")
+    checkpoints: Any = Checkpoints.of_run(writer.path, writer.manifest)
     try:
         _run(training, progress, checkpoints.after_step)
     except BaseException:
-        # Make a checkpoint due at once.
-        checkpoints.due_s = 0.0
         with contextlib.suppress(OSError):  # On a full disk, the original error is the one to report.
-            checkpoints.after_step(training)
+            checkpoints.write(training)
         with contextlib.suppress(OSError):
             _write_results(writer, spec, training)
         raise
     trained = _write_results(writer, spec, training)
-    plot_meta_loss(training.losses, trained.tasks, path / "meta_loss.png", title=spec.name)
+    plot_meta_loss(training.losses, trained.tasks, writer.claim("meta_loss.png"), title=spec.name)
     return trained
 
 
@@ -208,6 +206,6 @@ def _write_results(writer: RunWriter, spec: MetaSpec, training: MetaTraining) ->
         "outer_steps": len(losses),
         "meta_loss": float(losses[-20:].mean()) if len(losses) else None,
     }
-    folders.write_arrays(writer.path / "history.npz", trained.history)
-    save_meta_parameters(writer.path / "meta_parameters.npz", trained.meta_parameters, provenance)
+    folders.write_arrays(writer.claim("history.npz"), trained.history)
+    save_meta_parameters(writer.claim("meta_parameters.npz"), trained.meta_parameters, provenance)
     return trained

@@ -19,7 +19,7 @@ from decentral.apps.report.curves import Curve, curves_of
 from decentral.apps.report.link_loads import link_loads_section
 from decentral.apps.report.page import page, table_markup
 from decentral.apps.report.sweep_curves import curves_of_sweep
-from decentral.errors import Conflict, InvalidInput
+from decentral.errors import Conflict, InvalidInput, quoted
 from decentral.plotting.metrics import AXES
 from decentral.results import folder as folders
 from decentral.results.comparison import Comparison, load
@@ -98,8 +98,8 @@ def report(directory: str | Path) -> Path:
         else:
             document = _run(RunFolder(path))
     body = _body(document)
-    target = path / "report.html"
     try:
+        target = folders.claim(path, "report.html")
         folders.write_bytes(target, page(document.name, body, document.data).encode())
     except OSError as error:
         raise InvalidInput(
@@ -150,7 +150,7 @@ def _unfinished(path: Path, manifest: Mapping[str, Any]) -> list[str]:
     notice = f"{status}. The results recorded so far are shown below."
     # Resuming a diverged run would fail again at the same event.
     diverged = manifest.get("diverged")
-    return [notice if diverged else f"{notice} To resume it, run: decentral resume {path}"]
+    return [notice if diverged else f"{notice} To resume it, run: decentral resume {quoted(path)}"]
 
 
 def _tables(comparison: Comparison, rows: Sequence[dict[str, Any]]) -> list[Content]:
