@@ -4,6 +4,7 @@ VENV ?= .venv
 PYTEST_ARGS ?=
 BENCH_ARGS ?=
 FIGURES_ARGS ?=
+MUTATION_ARGS ?=
 ROWS ?=
 # The version that the tests are run with. Without a pin, pip may download a CUDA build of several gigabytes.
 TORCH ?= torch==2.13.0
@@ -16,7 +17,7 @@ CHECKED := decentral tests benchmarks validation paper_figures notebooks tools d
 export OPENBLAS_NUM_THREADS ?= 1
 export OMP_NUM_THREADS ?= 1
 # The tests spend most of their time on compilation, which takes half as long without LLVM's optimizations.
-test test-slow: export XLA_FLAGS += --xla_backend_optimization_level=0
+test test-slow mutation: export XLA_FLAGS += --xla_backend_optimization_level=0
 # The figures compile hundreds of programs, which takes about a quarter less time at the first level of optimization.
 figures: export XLA_FLAGS += --xla_backend_optimization_level=1
 # Without .pyc files every import of JAX takes one second longer.
@@ -25,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 test: PIP_FLAGS := --no-compile
 
 .DEFAULT_GOAL := help
-.PHONY: help install frameworks demo plan notebooks docs figures test test-slow bench validate-cost lint format hooks clean
+.PHONY: help install frameworks demo plan notebooks docs figures test test-slow mutation bench validate-cost lint format hooks clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -71,6 +72,9 @@ test: $(VENV)/.installed-test ## run the test suite without the slow tests
 
 test-slow: $(VENV)/.installed-test-slow ## run only the slow tests
 	$(PYTEST) -m slow --verbose --durations=10 --numprocesses 2 --dist worksteal $(PYTEST_ARGS)
+
+mutation: $(VENV)/.installed-mutation frameworks ## plant random faults in a copy of the package, and list those that no test catches (hours at first)
+	$(BIN)/python tools/mutation.py $(MUTATION_ARGS)
 
 bench: $(VENV)/.installed-test-slow ## compare the simulator's speed with hand-written loops
 	$(BIN)/python benchmarks/bench.py $(BENCH_ARGS)
