@@ -243,9 +243,15 @@ def has_backward_hooks(layer: Any) -> bool:
     return bool(layer._backward_pre_hooks or layer._backward_hooks)
 
 
-def has_call_hooks(layer: Any) -> bool:
-    """Return whether a module has hooks that run before or after its forward or backward pass."""
-    return bool(layer._forward_pre_hooks or layer._forward_hooks) or has_backward_hooks(layer)
+def call_hooks(layer: Any) -> list[Any]:
+    """Return the hooks that run before or after a module's forward or backward pass."""
+    tables = (
+        layer._forward_pre_hooks,
+        layer._forward_hooks,
+        layer._backward_pre_hooks,
+        layer._backward_hooks,
+    )
+    return [hook for table in tables for hook in table.values()]
 
 
 def has_step_hooks(optimizer: Any) -> bool:

@@ -42,7 +42,7 @@ _WANDB_ID_PREFIX = "decentral-"
 _OWN_FILES = {
     "csv": "metrics.csv",
     "tensorboard": "tensorboard/*/events.out.tfevents.*.decentral",
-    "wandb": f"wandb/*run-*-{_WANDB_ID_PREFIX}*",
+    "wandb": f"wandb/*run-????????_??????-{_WANDB_ID_PREFIX}????????????????/*",
 }
 """The names that each logger claims in a run folder. The user's own loggers may write beside them."""
 
@@ -401,12 +401,16 @@ def check_names(log: str | Sequence[str] | None) -> list[str]:
     return names
 
 
+@ranks.first_only
+def claim_files(names: Sequence[str], folder: Path) -> None:
+    """Note that the named loggers are about to write to a run folder."""
+    for name in names:
+        claim(folder, _OWN_FILES[name])
+
+
 @contextlib.contextmanager
 def opened(names: Sequence[str], folder: Path) -> Iterator[list[Logger]]:
     """Yield the named loggers for a run folder, and close them afterwards."""
-    if ranks.is_first():
-        for name in names:
-            claim(folder, _OWN_FILES[name])
     with contextlib.ExitStack() as stack:
         yield [stack.enter_context(from_name(name, folder)) for name in names]
 

@@ -1,11 +1,12 @@
 """Plant random faults in the package, and report which of them the tests catch (``make mutation``).
 
 A fault replaces one operator. It is planted in a copy of the checkout, where the tests that execute its line then run,
-cheapest first and slow ones included, until one fails or the CPU time is used up. A failure counts only if the same test
-passes without the fault.
+cheapest first and slow ones included, until one fails or the CPU time is used up. A failure counts only if that test,
+run alone, fails with the fault and passes without it.
 
 The first call runs the whole suite under coverage.py to learn which tests execute which lines. Later calls record only the
-test files that have changed. Delete ``build/mutation`` after large changes of the package.
+test files that have changed. A line in a shared fixture or a cached function is credited only to the first test that needs it,
+so some survivors are false. Delete ``build/mutation`` after large changes of the package.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -60,6 +61,8 @@ REPLACEMENTS = {
     "or": ["and"],
 }
 _NUMBA_DECORATORS = re.compile(r"\b(njit|kernel|subroutine)\b")
+_COLLECTION = ""  # The context of the lines that run before any test.
+_PHASES = 3  # pytest reports the setup, the call and the teardown of a test.
 _FIRST_BATCH = 30  # Most faults fail one of the first tests, so collecting all test files would be wasted.
 _LARGEST_MEMORY_BYTES = 8 * 2**30
 _COVERAGE_SETTINGS = """\
@@ -184,13 +187,15 @@ class Recording:
     def covering_tests(self, fault: Fault) -> set[str]:
         """Return the passing tests that execute a fault's line, or its module if the line cannot be traced or is new."""
         line = self._recorded_line(fault)
-        if fault.is_traceable and line is not None:
-            return self._tests_by_line(fault.path).get(line, set())
-        tests = set().union(*self._tests_by_line(fault.path).values())
+        tests_by_line = self._tests_by_line(fault.path)
+        runs_only_on_import = tests_by_line.get(line) == {_COLLECTION}
+        if fault.is_traceable and line is not None and not runs_only_on_import:
+            return tests_by_line.get(line, set()) - {_COLLECTION}
+        tests = set().union(*tests_by_line.values())
         if not fault.is_traceable:
             for importer in _importers(fault.path):
                 tests = tests.union(*self._tests_by_line(importer).values())
-        return tests
+        return tests - {_COLLECTION}
 
     def _recorded_line(self, fault: Fault) -> int | None:
         recorded = self.folder / fault.path
@@ -202,10 +207,11 @@ class Recording:
         return None
 
     def _tests_by_line(self, path: str) -> dict[int, set[str]]:
+        known = {*self.durations_s, _COLLECTION}
         for measured in self._data.measured_files():
             if measured.endswith(f"/tree/{path}"):
                 contexts = self._data.contexts_by_lineno(measured)
-                return {line: self.durations_s.keys() & tests for line, tests in contexts.items()}
+                return {line: known.intersection(tests) for line, tests in contexts.items()}
         return {}
 
 
@@ -288,7 +294,7 @@ class Trial:
     """The outcome of running tests until the first failure.
 
     Attributes:
-        failed: The test that failed. If the tests could not even be imported, this is the first of them.
+        failed: The test that failed, or that was next when pytest crashed.
         cpu_s: The CPU time that was used, or infinity if pytest was stopped at a limit.
     """
 
@@ -303,11 +309,23 @@ def run_tests(tests: list[str], limit_cpu_s: float) -> Trial:
     test_files = sorted({test.partition("::")[0] for test in tests})
     process = start_pytest(["--exitfirst", *test_files], WORK, MUTATION_SELECTION=str(selection))
     cpu_s = _wait_within_limits(process, limit_cpu_s)
-    for test, outcome, _ in _read_reports(WORK / "reports.jsonl"):
+    reports = _read_reports(WORK / "reports.jsonl")
+    for test, outcome, _ in reports:
         if outcome == "failed":
             return Trial(test, cpu_s)
-    has_crashed = math.isfinite(cpu_s) and process.wait() != 0
-    return Trial(tests[0] if has_crashed else None, cpu_s)
+    if math.isfinite(cpu_s) and process.wait() != 0:
+        phases = Counter(test for test, _, _ in reports)
+        return Trial(next((test for test in tests if phases[test] < _PHASES), tests[-1]), cpu_s)
+    return Trial(None, cpu_s)
+
+
+def is_confirmed(fault: Fault, test: str, limit_cpu_s: float) -> bool:
+    """Return whether a test on its own passes without the fault, and fails with it."""
+    control = run_tests([test], limit_cpu_s)
+    if control.failed or math.isinf(control.cpu_s):
+        return False
+    with planted(fault):
+        return run_tests([test], limit_cpu_s).failed is not None
 
 
 def _wait_within_limits(process: psutil.Popen, limit_cpu_s: float) -> float:
@@ -340,16 +358,18 @@ def planted(fault: Fault) -> Iterator[None]:
     original = WORK / "original.py"
     shutil.copy2(module, original)
     module.write_bytes(fault.planted_in(original.read_bytes()))
+    _forget(module)
     try:
         yield
     finally:
         shutil.copy2(original, module)
-        # Python would reuse the faulty bytecode within the same second, and decentral its faulty results.
-        for stale in [
-            *module.parent.glob(f"__pycache__/{module.stem}.*"),
-            *WORK.glob("cache/**/result-*.npz"),
-        ]:
-            stale.unlink()
+        _forget(module)
+
+
+def _forget(module: Path) -> None:
+    """Delete a module's bytecode, which Python reuses within the same second, and the results that decentral has cached."""
+    for stale in [*module.parent.glob(f"__pycache__/{module.stem}.*"), *WORK.glob("cache/**/result-*.npz")]:
+        stale.unlink()
 
 
 def judge(fault: Fault, tests: list[str], limit_cpu_s: float) -> tuple[str, str]:
@@ -364,9 +384,9 @@ def judge(fault: Fault, tests: list[str], limit_cpu_s: float) -> tuple[str, str]
             trial = run_tests(batch, limit_cpu_s - used_cpu_s)
         used_cpu_s += trial.cpu_s
         if trial.failed is not None:
-            if run_tests([trial.failed], limit_cpu_s).failed is None:
+            if is_confirmed(fault, trial.failed, limit_cpu_s):
                 return "caught", f"{trial.failed}, after {used_cpu_s:.0f} CPU s"
-            # This test also fails without the fault.
+            # The failure had another cause.
             batches.insert(0, batch[batch.index(trial.failed) + 1 :])
         if used_cpu_s >= limit_cpu_s:
             return "survived", f"{len(tests)} covering tests, stopped at the limit of time or memory"

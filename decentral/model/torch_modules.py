@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 from typing import Any
 
 import torch
@@ -20,6 +21,7 @@ def check_module(module: Any) -> None:
         raise InvalidInput("module", type(module).__name__, "a torch.nn.Module")
     _check_layers(module)
     _check_tensors(module)
+    _check_hooks(module)
 
 
 def _check_layers(module: torch.nn.Module) -> None:
@@ -37,12 +39,6 @@ def _check_layers(module: torch.nn.Module) -> None:
                 "a torch.nn.Module that is not compiled to TorchScript",
                 "Pass the original module, without torch.jit.script or torch.jit.trace.",
             )
-        if compat.is_compiled(layer) and compat.has_call_hooks(layer):
-            message = (
-                "The result of torch.compile has hooks, which would be lost because the module runs without compilation. "
-                "Register them on the original module."
-            )
-            raise Conflict("module", message)
         if ".quantized" in kind.__module__ or getattr(layer, "is_quantized", False):
             raise InvalidInput(
                 "module",
@@ -57,13 +53,6 @@ def _check_tensors(module: torch.nn.Module) -> None:
     first_name_by_address: dict[Any, str] = {}
     for name, tensor in (*module.named_parameters(), *module.named_buffers()):
         is_parameter = isinstance(tensor, torch.nn.Parameter)
-        # A hook cannot be moved to the workers' parameters, because it may refer to the original ones.
-        if compat.has_gradient_hooks(tensor):
-            message = (
-                f"The tensor {name} has a gradient hook, which would not run. Remove the hook. To hold weights at zero, use "
-                "torch.nn.utils.prune. To change gradients in another way, use an optax optimizer."
-            )
-            raise Conflict("module", message)
         if torch.nn.parameter.is_lazy(tensor):
             defect = "lazy"
             advice = "Call the module on one batch first."
@@ -76,6 +65,9 @@ def _check_tensors(module: torch.nn.Module) -> None:
         elif tensor.dtype == torch.float16:
             defect = "float16"
             advice = "Loss scaling is not implemented. Call module.float() or module.bfloat16()."
+        elif is_parameter and getattr(tensor, "grad_dtype", None) not in (None, tensor.dtype):
+            defect = "given its own grad_dtype"
+            advice = "To compute in bfloat16, pass compute_dtype."
         elif tensor.requires_grad and tensor.dtype not in (torch.bfloat16, torch.float32, torch.float64):
             defect = str(tensor.dtype)
             advice = "Parameters must be bfloat16, float32 or float64."
@@ -95,6 +87,36 @@ def _check_tensors(module: torch.nn.Module) -> None:
         )
 
 
+def _check_hooks(module: torch.nn.Module) -> None:
+    """Reject the hooks that would not act on our copy of the module."""
+    for name, parameter in module.named_parameters():
+        if compat.has_gradient_hooks(parameter):
+            message = (
+                f"The parameter {name} has a gradient hook, which would not run. Remove the hook. To hold weights at zero, "
+                "use torch.nn.utils.prune. To change gradients in another way, use an optax optimizer."
+            )
+            raise Conflict("module", message)
+    original_ids = set(map(id, (*module.modules(), *module.parameters())))
+    for name, layer in module.named_modules():
+        hooks = compat.call_hooks(layer)
+        if hooks and compat.is_compiled(layer):
+            message = (
+                "The result of torch.compile has hooks, which would be lost because the module runs without compilation. "
+                "Register them on the original module."
+            )
+            raise Conflict("module", message)
+        # deepcopy does not copy functions, so their variables would still refer to the original.
+        for variables in map(inspect.getclosurevars, filter(inspect.isfunction, hooks)):
+            if original_ids.intersection(
+                map(id, (*variables.nonlocals.values(), *variables.globals.values()))
+            ):
+                message = (
+                    f"A hook of {name or 'the module'} refers to the original module, but the workers train a copy. Use the "
+                    "hook's first argument instead, or make the hook a method of the module."
+                )
+                raise Conflict("module", message)
+
+
 def private_copy(module: Any) -> Any:
     """Return a deep copy in training mode, without ``torch.compile`` or a key-value cache."""
     # Tensors that belong to an autograd graph, such as the weight under weight_norm, cannot be deep-copied.
@@ -109,14 +131,14 @@ def private_copy(module: Any) -> Any:
         # Tensors that are created in inference mode could not be trained.
         with torch.inference_mode(False):
             copied = compat.uncompiled(copy.deepcopy(module, memo))
-            # A copy of a parameter lacks the attributes that the user has given it.
-            for parameter in module.parameters():
-                vars(memo[id(parameter)]).update(copy.deepcopy(vars(parameter), memo))
     except (TypeError, RuntimeError) as error:
         allowed = "a module that copy.deepcopy can copy"
         raise InvalidInput(
             "module", type(module).__name__, allowed, f"Copying this module failed with: {error}"
         ) from error
+    # A copy of a parameter lacks the attributes that the user has given it.
+    for original, parameter in zip(module.parameters(), copied.parameters(), strict=False):
+        vars(parameter).update({name: memo.get(id(value), value) for name, value in vars(original).items()})
     if not copied.training:
         copied.train()
     for layer in copied.modules():

@@ -543,7 +543,7 @@ def _hooked_calls(module: Any) -> Iterator[set[str]]:
     called: set[str] = set()
     with contextlib.ExitStack() as stack:
         for name, layer in module.named_modules():
-            if compat.has_call_hooks(layer):
+            if compat.call_hooks(layer):
                 stack.enter_context(layer.register_forward_pre_hook(lambda *_, name=name: called.add(name)))
         yield called
 

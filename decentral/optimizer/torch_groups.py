@@ -25,8 +25,8 @@ from decentral.pytrees import PyTree
 _UNTRAINED = -1
 """The label of the parameters that are in no group."""
 
-_NO_RULE_OPTIONS = {"params", "param_names", "lr", "foreach", "fused", "capturable", "differentiable"}
-"""The keys of a group that are read separately, or that only select PyTorch's implementation."""
+_NO_RULE_OPTIONS = {"params", "param_names", "name", "lr", "foreach", "fused", "capturable", "differentiable"}
+"""The keys of a group that are read separately, or that only label it or select PyTorch's implementation."""
 
 _SCHEDULER = (
     "A PyTorch learning-rate scheduler cannot be translated, because the training loop decides when it advances. Create the "
@@ -201,8 +201,7 @@ def _group(rule: str, group: Mapping[str, Any]) -> Group:
 
     accepted = inspect.signature(RULES[rule]).parameters
     for name, value in group.items():
-        is_label = name == "name" or name.endswith("_name")
-        if name not in accepted and name not in _NO_RULE_OPTIONS and not is_label:
+        if name not in accepted and name not in _NO_RULE_OPTIONS:
             message = (
                 f"A parameter group has the option {name} = {value!r}, which would have no effect. Remove it. The "
                 f"options of {rule} are lr, {', '.join(accepted)}."

@@ -60,8 +60,10 @@ def require_free(out: str | os.PathLike | None, overwrite: bool = False) -> None
     if not overwrite:
         message = f"The folder {folder} is not empty. Choose another folder, or add --overwrite (overwrite=True in Python)."
         raise Conflict("--out", message, str(folder))
-    if not (folder / CLAIMS).is_file():
-        message = f"Only a run folder of decentral can be overwritten, but {folder} has no {CLAIMS}. Choose another folder."
+    claims = _read_claims(folder)
+    was_run_folder = (folder / CLAIMS).is_file() and not claims
+    if "manifest.json" not in claims and not was_run_folder:
+        message = f"Only a run folder can be overwritten, but {folder} has no manifest.json from decentral. Choose another."
         raise Conflict("--overwrite", message, str(folder))
 
 
@@ -79,7 +81,6 @@ def create(
         with exclusive(folder):
             require_free(folder, overwrite)  # Another run may have used the folder in the meantime.
             remove(folder, "*")
-            begin_claims(folder)
             write_json(claim(folder, "manifest.json"), manifest)
     except OSError as error:
         where = "runs" if out is None else str(out)
@@ -87,44 +88,40 @@ def create(
     return folder
 
 
-def begin_claims(folder: Path) -> None:
-    """Start a folder's list of claimed names, unless it has one."""
-    if _read_claims(folder) is None:
-        _write_claims(folder, [])
-
-
 def claim(folder: Path, name: str) -> Path:
-    """Note that we write a file in a run folder, and return its path. In other folders, nothing is noted.
+    """Note that we are about to write a file in a folder, and return its path.
 
     Raises:
         Conflict: Someone else has written a file of this name.
     """
     path = folder / name
-    claims = _read_claims(folder)
-    if claims is None or name in claims:
+    if name in _read_claims(folder):
         return path
-    if path.is_file() and not path.is_symlink():
-        message = f"{path} was not written by decentral, which needs this name. Move or rename the file."
+    if path.is_file() and not path.is_symlink():  # Replacing a link leaves its target as it is.
+        message = f"decentral needs the name {path}, but {CLAIMS} does not list that file as its own. Move or rename it."
         raise Conflict("DIR", message, str(path))
-    _write_claims(folder, [*claims, name])
+    # Appending keeps the claims that another process, such as decentral report, makes at the same time.
+    with open(no_link(folder / CLAIMS), "a") as file:
+        file.write(f"{name}\n")
     return path
 
 
 def remove(folder: Path, pattern: str) -> None:
     """Delete the claimed files whose names match a pattern, and the subfolders that this leaves empty."""
     claims = _read_claims(folder)
-    if claims is None:
+    released = fnmatch.filter(claims, pattern)
+    if not released:
         return
-    for path in _claimed_files(folder, fnmatch.filter(claims, pattern)):
+    for path in _claimed_files(folder, released):
         path.unlink()
         for parent in path.relative_to(folder).parents[:-1]:
             remove_if_empty(folder / parent)
-    _write_claims(folder, [name for name in claims if not fnmatch.fnmatch(name, pattern)])
+    _write_claims(folder, [name for name in claims if name not in released])
 
 
 def discard(folder: Path) -> None:
     """Delete all our files in a folder, and the folder itself unless the user has files in it."""
-    remove(folder, "*")
+    remove(no_link(folder), "*")
     tidy(folder)
     if list(folder.glob("*")) == [folder / CLAIMS]:
         (folder / CLAIMS).unlink()
@@ -147,9 +144,9 @@ def _claimed_files(folder: Path, claims: Sequence[str]) -> list[Path]:
     return sorted({by_name[name] for claimed in claims for name in fnmatch.filter(by_name, claimed)})
 
 
-def _read_claims(folder: Path) -> list[str] | None:
+def _read_claims(folder: Path) -> list[str]:
     if not os.path.lexists(folder / CLAIMS):
-        return None
+        return []
     return files.read_text(folder / CLAIMS, "DIR", "an intact file written by decentral", DAMAGED).split()
 
 
@@ -192,8 +189,9 @@ def prepare_extension(folder: Path) -> None:
     remove(folder, "checkpoint/*")  # The finished run may have been killed before it could remove these.
     no_link(folder / BEFORE_EXTENSION).mkdir(exist_ok=True)
     # Logs grow in place, so a link would not preserve them.
-    claims = [name for name in _read_claims(folder) or () if name.partition("/")[0] not in LOGS.values()]
-    for path in _claimed_files(folder, [*claims, CLAIMS]):
+    claims = [name for name in _read_claims(folder) if name.partition("/")[0] not in LOGS.values()]
+    _write_claims(claim(folder, f"{BEFORE_EXTENSION}/{CLAIMS}").parent, claims)
+    for path in _claimed_files(folder, claims):
         backup = claim(folder, f"{BEFORE_EXTENSION}/{path.name}")
         try:
             os.link(path, backup)

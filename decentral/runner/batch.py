@@ -177,7 +177,6 @@ def _run_batch(
     ``setups`` has one setup per algorithm for each run id. Warnings are added to the runs' ``manifests``.
     """
     folders.no_link(checkpoint_folder / "checkpoint").mkdir(parents=True, exist_ok=True)
-    folders.begin_claims(checkpoint_folder)
     checkpoints = Checkpoints(checkpoint_folder, run_id=" ".join(setups))
     results: dict[str, list[Result]] = {run_id: [] for run_id in setups}
     non_finite_ids: set[str] = set()

@@ -24,7 +24,7 @@ import uuid
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -35,6 +35,7 @@ from decentral.cache import enable_compilation_cache
 from decentral.config.plugins import import_module, modules
 from decentral.errors import InvalidInput, MissingExtra, RunFailed, described
 from decentral.gpus import gpu_environment, jax_prefers_gpus, visible_gpus
+from decentral.runner.interrupt import Terminated
 from decentral.runner.packing import pack, unpack
 from decentral.untrusted import ignore_local_configuration, safe_path
 
@@ -57,6 +58,9 @@ CALLER_POLL_S = 0.2
 """Seconds between a local worker's checks that its caller is still alive."""
 CONNECT_TIMEOUT_S = 10
 """The timeout for connecting to a Dask scheduler, in seconds."""
+_JOB_FOLDER_PREFIX = "decentral-"
+_CHECKPOINT_GRACE_S = 20.0
+"""The time that local workers get to write checkpoints after SIGTERM. By default, SLURM kills a job after 30 s."""
 
 
 class Launcher(Protocol):
@@ -200,7 +204,11 @@ def launcher_from(launcher: str | Launcher, folder: Path) -> Iterator[tuple[Laun
         gpus = visible_gpus()
         process_count = int(detail) if detail else _default_process_count(gpus)
         with contextlib.closing(_LocalWorkers(process_count, gpus)) as processes:
-            yield processes, process_count
+            try:
+                yield processes, process_count
+            except Terminated:
+                processes.pass_on_sigterm()
+                raise
     elif kind == "dask" and "://" in detail and not options:
         with _dask(detail) as client:
             yield client, math.inf
@@ -248,6 +256,7 @@ class _LocalWorkers:
         self._gpus = gpus
         self._number_of: dict[Any, int] = {}
         self._last_task: dict[Any, Future] = {}
+        self._pid_of: dict[Any, Future] = {}
 
     def submit(self, function: Callable, /, *arguments: Any) -> Future:
         """Run a task in an idle worker process, or start a new process if none is idle."""
@@ -272,11 +281,20 @@ class _LocalWorkers:
             1, initializer=_start_worker, initargs=(os.getpid(),), env=environment
         )
         self._number_of[worker] = lowest_free_number
+        self._pid_of[worker] = worker.submit(os.getpid)
         return self._submit_to(worker, function, *arguments)
 
     def _submit_to(self, worker: Any, function: Callable, *arguments: Any) -> Future:
         self._last_task[worker] = worker.submit(function, *arguments)
         return self._last_task[worker]
+
+    def pass_on_sigterm(self) -> None:
+        """Send SIGTERM to the busy workers, and wait for their checkpoints."""
+        for worker, task in self._last_task.items():
+            if not task.done():
+                with contextlib.suppress(Exception):  # The worker has not started yet, or has died.
+                    os.kill(self._pid_of[worker].result(timeout=0), signal.SIGTERM)
+        wait(self._last_task.values(), timeout=_CHECKPOINT_GRACE_S)
 
     def close(self) -> None:
         """Stop all workers and wait for them. Those that are still running a task are killed."""
@@ -317,7 +335,7 @@ def _submitit(arguments: dict[str, Any], folder: Path) -> Any:
     """Return a submitit executor with the given options, whose files go into a new subfolder."""
     submitit = _installed("submitit", "The submitit launcher")
     # submitit unpickles result files whose names can be guessed, so it must not use a directory that existed before.
-    job_folder = folder.absolute() / uuid.uuid4().hex
+    job_folder = folder.absolute() / f"{_JOB_FOLDER_PREFIX}{uuid.uuid4().hex}"
     # -P keeps the working directory out of sys.path, even if SLURM does not export PYTHONSAFEPATH.
     python_command = f"{shlex.quote(sys.executable)} -P"
     expects_slurm = "cluster" not in arguments and any(key.startswith("slurm_") for key in arguments)
@@ -344,7 +362,7 @@ def remove_job_files(folder: Path) -> None:
     """Remove the randomly named subfolders that submitit launchers have created, and the folder if that empties it."""
     if folder.is_symlink():
         return
-    for job_folder in folder.glob("[0-9a-f]" * len(uuid.uuid4().hex)):
+    for job_folder in folder.glob(_JOB_FOLDER_PREFIX + "[0-9a-f]" * len(uuid.uuid4().hex)):
         shutil.rmtree(job_folder, ignore_errors=True)
     with contextlib.suppress(OSError):
         folder.rmdir()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from decentral.errors import Conflict
 from decentral.plotting.style import save_figure
 from decentral.plotting.tuning import plot_tuning
 from decentral.results import folder as folders
@@ -53,9 +55,13 @@ def write_figures(results: Comparison) -> list[Path]:
     """Draw the overview, and the tuning figure if there is one, and return their paths."""
     assert results.folder is not None
     run = RunFolder(results.folder)
-    paths = [save_figure(results.plot(title=run.name), folders.claim(run.path, "overview.png"))]
-    if run.tuning:
-        paths.append(
-            plot_tuning(run.tuning, folders.claim(run.path, "tuning.png"), run.manifest.get("titles"))
-        )
+    paths = []
+    try:
+        paths.append(save_figure(results.plot(title=run.name), folders.claim(run.path, "overview.png")))
+        if run.tuning:
+            paths.append(
+                plot_tuning(run.tuning, folders.claim(run.path, "tuning.png"), run.manifest.get("titles"))
+            )
+    except Conflict as error:  # The results are complete, so the run has not failed.
+        warnings.warn(f"A figure was not saved. {error}", stacklevel=2)
     return paths

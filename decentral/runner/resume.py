@@ -160,6 +160,7 @@ def resume(
             with writer.recording_status(), explaining_failures(writer):
                 set_resume_hint(resume_hint)
                 writer.update()
+                loggers.claim_files(log, path)
                 if trials is not None:
                     spec = tuned(spec, trials, partial_tuning or {}, writer, progress=progress)
                     setups = checked_setups(_as_executed(spec, manifest))
@@ -266,7 +267,7 @@ def _require_resumable(path: Path, stop: AnyStop | None) -> None:
     if manifest.get("kind") == folders.SAVED:
         raise conflict(
             f"{path} holds results of Python objects, so it has no spec to resume from. To extend one, call "
-            f'decentral.simulate with a later stop and resume_from=decentral.load("{path}")[NAME].'
+            f"decentral.simulate with a later stop and resume_from=decentral.load({str(path)!r})[NAME]."
         )
     if "kind" in manifest:  # The manifest of an ordinary run has no kind.
         raise conflict(f"{path} holds a {manifest['kind']}, but this function resumes only simulated runs.")

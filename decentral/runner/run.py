@@ -217,6 +217,7 @@ def run_spec(
         if writer is not None:
             write_inputs(writer, spec, setups)
             open_loggers = stack.enter_context(loggers.opened(manifest.get("log", ()), writer.path))
+            loggers.claim_files(manifest.get("log", ()), writer.path)
             callbacks = [*open_loggers, *callbacks]
         checkpoint_every_s = None if destination is None else destination.checkpoint_every_s
         results = execute(writer, simulations, checkpoint_every_s, progress=progress, callbacks=callbacks)

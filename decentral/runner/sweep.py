@@ -30,6 +30,8 @@ from decentral.runner.launchers import Launcher, launcher_from, remove_job_files
 from decentral.runner.sweep_plan import SweepPlan, label_of, plan_sweep, show_warnings
 from decentral.spec.spec import validate
 
+_REPEAT = "To continue, repeat the same command."
+
 
 def sweep(
     source: str | Path | Mapping[str, Any],
@@ -113,7 +115,7 @@ def run_plan(plan: SweepPlan, *, launcher: str | Launcher = "inline", progress: 
     if launcher != "inline":
         _require_importable_plugins(plan, launcher)
     with interruptible() as resume_hint, launcher_from(launcher, folder / "jobs") as (workers, at_once):
-        resume_hint("To continue, repeat the same command.")
+        resume_hint(_REPEAT)
         try:
             folders.no_link(folder / "runs").mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -171,9 +173,7 @@ def _compute_and_report(
             remaining.remove(run_id)
             progress_bar.update()
             done = total - len(remaining)
-            resume_hint(
-                f"{done} of {total} runs in {plan.folder} are done. To continue, repeat the same command."
-            )
+            resume_hint(f"{done} of {total} runs in {plan.folder} are done. {_REPEAT}")
             run_folder = plan.folder / "runs" / run_id
             show_warnings(run_id, run["set"], folders.read_manifest(run_folder), plan.warned)
             _, failure = status_of(run_folder)
@@ -234,7 +234,11 @@ def run_group(sweep_dir: str, group: int) -> None:
     ranks.require_one_process("A task of a sweep")
     folder = Path(sweep_dir)
     # The lock is needed because a scheduler may consider a slow worker dead and start its task a second time.
-    with folders.exclusive(folder, what="a group", lock=f"group_{group}", wait=True):
+    with (
+        interruptible() as resume_hint,
+        folders.exclusive(folder, what="a group", lock=f"group_{group}", wait=True),
+    ):
+        resume_hint(_REPEAT)
         record = read(folder)
         points = {run["id"]: run["set"] for run in record["runs"] if run["group"] == group}
         missing = [run_id for run_id in points if status_of(folder / "runs" / run_id)[0] == "missing"]

@@ -225,3 +225,18 @@ def test_hooks_that_stages_would_bypass_are_rejected(net):
     net.register_full_backward_pre_hook(lambda *_: None)
     with raises_invalid("stages", "hooks"):
         dc.Problem.from_torch(outer, data(), n=2, batch_size=4, stages=list(net))
+
+
+def test_a_hook_that_would_act_on_the_original_module_is_rejected(net):
+    def mask(*_):
+        net[0].weight.data[0] = 0
+
+    net[0].register_forward_pre_hook(mask)
+    with raises_invalid("module", "hook", "original"):
+        problem_of(net)
+
+
+def test_a_narrower_type_of_gradients_is_rejected(net):
+    net[0].weight.grad_dtype = torch.bfloat16
+    with raises_invalid("module", "0.weight", "grad_dtype"):
+        problem_of(net)

@@ -229,9 +229,9 @@ def test_torch_hook_dictionaries(torch):
     cases = [
         (compat.has_gradient_hooks, layer.weight, layer.weight.register_hook),
         (compat.has_gradient_hooks, layer.weight, layer.weight.register_post_accumulate_grad_hook),
-        (compat.has_call_hooks, layer, layer.register_forward_pre_hook),
-        (compat.has_call_hooks, layer, layer.register_forward_hook),
-        (compat.has_call_hooks, layer, layer.register_full_backward_hook),
+        (compat.call_hooks, layer, layer.register_forward_pre_hook),
+        (compat.call_hooks, layer, layer.register_forward_hook),
+        (compat.call_hooks, layer, layer.register_full_backward_hook),
         (compat.has_backward_hooks, layer, layer.register_full_backward_pre_hook),
         (compat.has_step_hooks, optimizer, optimizer.register_step_pre_hook),
         (compat.has_step_hooks, optimizer, optimizer.register_step_post_hook),

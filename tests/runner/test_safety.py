@@ -6,6 +6,9 @@ import os
 import shlex
 import shutil
 import signal
+import subprocess
+import sys
+import time
 from pathlib import Path
 
 import numpy as np
@@ -16,7 +19,7 @@ import decentral
 from decentral import files
 from decentral.cli.main import main
 from decentral.errors import Interrupted
-from tests.helpers.errors import raises_invalid
+from tests.helpers.errors import raises_invalid, warns_with
 
 SPEC = {
     "name": "small",
@@ -131,7 +134,7 @@ def test_the_users_files_outlive_resuming_extending_and_overwriting(finished, tm
     decentral.run(SPEC | {"algorithm": renamed}, out=tmp_path, overwrite=True, plot=False)
     own_files = {name.replace("gossip", "other") for name in listing(finished.folder)}
     assert listing(tmp_path) == own_files | set(THEIRS)
-    with raises_invalid("DIR", tmp_path / "overview.png"):
+    with warns_with(UserWarning, tmp_path / "overview.png"):
         decentral.run(SPEC, out=tmp_path, overwrite=True)
     assert_intact(tmp_path)
 
@@ -156,8 +159,34 @@ def test_a_sweep_keeps_the_users_files_also_in_a_run_that_it_repeats(tmp_path):
     plant(failed.folder)
     axes[RATE].append(0.03)
     assert len(decentral.sweep(spec, axes, out=tmp_path, retry=True).having("finished")) == 3
+    assert main(["report", str(tmp_path)]) == 2
     assert_intact(tmp_path)
     assert_intact(failed.folder)
+
+
+@pytest.mark.slow
+def test_sigterm_reaches_the_processes_of_a_sweep_in_time_for_a_checkpoint(tmp_path):
+    spec = SPEC | {"executor": "sequential", "stop": {"kind": "time", "time_s": 1e5}}
+    (tmp_path / "spec.toml").write_text(tomli_w.dumps(spec))
+    command = [
+        sys.executable,
+        "-m",
+        "decentral",
+        "sweep",
+        "spec.toml",
+        "--set",
+        f"{RATE}=0.01",
+        "--out",
+        "out",
+    ]
+    with subprocess.Popen([*command, "--launcher", "spawn:1"], cwd=tmp_path) as process:
+        while process.poll() is None and not list(tmp_path.glob("out/runs/*/metrics.npz")):
+            time.sleep(0.1)
+        process.terminate()
+    assert process.returncode == 143
+    (folder,) = tmp_path.glob("out/runs/*")
+    assert status_of(folder) == "interrupted"
+    assert (folder / "checkpoint/gossip.npz").is_file()
 
 
 @pytest.mark.slow

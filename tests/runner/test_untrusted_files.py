@@ -266,7 +266,7 @@ def changed_arrays(arrays, rng):
 def damage(path, rng):
     """Corrupt a file slightly, by changing its bits, its length, or one of its values."""
     data, way = path.read_bytes(), rng.random()
-    if way < 0.1:
+    if way < 0.1 or path.suffix == ".txt":
         data = data[: rng.randrange(len(data))]
     elif way < 0.2:
         at = rng.randrange(len(data))
