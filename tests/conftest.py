@@ -5,8 +5,11 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
+from collections.abc import Callable
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
+from typing import Any
 
 for _name in ("OMP", "OPENBLAS", "MKL", "NUMEXPR", "NUMBA"):
     os.environ.setdefault(f"{_name}_NUM_THREADS", "1")
@@ -33,6 +36,7 @@ import pytest
 
 pytest.register_assert_rewrite("tests.helpers")
 
+from tests.helpers import outputs
 from tests.helpers.paths import recorded_runs_dir
 
 jax.config.update("jax_enable_x64", True)
@@ -50,9 +54,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         type=Path,
         help="folder of recordings to replay instead of those in tests/data/recorded or tests/data/methods",
     )
+    parser.addoption(
+        "--write-outputs",
+        action="store_true",
+        help="store the outputs in tests/data/golden_outputs instead of comparing them",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--write-outputs") and config.getoption("--numprocesses", None):
+        raise pytest.UsageError("--write-outputs needs a single process. Omit --numprocesses.")
     folder = config.getoption("--recorded-dir")
     if folder is not None and not any(folder.glob("*.npz")):
         raise pytest.UsageError(f"--recorded-dir: there is no .npz file in {folder}")
@@ -84,3 +95,10 @@ def _bounded_programs() -> None:
 def recorded_dir(request: pytest.FixtureRequest) -> Path:
     """The folder of recorded runs to replay."""
     return recorded_runs_dir(request.config.getoption("--recorded-dir"))
+
+
+@pytest.fixture
+def golden_output(request: pytest.FixtureRequest) -> Callable[[Any], None]:
+    """A function that compares a nested value with the one that is stored for this test."""
+    action = outputs.store if request.config.getoption("--write-outputs") else outputs.compare
+    return partial(action, request.path.parent.name, request.node.name)

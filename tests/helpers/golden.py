@@ -97,6 +97,7 @@ from decentral.simulation.driver import run_to_end
 from decentral.simulation.simulation import Simulation
 from decentral.topology import named, named_directed
 from decentral.trace.ops import StageShape
+from tests.helpers import outputs
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.paths import DATA
 
@@ -633,6 +634,18 @@ def numbers(result: Result) -> dict[str, np.ndarray]:
     names = "loss", "consensus_distance", "messages", "alarms", "statistic"
     metrics = {name: result.metrics[name] for name in names if name in result.metrics}
     return metrics | {"parameters": parameters}
+
+
+def reported_values(result: Result) -> dict[str, Any]:
+    """Return all metrics, the facts and the warnings of a result, without what can differ between processors."""
+    facts = {name: value for name, value in result.info.items() if not name.endswith("_hash")}
+    has_float32_draws = isinstance(result.algorithm, PETRA | DFA | Monitored)
+    names = ["gradients", "updates", "messages", "bytes"] if has_float32_draws else sorted(result.metrics)
+    return {
+        "metrics": [result.metrics.get(name) for name in names],
+        "facts": [numbers for _, numbers in outputs.leaves(facts)],
+        "warnings": list(map(outputs.numbers_in, result.warnings)),
+    }
 
 
 def noiseless(cell: str, dtype: str) -> dict[str, np.ndarray]:

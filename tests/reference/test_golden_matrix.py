@@ -39,7 +39,7 @@ def test_step_sizes_of_theory_are_those_of_before():
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("cell", mostly_slow(RESULTS, [*golden.QUICK, "demo | pairs"]))
-def test_results_equal_the_golden_values(cell, monkeypatch):
+def test_results_equal_the_golden_values(cell, monkeypatch, golden_output):
     """Run two seeds on the batched executor, in several windows if events are streamed, and resume halfway from a snapshot."""
     monkeypatch.setattr(stream, "window_events", lambda total_workers: 20)
     cut_off, again = (golden.prepared(cell, golden.SEEDS, trace=False) for _ in range(2))
@@ -47,7 +47,9 @@ def test_results_equal_the_golden_values(cell, monkeypatch):
     for _ in range(5):
         cut_off.step()
     again.restore(cut_off.snapshot())
-    assert not golden.changed({cell: RESULTS[cell]}, {cell: golden.numbers(run_to_end(again))})
+    result = run_to_end(again)
+    assert not golden.changed({cell: RESULTS[cell]}, {cell: golden.numbers(result)})
+    golden_output(golden.reported_values(result))
 
     algorithm, protocol = cell.split(" | ")
     if algorithm in KEEP_THE_MEAN and protocol != "mailbox":
