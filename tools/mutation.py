@@ -72,7 +72,7 @@ data_file = {folder}/coverage
 parallel = true
 patch = _exit
 context = ${{MUTATION_TEST-}}
-disable_warnings = no-data-collected, module-not-measured
+disable_warnings = no-data-collected, module-not-measured, trace-changed
 """
 
 

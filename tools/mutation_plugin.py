@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from pathlib import Path
 
 import coverage
@@ -24,6 +25,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Credit the following lines to this test, also in the processes that it starts."""
     if measurement := coverage.Coverage.current():
+        if sys.gettrace() is None:  # A test that enters a debugger removes the trace function.
+            measurement.stop()
+            measurement.start()
         measurement.switch_context(item.nodeid)
         os.environ["MUTATION_TEST"] = item.nodeid
 

@@ -20,6 +20,7 @@ from decentral import Comparison, InvalidInput, Record, StopAtTime, problem, top
 from decentral.cli.main import main
 from decentral.errors import NotHeld, RestartWarning
 from decentral.protocol import StopAtGradients
+from decentral.results.folder import claim
 from decentral.results.writer import RunWriter
 from decentral.spec.spec import load_spec
 from tests.helpers.cases import mostly_slow
@@ -519,7 +520,7 @@ def test_an_extension_leaves_nothing_out_of_date(finished, tmp_path):
     folder = shutil.copytree(finished[0], tmp_path / "run")
     (folder / "checkpoint").mkdir(exist_ok=True)
     for name in ("checkpoint/gossip.npz", "overview.png", "report.html"):
-        (folder / name).write_bytes(b"of the shorter run")
+        claim(folder, name).write_bytes(b"of the shorter run")
     earlier = decentral.load(folder)[0]
     decentral.resume(folder, stop=400.0, plot=False)
     assert not [*folder.glob("*.png"), *folder.glob("*.html")]
