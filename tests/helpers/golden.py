@@ -639,6 +639,8 @@ def numbers(result: Result) -> dict[str, np.ndarray]:
 def reported_values(result: Result) -> dict[str, Any]:
     """Return all metrics, the facts and the warnings of a result, without what can differ between processors."""
     facts = {name: value for name, value in result.info.items() if not name.endswith("_hash")}
+    if isinstance(result.protocol, Recorded):
+        del facts["protocol"]  # It has the path of the checkout.
     has_float32_draws = isinstance(result.algorithm, PETRA | DFA | Monitored)
     names = ["gradients", "updates", "messages", "bytes"] if has_float32_draws else sorted(result.metrics)
     return {

@@ -19,8 +19,8 @@ import jax
 
 jax.config.update("jax_cpu_collectives_implementation", None)  # Gloo needs a host name that resolves.
 jax.distributed.initialize(f"127.0.0.1:{os.environ['MASTER_PORT']}", 2, int(os.environ["RANK"]))
-jax.numpy.zeros(1)
 decentral.ranks.initialize()
+jax.numpy.zeros(1)
 assert "--xla_gpu_shard_autotuning=false" in os.environ["XLA_FLAGS"]
 print(decentral.ranks.rank(), jax.process_count())
 """

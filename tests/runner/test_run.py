@@ -115,6 +115,7 @@ def test_metrics_and_manifest(three):
         "summary.json",
         "trace_plain.npz",
         "trace_dadao.npz",
+        folders.CLAIMS,
         "overview.png",
         "links.npz",
         *(
@@ -663,7 +664,7 @@ def test_a_folder_that_is_taken(whole, tmp_path):
 def test_overwriting_replaces_what_the_run_wrote_and_nothing_else(cut, tmp_path):
     folder = Path(shutil.copytree(cut, tmp_path / "run"))
     (folder / "notes.txt").write_text("precious")
-    (folder / "model_gossip.safetensors").write_text("of the run")
+    folders.claim(folder, "model_gossip.safetensors").write_text("of the run")
     run(
         tables(algorithm=[{"kind": "a2cid2"}], record={"count": 2, "trace": False}),
         out=folder,
@@ -676,6 +677,7 @@ def test_overwriting_replaces_what_the_run_wrote_and_nothing_else(cut, tmp_path)
         "summary.json",
         "overview.png",
         "notes.txt",
+        folders.CLAIMS,
         "model_a2cid2.safetensors",
         "final_a2cid2.npz",
     }

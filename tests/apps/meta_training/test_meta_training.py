@@ -287,7 +287,14 @@ def finished(tmp_path_factory):
 @pytest.mark.slow
 def test_a_folder_holds_the_meta_parameters_and_where_they_come_from(finished):
     files = {path.name for path in finished.folder.iterdir()}
-    assert files == {"spec.toml", "manifest.json", "history.npz", "meta_parameters.npz", "meta_loss.png"}
+    assert files == {
+        "spec.toml",
+        "manifest.json",
+        "history.npz",
+        "meta_parameters.npz",
+        "meta_loss.png",
+        "decentral-files.txt",
+    }
     manifest = json.loads((finished.folder / "manifest.json").read_text())
     assert (manifest["status"], manifest["kind"], manifest["devices"]) == ("finished", "meta-training", 1)
     assert manifest["cost"]["inner_steps"] == 6 * 5 * 4
