@@ -266,7 +266,7 @@ def _record(test_files: list[str], folder: Path) -> Recording:
     shutil.rmtree(folder, ignore_errors=True)  # An interrupted recording.
     for part in ("decentral", "tests"):
         shutil.copytree(TREE / part, folder / part)
-    settings = folder / "coverage.ini"
+    settings = folder / "settings.ini"
     settings.write_text(_COVERAGE_SETTINGS.format(tree=TREE, folder=folder))
     arguments = ["--numprocesses", "2", "--dist", "worksteal", *test_files]
     status = start_pytest(arguments, folder, COVERAGE_PROCESS_START=str(settings)).wait()

@@ -11,6 +11,8 @@ from decentral import topology
 from decentral.analysis.fit_cluster import write_cluster
 from decentral.cli.main import main
 from decentral.trace.import_trace import import_trace
+from tests.helpers import golden
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 
 OLD = {"step": "Operator", "op": "Operator", "launch": "Runtime", "kernel": "Kernel", "copy": "Memcpy"}
@@ -148,3 +150,14 @@ def test_a_step_time_that_the_cluster_cannot_reproduce_gives_a_warning(tmp_path)
     environment = protocol.environment(graph, requirements, decentral.Cluster())
     with pytest.warns(UserWarning, match="fitted cluster"):
         write_cluster(protocol.timeline(environment, decentral.StopAtTime(50.0), 0), tmp_path / "fitted.toml")
+
+
+def test_each_unsupported_kind_of_trace_is_rejected_with_its_reason(tmp_path, monkeypatch):
+    with raises_invalid("trace", "pipeline-parallel"):
+        write_cluster(golden.timeline("pipeline, gpipe", "unequal", 0), tmp_path / "cluster.toml")
+    gossip = golden.timeline("mailbox", "unequal", 0)
+    monkeypatch.setattr("decentral.analysis.fit_cluster.MOST_WORKERS", golden.N - 1)
+    with raises_invalid("trace", f"{golden.N} workers"):
+        write_cluster(gossip, tmp_path / "cluster.toml")
+    monkeypatch.setattr("decentral.analysis.fit_cluster.MOST_WORKERS", golden.N)
+    write_cluster(gossip, tmp_path / "cluster.toml")
