@@ -35,3 +35,14 @@ def test_arrays_that_were_modified_in_place_are_rejected(name):
     arrays[name][1, 1] = 2.0
     with raises_invalid(name, "modified"):
         decentral.simulate(problem, "ring", decentral.Gossip({"learning_rate": 0.1}), stop=2.0)
+
+
+def test_accumulated_batches_continue_the_sequence_of_single_ones():
+    def batches(accumulate, steps):
+        data = np.arange(50.0)[:, None]
+        problem = from_loss(
+            lambda w, x: (x @ w).mean(), np.zeros(1), data, n=1, batch_size=4, accumulate=accumulate
+        )
+        return [batch for step in range(steps) for batch in problem.batch(0, step)[0]]
+
+    np.testing.assert_array_equal(batches(accumulate=3, steps=2), batches(accumulate=1, steps=6))

@@ -256,3 +256,10 @@ def test_processes_divide_the_gpus(name, visible, expected, monkeypatch, tmp_pat
         futures[-1].set_exception(RuntimeError("The process died."))
         launcher.submit(print)
         assert shares == [*expected, expected[-1]]
+
+
+@pytest.mark.slow
+def test_a_worker_exits_even_if_nobody_reaps_its_dead_caller():
+    with subprocess.Popen([sys.executable, "-c", ""]) as caller:
+        worker = f"import time, decentral.runner.launchers as l; l._start_worker({caller.pid}); time.sleep(60); 1 / 0"
+        subprocess.run([sys.executable, "-c", worker], check=True)

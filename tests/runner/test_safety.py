@@ -221,3 +221,10 @@ def test_a_disk_that_fills_at_any_file_gives_one_message_and_loses_nothing(
             decentral.resume(folder, plot=False)
         np.testing.assert_array_equal(decentral.load(folder)[0].model(), finished[0].model())
     assert 5 < allowed_files < 99
+
+
+@pytest.mark.slow
+def test_each_run_of_a_batch_stores_its_own_models(finished, tmp_path):
+    *_, last = decentral.sweep(SPEC, {RATE: [0.01, 0.02, 0.05]}, out=tmp_path)
+    assert json.loads((last.folder / "manifest.json").read_text())["merged_with"]
+    np.testing.assert_allclose(decentral.load(last.folder)[0].model(), finished[0].model(), rtol=1e-9)

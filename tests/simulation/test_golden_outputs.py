@@ -49,7 +49,8 @@ def test_warnings_about_the_network(cluster, golden_output):
 @pytest.mark.parametrize(
     "cell", ["a2cid2 | rendezvous", "diloco | rounds", "acco | overlapped", "halos | regions"]
 )
-def test_planned_memory(cell, golden_output):
+def test_planned_memory(cell, golden_output, monkeypatch):
+    monkeypatch.setattr("decentral.executor.sequential.memory.DRY_RUN_EVENTS", 1)  # As with many workers.
     protocol, cluster = golden.WAYS[cell.partition(" | ")[2]]
     problem = decentral.problem.quadratic(golden.N, d=70, structure="diagonal")
     options = {"cluster": cluster, "stop": 9.0, "seeds": 2}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 
 import networkx as nx
@@ -9,6 +10,7 @@ import numpy as np
 import pytest
 import scipy.sparse as sp
 
+from decentral import InvalidInput
 from decentral.topology import (
     DIRECTED,
     SCHEDULES,
@@ -368,3 +370,12 @@ def test_large_graphs_are_quick():
     assert SCHEDULES["matchings"](ring).period == 2
     assert SCHEDULES["one_peer_exponential"](4096).period == 12
     assert SCHEDULES["base_k"](5000, k=2).union().n == 5000
+
+
+def test_only_rounding_errors_in_the_sums_of_a_given_matrix_are_repaired():
+    thirds = np.full((3, 3), 1 / 3, np.float32)
+    np.testing.assert_allclose(Schedule.of(thirds).rounds[0].sum(axis=1), 1, rtol=1e-14)
+    # A repair would make this diagonal negative.
+    swap = np.array([[0.0, 1 + 1e-7], [1 + 1e-7, 0.0]])
+    with contextlib.suppress(InvalidInput):
+        assert Schedule.of(swap).rounds[0].min() >= 0
