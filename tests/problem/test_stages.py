@@ -275,3 +275,9 @@ def test_a_pipeline_queues_for_an_optical_unit():
     )
     assert result.trace.counts["request"] >= 20
     assert result.metrics["loss"][0, -1] < result.metrics["loss"][0, 0]
+
+
+@pytest.mark.parametrize("order", [[], ["without_init"]])
+def test_missing_stages_and_missing_initializers_are_each_rejected(order):
+    with raises_invalid("definitions"):
+        from_stages({"without_init": Stage(init=None, apply=lambda params, x: x)}, order, PAIRS, n=1)

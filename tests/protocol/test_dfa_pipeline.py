@@ -22,6 +22,7 @@ from decentral.topology import named
 from decentral.trace.merging import merge
 from decentral.trace.ops import feedback_ops, pipeline_ops
 from decentral.trace.trace import Trace
+from tests.helpers import golden
 from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes
 
@@ -357,3 +358,10 @@ def test_unsuitable_environments_are_rejected():
     assert len(named("pipelines", n=4, stages=2, broadcast=True).edges) == 4
     with raises_invalid("micro_batches", got=0):
         dfa_times(0, 4)
+
+
+def test_a_graph_without_an_edge_from_the_last_stage_is_rejected_with_both_stages():
+    protocol, environment = golden.asked("pipeline, dfa", None)
+    chains = named("pipelines", n=golden.N, stages=3)
+    with raises_invalid("topology", "worker 0 (stage 0)", "worker 2 (stage 2)"):
+        protocol.environment(chains, environment.requirements, None, environment.costs)

@@ -3,13 +3,17 @@
 import heapq
 import itertools
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from decentral.apps.live import support
 from decentral.apps.live.links import EmulatedLinks
-from decentral.cluster import Cluster, Links
+from decentral.cluster import Cluster, Links, NodeLinks
 from decentral.cluster.transport import LinkTable, Transport, finish_times_ns
+from decentral.problem import quadratic
+from decentral.protocol import Environment
 from decentral.topology import named
 
 
@@ -80,3 +84,15 @@ def test_a_posted_message_arrives_although_its_sender_has_died():
     processes.at(500_000_000, processes.links[1].forget, 0)
     processes.run()
     assert processes.arrivals_ns == {"last words": 1_250_000_000}
+
+
+@pytest.mark.parametrize(
+    ("node_size", "nic_bytes_per_s", "count"), [(2, 1e6, 1), (2, np.inf, 0), (1, 1e6, 0), (4, 1e6, 0)]
+)
+def test_only_a_nic_that_workers_would_share_causes_a_warning(node_size, nic_bytes_per_s, count, recwarn):
+    cluster = Cluster(links=NodeLinks(node_size=node_size, nic_bytes_per_s=nic_bytes_per_s))
+    run = SimpleNamespace(
+        environments=[Environment(named("ring", n=4), cluster=cluster)], problems=[quadratic(4, d=1)]
+    )
+    support._warn_of_shared_nics(run)
+    assert sum("NIC" in str(warning.message) for warning in recwarn) == count
