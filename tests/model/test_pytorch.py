@@ -92,6 +92,16 @@ def test_gradient_and_statistics_equal_those_of_backward(accumulate):
     assert_equals_backward(problem, module)
 
 
+def test_buffers_keep_their_dtypes_except_that_int64_is_stored_as_int32():
+    module = nn.Linear(6, 3)
+    dtypes = {"int64": "int32", "int8": "int8", "bool": "bool", "float32": "float32"}
+    for name in dtypes:
+        module.register_buffer(f"of_{name}", torch.ones(2, dtype=getattr(torch, name)))
+    problem = make(module, state_buffers=[f"of_{name}" for name in dtypes])
+    for state in (problem.model.initial_state(), first_gradient(problem)[2]):
+        assert {name: state[f"of_{name}"].dtype.name for name in dtypes} == dtypes
+
+
 def test_the_module_the_arrays_and_the_global_generator_are_left_alone():
     module = Net().eval()
     before, generator = copy.deepcopy(module.state_dict()), torch.get_rng_state()
