@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 test: PIP_FLAGS := --no-compile
 
 .DEFAULT_GOAL := help
-.PHONY: help install frameworks demo plan notebooks docs figures test test-slow mutation bench validate-cost lint format hooks clean
+.PHONY: help install frameworks demo notebooks docs figures test test-slow mutation bench validate-cost lint format hooks clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -54,9 +54,6 @@ frameworks: $(VENV)/.installed-test ## add PyTorch, Flax, Equinox and Hugging Fa
 demo: $(VENV)/.installed-run ## run the quickstart, and project tokens/s and MFU on 8 H100 with and without an OPU
 	$(BIN)/decentral run quickstart
 	$(BIN)/decentral cost opu_rack --model 1b --algorithms all_reduce,a2cid2,dadao,optical_dfa
-
-plan: $(VENV)/.installed-run ## recommend a method to train a 1B model on 32 A40 GPUs with 25 GbE (several minutes)
-	$(BIN)/decentral plan a40_25gbe --model 1b
 
 notebooks: $(VENV)/.installed-notebooks ## open the notebooks in Jupyter
 	JUPYTER_CONFIG_PATH=notebooks/jupyter $(BIN)/jupyter lab notebooks

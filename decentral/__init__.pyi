@@ -28,7 +28,6 @@ from .algorithm import SGP as SGP
 from .algorithm import WP as WP
 from .algorithm import A2CiD2 as A2CiD2
 from .algorithm import Algorithm as Algorithm
-from .algorithm import Annealed as Annealed
 from .algorithm import AsyncLocalSGD as AsyncLocalSGD
 from .algorithm import Continuized as Continuized
 from .algorithm import DecoupledDiLoCo as DecoupledDiLoCo

@@ -4,7 +4,6 @@ from decentral.algorithm.a2cid2 import A2CiD2, A2CiD2State
 from decentral.algorithm.acco import ACCO, ACCOState
 from decentral.algorithm.adom import ADOM, ADOMState
 from decentral.algorithm.adpsgd import ADPSGD
-from decentral.algorithm.annealed import Annealed
 from decentral.algorithm.async_local_sgd import AsyncLocalSGD
 from decentral.algorithm.base import ALGORITHMS, Algorithm, State, pytree, static
 from decentral.algorithm.choco import CHOCO, CHOCOState
@@ -77,7 +76,6 @@ ALGORITHMS |= {
     "acco": ACCO,
     "dpu": DPU,
     "wp": WP,
-    "annealed": Annealed,
     "monitored": Monitored,
     "faulty": Faulty,
 }
@@ -105,7 +103,6 @@ __all__ = [
     "ACCOState",
     "ADOMState",
     "Algorithm",
-    "Annealed",
     "AsyncLocalSGD",
     "CHOCOState",
     "Compressor",

@@ -296,7 +296,7 @@ class Algorithm:
     def default_protocol(self, n_workers: int, cluster: Cluster | None = None) -> Protocol:
         """Return the protocol under which the algorithm runs if the user names none.
 
-        Simulations, specs, cost estimates, the planner and the leaderboard all use this method. The default is the usual protocol
+        Simulations, specs and cost estimates all use this method. The default is the usual protocol
         for the first communication pattern in :meth:`requirements`, such as :class:`~decentral.Rounds` for ``"average"``.
 
         Args:

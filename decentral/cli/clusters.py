@@ -1,4 +1,4 @@
-"""Commands that analyze a cluster: ``topology``, ``cost`` and ``plan``."""
+"""Commands that analyze a cluster: ``topology`` and ``cost``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from decentral.cli.arguments import (
     Commands,
     add_command,
     add_imports,
-    add_launcher,
     add_overrides,
     save_requested_figure,
 )
@@ -22,10 +21,9 @@ from decentral.errors import Conflict, InvalidInput, quoted, suggest
 
 
 def add_commands(commands: Commands) -> None:
-    """Add the subcommands ``topology``, ``cost`` and ``plan`` to the command-line parser."""
+    """Add the subcommands ``topology`` and ``cost`` to the command-line parser."""
     _add_topology(commands)
     _add_cost(commands)
-    _add_plan(commands)
 
 
 def _add_topology(commands: Commands) -> None:
@@ -54,7 +52,7 @@ def _add_cost(commands: Commands) -> None:
         "estimate the cost of training methods on a real cluster: tokens/s, MFU, memory, energy, money",
     )
     parser.set_defaults(compiles=False)
-    _add_training_arguments(parser, "all_reduce,a2cid2,dadao,acco,petra,diloco,mulo,optical_dfa")
+    _add_training_arguments(parser)
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument("--why", action="store_true", help="break down the time of a step")
     parser.add_argument(
@@ -81,41 +79,7 @@ def _add_cost(commands: Commands) -> None:
     parser.add_argument("--plot", metavar="FILE", help="draw the breakdown of the time (PNG, PDF, SVG)")
 
 
-def _add_plan(commands: Commands) -> None:
-    parser = add_command(
-        commands,
-        "plan",
-        plan,
-        "find the method that trains a model to a given loss fastest on a cluster (takes some minutes)",
-    )
-    _add_training_arguments(parser, "all_reduce,diloco:100,a2cid2:ring (with local steps or a graph)")
-    parser.add_argument(
-        "--target",
-        metavar="TOKENS",
-        help="the target is the loss of all-reduce after this many tokens, e.g. 50b (default: 20 per parameter)",
-    )
-    parser.add_argument(
-        "--budget",
-        metavar="TIME",
-        help="the available time, e.g. 3h or 2d; without --target, it determines the number of tokens of the target",
-    )
-    parser.add_argument(
-        "--batch",
-        metavar="N",
-        type=int,
-        help="the global batch size in sequences (default: four sizes are tried)",
-    )
-    parser.add_argument("--price", type=float, help="the price of one device hour")
-    add_launcher(
-        parser, "spawn", "where to run, as for a sweep (default: spawn, one process per GPU or core)"
-    )
-    parser.add_argument(
-        "--out", metavar="DIR", help="a new output folder (default: runs/plan-001, or the next free number)"
-    )
-
-
-def _add_training_arguments(parser: argparse.ArgumentParser, example: str) -> None:
-    """Add the arguments that ``cost`` and ``plan`` share."""
+def _add_training_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "spec",
         metavar="CLUSTER|SPEC",
@@ -130,7 +94,7 @@ def _add_training_arguments(parser: argparse.ArgumentParser, example: str) -> No
         metavar="A1,A2",
         type=lambda text: text.split(","),
         default=[],
-        help=f"the methods, e.g. {example}",
+        help="the methods, e.g. all_reduce,a2cid2,dadao,acco,petra,diloco,mulo,optical_dfa",
     )
     add_overrides(parser, "cluster.global_batch=512 cluster.workers=4")
     add_imports(parser)
@@ -265,25 +229,3 @@ def estimate_cost(options: argparse.Namespace) -> None:
         figure = breakdown_figure(report.methods.cluster.name, report.parts_s(), what_if.PART_LABELS)
         path = save_requested_figure("--plot", options.plot, figure)
         print(path, file=sys.stderr if options.json else sys.stdout)
-
-
-def plan(options: argparse.Namespace) -> None:
-    """Run ``decentral plan``, which finds the method that trains a model fastest on a cluster."""
-    from decentral.apps.planner.command import plan as make_plan
-
-    recommendation = make_plan(
-        options.spec,
-        overrides=_overrides(options),
-        progress=True,
-        algorithms=options.algorithms,
-        budget=options.budget,
-        target=options.target,
-        batch=options.batch,
-        price=options.price,
-        out=options.out,
-        launcher=options.launcher,
-    )
-    folder = recommendation.folder
-    print(
-        f"\n{recommendation}\n\nfigure    {folder / 'plan.png'}\nmethod 1  decentral run {quoted(folder / 'winner.toml')}"
-    )

@@ -30,8 +30,7 @@ _LEGEND = (
     "together process one batch. MFU is the share of the GPUs' 16-bit peak that the model's own FLOPs "
     "use. Within a worker, dp, tp and pp are the degrees of data, tensor and pipeline parallelism. "
     "The memory includes Adam's state, unless a method has an optimizer other than plain SGD. "
-    "A method that exchanges rarely may need more data; compare losses with decentral run or "
-    "decentral plan."
+    "A method that exchanges rarely may need more data; compare losses with decentral run."
 )
 _TOTALS = {
     "hours": "hours",

@@ -24,7 +24,6 @@ from decentral.problem.linear import least_squares_from_arrays, logistic_from_ar
 from decentral.problem.measure import gradient_noise, heterogeneity
 from decentral.problem.networks import mlp, moe, revnet, transformer
 from decentral.problem.other_networks import coordinates, gcn, recommender
-from decentral.problem.proxies import proxy
 from decentral.problem.quadratics import Quadratic, quadratic
 from decentral.problem.stages import from_stages
 from decentral.problem.synthetic import least_squares, logistic
@@ -43,7 +42,6 @@ PROBLEMS |= {
     "transformer": transformer,
     "moe": moe,
     "revnet": revnet,
-    "proxy": proxy,
     "gcn": gcn,
     "coordinates": coordinates,
     "recommender": recommender,
@@ -92,7 +90,6 @@ __all__ = [
     "mlp",
     "moe",
     "partition",
-    "proxy",
     "quadratic",
     "recommender",
     "reversible",

@@ -189,7 +189,7 @@ def test_all_problems_are_reported_at_once(capsys):
         "prices.device_hour",
     )
     assert set(caught.value.names) == {f"cluster.{key}" for key in keys}
-    assert main(["plan", "bad.toml", "--model", "1b"]) == 2
+    assert main(["cost", "bad.toml", "--model", "1b"]) == 2
     assert "'efficiency'" in capsys.readouterr().err
 
 

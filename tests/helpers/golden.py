@@ -50,7 +50,6 @@ from decentral.algorithm import (
     SGP,
     WP,
     A2CiD2,
-    Annealed,
     AsyncLocalSGD,
     Continuized,
     DecoupledDiLoCo,
@@ -473,7 +472,6 @@ ALGORITHMS: dict[str, Any] = {
     "wp": WP(MOMENTUM),
     "petra": PETRA(MOMENTUM, accumulate=2),
     "dfa": DFA(MOMENTUM, accumulate=2),
-    "annealed": Annealed(DPSGD(MOMENTUM), until_s=30.0, unit_s=1.3),
     "monitored": Monitored(
         DPSGD(MOMENTUM),
         {"kind": "newma", "window": 3, "quantile": 0.7, "warmup": 2},

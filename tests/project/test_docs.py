@@ -17,7 +17,6 @@ from decentral.executor.instructions import INSTRUCTIONS
 from decentral.spec.registry import REGISTRIES
 from decentral.trace.ops import OPS
 from tests.helpers.frameworks import skip_if_it_imports_an_absent_framework
-from tests.helpers.optional_apps import skip_if_it_uses_an_absent_app
 from tests.helpers.pages import (
     CODE,
     FENCE,
@@ -42,7 +41,6 @@ NOT_RUN = {
     "docs/live.md": 1,
     "docs/models.md": 1,
     "docs/paper_figures.md": 1,
-    "docs/plan.md": 1,
     "docs/write_a_protocol.md": 2,
 }
 """The number of blocks on each page that are marked as not run, so that none is added by accident."""
@@ -154,7 +152,6 @@ def own_registries():
 @pytest.mark.parametrize("page", list(pages_with_code()))
 def test_page_runs(page, tmp_path, monkeypatch, capsys):
     """A page's Python blocks and commands run in order, and their results are as the page describes."""
-    skip_if_it_uses_an_absent_app("\n".join(block.text for block in blocks(page) if not block.not_run))
     skip_if_it_imports_an_absent_framework("\n".join(block.text for block in blocks(page)))
     monkeypatch.chdir(tmp_path)
     assert run_page(page, python=page != "README.md") > 0  # test_readme_code_runs covers its Python.

@@ -9,7 +9,6 @@ import sys
 import pytest
 
 import decentral
-from tests.helpers.optional_apps import needs_all_apps
 from tests.helpers.paths import ROOT
 
 FETCHES = re.compile(
@@ -26,7 +25,6 @@ def build(source, target, *arguments):
     )
 
 
-@needs_all_apps
 @pytest.mark.slow
 def test_build(tmp_path, monkeypatch):
     """Build as `make docs` does, but execute only the first notebook, because the notebooks have their own tests."""
@@ -53,7 +51,6 @@ def test_build(tmp_path, monkeypatch):
     assert (tmp_path / "_static" / "mathjax" / "tex-svg.js").stat().st_size > 1e6
 
 
-@needs_all_apps
 @pytest.mark.slow
 def test_broken_links_and_missing_docstrings_fail_the_build(tmp_path):
     """Each planted mistake causes a warning, and the build treats warnings as errors."""

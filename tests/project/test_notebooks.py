@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.frameworks import skip_if_it_imports_an_absent_framework
-from tests.helpers.optional_apps import skip_if_it_uses_an_absent_app
 from tests.helpers.paths import ROOT
 
 FOLDER = ROOT / "notebooks"
@@ -92,7 +91,6 @@ FIGURES = {1: 2, 2: 3, 3: 5, 4: 2, 5: 5, 6: 5, 7: 1, 8: 1, 9: 1}
 @pytest.mark.filterwarnings("default")  # Jupyter's own warnings are allowed. Those in the kernel are errors.
 @pytest.mark.parametrize("name", NAMES)
 def test_it_runs_in_jupyter(name, tmp_path, monkeypatch):
-    skip_if_it_uses_an_absent_app((FOLDER / f"{name}.py").read_text())
     skip_if_it_imports_an_absent_framework((FOLDER / f"{name}.py").read_text())
     monkeypatch.setenv("DECENTRAL_SMOKE", "1")
     monkeypatch.delenv("MPLBACKEND", raising=False)  # The kernel sets its own backend.

@@ -15,7 +15,6 @@ import pytest
 import decentral
 from decentral.algorithm import ALGORITHMS
 from decentral.protocol import PROTOCOLS
-from tests.helpers.optional_apps import uses_an_absent_app
 from tests.helpers.pages import blocks, pages
 from tests.helpers.paths import ROOT
 
@@ -84,7 +83,6 @@ def test_public_names_are_documented(reference):
 @pytest.mark.slow
 def test_every_public_module_has_an_api_page(reference):
     listed = re.findall(r"^   (decentral[\w.]*)$", (ROOT / "docs" / "api.rst").read_text(), re.MULTILINE)
-    listed = [name for name in listed if not uses_an_absent_app(name)]
     assert sorted(listed) == sorted(module.__name__ for module in reference.public_modules())
 
 
@@ -152,7 +150,7 @@ def test_examples_use_only_public_names(file):
         code = (ROOT / file).read_text()
     else:
         code = "\n".join(block.text for block in blocks(file) if block.language == "python")
-    assert not [name for name in names_used(code) if not uses_an_absent_app(name) and not is_public(name)]
+    assert not [name for name in names_used(code) if not is_public(name)]
     attributes = {node.attr for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Attribute)}
     assert not [name for name in attributes if re.match(r"_(?!_|replace$|asdict$)", name)]
 
@@ -174,7 +172,7 @@ def test_dotted_names_exist(reference):
         (file, name)
         for file, text in prose().items()
         for name in sorted(set(re.findall(r"(?<![\w./-])decentral(?:\.\w+)+", text)))
-        if not uses_an_absent_app(name) and not is_module_file(name) and reference.looked_up(name) is None
+        if not is_module_file(name) and reference.looked_up(name) is None
     ]
     assert not missing
 
@@ -186,8 +184,8 @@ def test_paths_exist():
         (file, path)
         for file, text in prose().items()
         for path in sorted(set(re.findall(r"(?<![\w./-])\w+(?:/\w+)+\.(?:py|pyi|md|toml|json|bib)\b", text)))
-        if path.endswith(".py") or path.split("/")[0] in folders - {"runs"}
-        if not uses_an_absent_app(path)
+        if path.endswith(".py")
+        or path.split("/")[0] in folders - {"runs"}
         and not any((base / path).exists() for base in (ROOT, PACKAGE, (ROOT / file).parent))
     ]
     assert not missing

@@ -107,7 +107,6 @@ def test_the_default_protocol_follows_from_the_requirements_and_passes_through_w
             return Requirements(patterns=("mix",))
 
     assert Synchronous().default_protocol(4) == Rounds()
-    assert decentral.Annealed(decentral.SGP(SGD)).default_protocol(4) == Rounds()
 
 
 @pytest.mark.slow

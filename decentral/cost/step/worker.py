@@ -118,7 +118,7 @@ def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, metho
     )
 
 
-@lru_cache(maxsize=256)  # Seeds, tuning and the planner repeat the same search.
+@lru_cache(maxsize=256)  # Seeds and tuning repeat the same search.
 def _best_estimate(
     hardware: Hardware, job: Job, model: Workload, batch: float, method: MethodCosts
 ) -> Estimate:

@@ -1,2 +1,0 @@
-from .command import plan as plan
-from .report import Recommendation as Recommendation
