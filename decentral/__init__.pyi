@@ -33,7 +33,6 @@ from .algorithm import Continuized as Continuized
 from .algorithm import DecoupledDiLoCo as DecoupledDiLoCo
 from .algorithm import DeMo as DeMo
 from .algorithm import DiLoCo as DiLoCo
-from .algorithm import EventTriggered as EventTriggered
 from .algorithm import Faulty as Faulty
 from .algorithm import FedBuff as FedBuff
 from .algorithm import GASLoC as GASLoC
@@ -95,7 +94,6 @@ from .runner.sweep import sweep as sweep
 from .simulation.api import replay as replay
 from .simulation.api import simulate as simulate
 from .simulation.divergence import Diverged as Diverged
-from .simulation.observer import WorkerView as WorkerView
 from .spec.registry import register as register
 from .topology import DirectedTopology as DirectedTopology
 from .topology import Topology as Topology

@@ -165,10 +165,7 @@ def is_accepted(algorithm: str, protocol: Protocol, condition: str = "no cluster
     try:
         with warnings.catch_warnings(action="ignore"):
             setup = user_setup(**arguments(algorithm, protocol, condition))
-            environment = setup.environments[0]
-            # The events of an algorithm that may skip messages depend on its states, so they would require training.
-            if not environment.requirements.may_stay_silent:
-                protocol.timeline(environment, decentral.StopAtTime(3.0), 0)
+            protocol.timeline(setup.environments[0], decentral.StopAtTime(3.0), 0)
     except decentral.InvalidInput:
         return False
     return True

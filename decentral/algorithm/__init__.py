@@ -18,7 +18,6 @@ from decentral.algorithm.dfa import DFA
 from decentral.algorithm.diloco import DiLoCo, DiLoCoState
 from decentral.algorithm.dpsgd import DPSGD
 from decentral.algorithm.dpu import DPU, DPUState
-from decentral.algorithm.event_triggered import EventTriggered, EventTriggeredState
 from decentral.algorithm.extra import EXTRA, EXTRAState
 from decentral.algorithm.faulty import Faulty
 from decentral.algorithm.fedbuff import FedBuff
@@ -64,7 +63,6 @@ ALGORITHMS |= {
     "decoupled_diloco": DecoupledDiLoCo,
     "ringleader": Ringleader,
     "choco": CHOCO,
-    "event_triggered": EventTriggered,
     "msda": MSDA,
     "adom": ADOM,
     "continuized": Continuized,
@@ -116,8 +114,6 @@ __all__ = [
     "DiLoCo",
     "DiLoCoState",
     "EXTRAState",
-    "EventTriggered",
-    "EventTriggeredState",
     "Faulty",
     "FedBuff",
     "GASLoC",

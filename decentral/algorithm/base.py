@@ -436,26 +436,6 @@ class Algorithm:
         """Return the model parameters in ``state`` on which the loss and the other metrics are evaluated."""
         raise self._lacks("eval_params(state)")
 
-    def will_send(self, state) -> Any:
-        """Return whether the worker would send a message in this state, as a boolean scalar. The default is True.
-
-        Override this method if workers sometimes skip a message, as in event-triggered gossip. Also set ``may_stay_silent`` in
-        the result of :meth:`requirements`, so that the protocol :class:`~decentral.Rounds` calls the method.
-
-        Skipping a message saves its transmission time. However, the simulator still calls :meth:`message` and delivers the
-        result. When this method returns False, :meth:`message` must therefore return a message without information, such as all
-        zeros.
-        """
-        return True
-
-    def messages_sent(self, state) -> Any:
-        """Return the number of messages that this worker has sent so far, for an algorithm whose workers may skip messages.
-
-        The default implementation returns ``None``, which means that workers never skip a message. The run's message count is
-        then the number of messages that the protocol scheduled.
-        """
-        return None
-
     def metrics(self, state) -> dict[str, Any]:
         """Return custom metrics of one worker's ``state``, as a dict from names to scalars. The default is empty.
 

@@ -123,7 +123,8 @@ class CHOCO(WithOptimizer):
 
     def message(self, state, local, key):
         state = self._consensus_step(state, "mix_first")
-        return self._encode(state, jax.tree.map(jnp.subtract, state.x, state.x_hat), key)
+        payload = compress(self.compressor, jax.tree.map(jnp.subtract, state.x, state.x_hat), key)
+        return payload, state._replace(x_hat=jax.tree.map(jnp.add, state.x_hat, decompress(payload)))
 
     def _consensus_step(self, state, order: str):
         """Move the model toward its neighbors' models, if ``order`` is the configured order."""
@@ -131,10 +132,6 @@ class CHOCO(WithOptimizer):
             return state
         x = jax.tree.map(lambda x, x_hat, s: x + self.gamma * (s - x_hat), state.x, state.x_hat, state.s)
         return state._replace(x=x)
-
-    def _encode(self, state, difference, key):
-        payload = compress(self.compressor, difference, key)
-        return payload, state._replace(x_hat=jax.tree.map(jnp.add, state.x_hat, decompress(payload)))
 
     def decode(self, message):
         return decompress(message)

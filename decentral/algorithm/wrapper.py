@@ -123,12 +123,6 @@ class Wrapper(Algorithm):
     def eval_params(self, state):
         return self.inner.eval_params(state.inner)
 
-    def will_send(self, state):
-        return self.inner.will_send(state.inner)
-
-    def messages_sent(self, state):
-        return self.inner.messages_sent(state.inner)
-
     def metrics(self, state) -> dict[str, Any]:
         return self.inner.metrics(state.inner)
 

@@ -192,10 +192,6 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
     workers = environment.topology.n
     requirements = environment.requirements
     notes = []
-    if requirements.may_stay_silent:
-        notes.append("Skipped messages depend on the workers' states, so all workers are assumed to send.")
-        requirements = dataclasses.replace(requirements, may_stay_silent=False)
-        environment = dataclasses.replace(environment, requirements=requirements)
     fault_free = measure(protocol, with_faults(environment, Faults()), environment.seed)
     rates = fault_free
     if cluster.faults != Faults():

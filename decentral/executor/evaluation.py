@@ -278,10 +278,10 @@ def distance_metrics(
     return metrics
 
 
-def model_view(algorithm: Any, state: PyTree, elapsed: jax.Array) -> tuple[Any, Any, Any, dict[str, Any]]:
-    """Return a state's stored and flowed parameters, its sent messages and its algorithm's metrics."""
+def model_view(algorithm: Any, state: PyTree, elapsed: jax.Array) -> tuple[Any, Any, dict[str, Any]]:
+    """Return a state's stored and flowed parameters and its algorithm's metrics."""
     flowed = algorithm.eval_params(algorithm.flow(state, elapsed))
-    return algorithm.eval_params(state), flowed, algorithm.messages_sent(state), algorithm.metrics(state)
+    return algorithm.eval_params(state), flowed, algorithm.metrics(state)
 
 
 def worker_metrics(params: PyTree, mean: PyTree) -> dict[str, jax.Array]:
@@ -289,9 +289,9 @@ def worker_metrics(params: PyTree, mean: PyTree) -> dict[str, jax.Array]:
     return {name: metric(params, mean) for name, metric in WORKER_METRICS.items()}
 
 
-def over_workers(sent: Any, reported: dict[str, Any], members: Any) -> dict[str, Any]:
-    """Aggregate the messages and the metrics of single workers. All arrays are ``(seeds, workers)``."""
-    metrics = {} if sent is None else {"messages_sent": sent.sum(1)}
+def over_workers(reported: dict[str, Any], members: Any) -> dict[str, Any]:
+    """Aggregate the metrics of single workers. All arrays are ``(seeds, workers)``."""
+    metrics = {}
     for name, values in reported.items():
         metrics[name] = values.mean(1) if members is None else values.mean(1, where=members)
         metrics[f"{name}_worst"] = _worst(name, values, members)
@@ -321,16 +321,14 @@ def _of_states(program: Program, bank: str, per_problem: bool, evaluate: bool):
 
         replica = jnp.repeat(jnp.arange(replicas), n_models // replicas)
         views = jax.vmap(estimates)(states, elapsed, replica)
-        stored, flowed, messages_sent, algorithm_values = jax.tree.map(
-            lambda leaf: _split(leaf, replicas), views
-        )
+        stored, flowed, algorithm_values = jax.tree.map(lambda leaf: _split(leaf, replicas), views)
         optimum_axis = 0 if per_problem else None
         metrics, of_workers, models = jax.vmap(of_replica, in_axes=(0, 0, 0, optimum_axis, 0, 0))(
             stored, flowed, targets.recorded, targets.optimum, targets.weighted_optimum, targets.members
         )
         of_workers |= algorithm_values
         of_workers = {name: values.astype(elapsed.dtype) for name, values in of_workers.items()}
-        metrics |= over_workers(messages_sent, of_workers, targets.members)
+        metrics |= over_workers(of_workers, targets.members)
         metrics["finite"] = _are_finite(states, replicas)
         return metrics, models
 

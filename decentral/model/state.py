@@ -387,9 +387,6 @@ class WithModelState:
             return params
         return join(params, self._local_optimizer(state.algorithm).eval_params(*state.local))
 
-    def messages_sent(self, state):  # noqa: D102
-        return self.inner.messages_sent(state.algorithm)
-
     def metrics(self, state):  # noqa: D102
         return self.inner.metrics(state.algorithm)
 

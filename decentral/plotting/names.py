@@ -12,7 +12,6 @@ _PROPER_NAMES = {
     "localsgd": "Local SGD",
     "diloco": "DiLoCo",
     "continuized": "Continuized",
-    "eventtriggered": "Event-triggered",
     "noloco": "NoLoCo",
     "msda": "MSDA",
     "adom": "ADOM+",

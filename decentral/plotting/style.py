@@ -55,7 +55,7 @@ _PREFERRED = {
         _LINES,
         (
             "gossip a2cid2 dadao adpsgd dpsgd sgd localsgd diloco",
-            "continuized eventtriggered noloco msda adom gradienttracking sgp choco",
+            "continuized _ noloco msda adom gradienttracking sgp choco",
             "dpu petra wp acco dfa demo asynclocalsgd streamingdiloco",
             "halos decoupleddiloco sparseloco fedbuff momentumlookahead ringleader extra d2",
             "gasloc monitored faulty",

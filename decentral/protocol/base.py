@@ -23,7 +23,6 @@ from decentral.cost.step.network import Communicator
 from decentral.cost.step.worker import WorkerStep
 from decentral.errors import Conflict, check_choice
 from decentral.protocol.delays import DelayedGossip
-from decentral.protocol.observer import Observer
 from decentral.protocol.service import Service
 from decentral.protocol.stop import Stop
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
@@ -103,9 +102,6 @@ class Requirements:
             settings can override it.
         fixed_weights: Whether every ``mix`` must use the same matrix, without lost messages or crashes. Algorithms need this if
             workers keep copies of their neighbors' messages, or if the update is a recursion over several steps.
-        may_stay_silent: Whether a worker may skip its message in a ``mix``. Before every ``mix``, the protocol then calls the
-            algorithm's method ``will_send`` to find out which workers send. A skipped message counts as zero bytes. This requires
-            ``fixed_weights``.
         common_state: Whether all workers hold identical copies of one state, as in DiLoCo. A worker that misses an ``average``
             must then copy the state of an up-to-date worker before it takes part again.
         conserved_sum: Whether a sum over the workers must stay constant, like that of DADAO's dual variables. An exchange must
@@ -133,9 +129,6 @@ class Requirements:
             from its own state. With ``"copy"``, it downloads the state of another worker, or the model of a server that supports
             the pattern ``quorum``.
         algorithm_name: The name of the algorithm, with which error messages begin. It is ignored in comparisons.
-
-    Raises:
-        InvalidInput: ``may_stay_silent`` is set without ``patterns=("mix",)`` and ``fixed_weights``.
     """
 
     exchanges_per_time_unit: float = 1.0
@@ -155,20 +148,11 @@ class Requirements:
     mixing: str = "metropolis"
     mixings: int = 1
     reply: bool = False
-    may_stay_silent: bool = False
     on_return: str = "keep"
     algorithm_name: str = dataclasses.field(default="The algorithm", compare=False, repr=False)
 
     def __post_init__(self) -> None:
         check_choice("requirements.on_return", self.on_return, ("keep", "copy"))
-        if self.may_stay_silent and not (self.fixed_weights and self.patterns == ("mix",)):
-            raise Conflict(
-                "requirements.may_stay_silent",
-                "Workers can stay silent (skip messages) only in synchronous averaging with a fixed mixing matrix. Set "
-                "patterns=('mix',) and fixed_weights=True in the algorithm's Requirements. For other kinds of communication, "
-                "write a NodeProtocol whose workers read their state with ctx.observe to decide whether to send.",
-                got=True,
-            )
 
     def choose(self, protocol: str, offered: tuple[str, ...], detail: str = "") -> str:
         """Return the algorithm's preferred communication pattern among those that a protocol provides.
@@ -329,8 +313,6 @@ class Environment:
             None unless workers exchange asynchronously on a cluster.
         seed: The seed of the random worker speeds, link latencies and crashes. It is 0 if the cluster has none.
         has_server: Whether the protocol has a server besides the workers.
-        observer: The object through which a protocol reads the workers' states, such as their parameters. It is set only while a
-            protocol generates events that depend on these states, and is None otherwise.
         gradient_budget: The number of gradients at which the run stops, for protocols that complete the communication after the
             last gradient. It is set only while such a protocol generates its events, and is infinite otherwise.
     """
@@ -348,7 +330,6 @@ class Environment:
     exchanges_overlap: bool | None = None
     seed: int = 0
     has_server: bool = False
-    observer: Observer | None = dataclasses.field(default=None, compare=False, repr=False)
     gradient_budget: float = dataclasses.field(default=math.inf, compare=False, repr=False)
 
     @cached_property

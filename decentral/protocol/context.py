@@ -305,38 +305,6 @@ class Context(ABC):
         self.call_at(self.now_ns + round(min(float(delay_s) * 1e9, LONGEST_NS)), self._fire, timer)
         return timer
 
-    @abstractmethod
-    def observe(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Evaluate a function on this worker's current state and return the result, so that the protocol can react to it.
-
-        Calling this method slows the simulation down. Events are executed one at a time instead of in batches. Every gradient is
-        computed twice, first to generate the events and then to record the metrics. See :doc:`/write_a_protocol`.
-
-        Args:
-            function: A pure JAX function ``function(worker, *arguments)``, where ``worker`` gives access to the worker's state (a
-                :class:`~decentral.WorkerView`). The function is compiled once per run, even if it is a lambda inside a handler.
-            *arguments: Numbers, arrays or pytrees of them, which may change from call to call.
-
-        Returns:
-            The function's result, with Python numbers in place of scalars and nested lists in place of arrays.
-
-        Raises:
-            ProtocolError: The function captures the node or a mutable container from an enclosing scope, this node holds no
-                model, or the run uses real processes (a live run).
-        """
-
-    @abstractmethod
-    def take_snapshot(self) -> None:
-        """Store a copy of this worker's current parameters, so that the protocol can later measure how far they have moved.
-
-        The copy is read through :meth:`observe`, which evaluates a function on the worker's state. For example,
-        ``ctx.observe(lambda worker: worker.drift)`` returns the distance between the current parameters and the copy. The copy
-        itself is ``worker.snapshot``. A new snapshot replaces the previous one. Snapshots survive outages.
-
-        Raises:
-            ProtocolError: This node holds no model, or the run uses real processes (a live run).
-        """
-
     def _fire(self, timer: Timer) -> None:
         if timer.canceled:
             return

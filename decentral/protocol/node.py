@@ -350,9 +350,9 @@ class NodeProtocol(ClusterProtocol):
             raise_in_node(error, "simulated time")
             raise
         is_spent = simulator.gradients_left == 0
-        if is_spent and not simulator.ended_early and simulator.has_pending_work:
+        if is_spent and simulator.has_pending_work:
             raise RoundIncomplete
-        diagnosis = None if simulator.ended_early or is_spent else self.diagnose(simulator)
+        diagnosis = None if is_spent else self.diagnose(simulator)
         warnings = [diagnosis, simulator.saturation.warning()]
         if self.has_independent_clients:
             warnings.append(simulator.lockstep.warning(simulator.last_activity_ns))

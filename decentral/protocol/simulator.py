@@ -13,8 +13,7 @@ time advances, their rates are updated, and those that end first are turned into
 
 A scheduled event is a heap entry ``(time_ns, key, function, argument)``, whose key is a priority such as
 ``_ARRIVAL`` plus a number that breaks ties. Executed events are packed into the *log*, one *row* each, which is
-emptied into *pieces* of the trace. The *observer*, if there is one, computes these events during the simulation
-for protocols that read the workers' states.
+emptied into *pieces* of the trace.
 
 An *op* is a type of event, and its *code* is its index in the trace's ops. A *slot* numbers the buffer of a
 gradient or message, within an array called a *bank*. An *OPU* is an optical processing unit.
@@ -42,10 +41,9 @@ from decentral.errors import ProtocolError
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
 from decentral.protocol.context import Context, Message, ProtocolRules, SharedContext, Slot, Timer
-from decentral.protocol.observer import EndOfEvents, Observer, ObserverRequired
 from decentral.protocol.optical_queue import optical_queues
 from decentral.protocol.recovery import StateDownloads
-from decentral.trace.groups import NO_GROUPS, Groups
+from decentral.trace.groups import Groups
 from decentral.trace.ops import (
     ABANDON,
     COPY,
@@ -110,7 +108,6 @@ class Simulator(SharedContext):
 
     Attributes:
         last_activity_ns: The time of the latest gradient or message in the trace so far.
-        ended_early: Whether the observer has ended the run before ``horizon_ns``.
     """
 
     def __init__(
@@ -149,10 +146,6 @@ class Simulator(SharedContext):
         self.tables = []  # the participants and weights of each step event in the log
         self.table_entries = 0  # the total number of these participants
         self._banks = protocol.banks(environment)
-        # The observer has yet to execute the rows that have left the log, and those of the log from this offset on.
-        self._unobserved = bytearray()
-        self._observed_bytes = 0
-        self.ended_early = False
 
         self.compute_times = ComputeTimes(self.cluster, self.n_workers, seed)
         self.optical_queues = optical_queues(environment)
@@ -223,29 +216,6 @@ class Simulator(SharedContext):
         return len(self.heap) + self._sharing.unfinished
 
     def run(self, events: int) -> Iterator[Trace]:
-        """Simulate up to the horizon, and yield pieces of about ``events`` events."""
-        observer = self.environment.observer
-        if observer is not None:
-            observer.begin(self._trace_of(self._rows_of(b"")))
-        try:
-            yield from self._pieces(events)
-        except EndOfEvents:
-            if observer is None:
-                raise ObserverRequired(type(self.protocol).__name__) from None
-            self.ended_early = True
-            yield self._take_piece()
-
-    def observation(self) -> tuple[Observer, Trace, float]:
-        """Return the observer, the events that it has yet to execute, and the time in seconds."""
-        if self.environment.observer is None:
-            raise EndOfEvents
-        unobserved = bytes(self._unobserved + self.log[self._observed_bytes :])
-        events = self._trace_of(self._rows_of(unobserved))
-        self._unobserved = bytearray()
-        self._observed_bytes = len(self.log)
-        return self.environment.observer, events, self.now_ns / 1e9
-
-    def _pieces(self, events: int) -> Iterator[Trace]:
         """Run the simulation in chunks of callbacks, and yield a piece whenever about ``events`` are logged."""
         self._create_nodes()
         callbacks_per_chunk = min(events, _CHUNK)
@@ -355,7 +325,9 @@ class Simulator(SharedContext):
 
     def _take_piece(self) -> Trace:
         """Empty the log into the next piece of the trace, and update ``last_activity_ns``."""
-        rows = self._rows_of(bytes(self.log))
+        rows = np.frombuffer(bytes(self.log), _COLUMNS)
+        if _UNRECORDED in self.codes.values():
+            rows = rows[rows["op"] != _UNRECORDED]
         # Outages go on even in a deadlocked run, so they do not count as activity.
         outage_codes = [
             self.codes[op.name] for op in (COPY, RESET, LEAVE, JOIN, FETCH) if op.name in self.codes
@@ -365,17 +337,10 @@ class Simulator(SharedContext):
         groups = Groups.of(self.tables)  # the participants and weights of the step events
         self.tables = []
         self.table_entries = 0
-        if self.environment.observer is not None:  # Keep the rows that the observer has yet to execute.
-            self._unobserved += self.log[self._observed_bytes :]
-            self._observed_bytes = 0
         self.log.clear()
         return self._trace_of(rows, groups)
 
-    def _rows_of(self, log: bytes) -> np.ndarray:
-        rows = np.frombuffer(log, _COLUMNS)
-        return rows[rows["op"] != _UNRECORDED] if _UNRECORDED in self.codes.values() else rows
-
-    def _trace_of(self, rows: np.ndarray, groups: Groups = NO_GROUPS) -> Trace:
+    def _trace_of(self, rows: np.ndarray, groups: Groups) -> Trace:
         operands = rows["operands"][:, : max(len(op.operands) for op in self.ops)].copy()
         return Trace(
             rows["time_ns"] / 1e9,
@@ -514,14 +479,6 @@ class SimulatedContext(Context):
         self.execute(STEP, 0, 0, len(simulator.tables), took_ns=took_ns)
         simulator.tables.append(([-1] * len(workers), workers, weights))
         simulator.table_entries += len(workers)
-
-    def observe(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        observer, events, time_s = self._simulator.observation()
-        return observer.observe(events, time_s, self.rank, function, arguments)
-
-    def take_snapshot(self) -> None:
-        observer, events, time_s = self._simulator.observation()
-        observer.take_snapshot(events, time_s, self.rank)
 
     # -- scheduling --------------------------------------------------------------------------------------------------
 

@@ -8,12 +8,8 @@ import time
 import warnings
 from collections.abc import Hashable, Iterator, Sequence
 
-import numpy as np
-
-from decentral import ranks
 from decentral.errors import Conflict, RunWarning, without_numbers
 from decentral.protocol import Environment, Protocol, Recorded, Stop
-from decentral.protocol.observer import ObserverRequired
 from decentral.simulation.evaluation_cost import evaluation_warning
 from decentral.simulation.graph_constants import (
     realized_environments,
@@ -27,7 +23,6 @@ from decentral.simulation.misleading_runs import (
     no_communication_warning,
     warn_of_missing_weights,
 )
-from decentral.simulation.observer import observed_traces
 from decentral.simulation.poor_mixing import mixing_warning
 from decentral.simulation.setup import Setup
 from decentral.simulation.weights import unequal_samples
@@ -61,8 +56,7 @@ def with_events(setups: Sequence[Setup]) -> list[Setup]:
         key = _timing_key(setup) if len(setups) > 1 else setup.name
         is_first = key not in source_by_key
         source = _generated(setup) if is_first else source_by_key[key]
-        if not source.is_observed:
-            source_by_key[key] = source
+        source_by_key[key] = source
         assert source.events is not None
 
         messages = _warning_messages(setup, source)
@@ -115,42 +109,15 @@ def _generated(setup: Setup) -> Setup:
     """Return a setup with its own events and the warnings about them."""
     began = time.perf_counter()
     with _collected_warnings() as messages:
-        try:
-            events = _events_of(setup)
-        except ObserverRequired:  # The protocol tried to read a worker's state.
-            events = None
-        if events is None:
-            setup = _with_observed_events(setup)
-            events = setup.trace
-    no_seed_diverged = np.isinf(setup.diverged_s).all()
-    if no_seed_diverged:
-        # Poor mixing takes precedence, because the other warning's advice to stop later would not help.
-        message = mixing_warning(events, setup.environments, setup.protocol)
-        message = message or no_communication_warning(events)
-        if message:
-            messages.append(message)
+        events = _events_of(setup)
+    # Poor mixing takes precedence, because the other warning's advice to stop later would not help.
+    message = mixing_warning(events, setup.environments, setup.protocol)
+    message = message or no_communication_warning(events)
+    if message:
+        messages.append(message)
     wall_s = time.perf_counter() - began
     setup.record.schedule(events)  # This rejects records beyond the end.
     return dataclasses.replace(setup, events=events, events_wall_s=wall_s, warnings=tuple(messages))
-
-
-def _with_observed_events(setup: Setup) -> Setup:
-    """Generate the events while training, for a protocol that observes the workers' states."""
-    if ranks.count() > 1:
-        message = (
-            f"{setup.name} cannot run on {ranks.count()} ranks, because its protocol {type(setup.protocol).__name__} observes "
-            "the workers' values, and ranks need all events in advance. Start it without torchrun, srun or mpirun."
-        )
-        raise Conflict("protocol", message)
-    setup = dataclasses.replace(setup, executor="sequential", may_stream=False, is_observed=True)
-    setup = dataclasses.replace(setup, size=setup.checked_size())
-    with naming(setup.environments[0].topology.labels):
-        traces, diverged_s = observed_traces(setup)
-    labeled_traces = list(map(_marked, traces, setup.environments))
-    events = merge(labeled_traces)
-    if np.isinf(diverged_s).all():  # No seed diverged.
-        require_gradients(events, setup.environments)
-    return dataclasses.replace(setup, events=events, diverged_s=diverged_s)
 
 
 def _events_of(setup: Setup) -> Trace | Stream:

@@ -220,8 +220,6 @@ class RunOutcome:
         if recorded:
             for name in recorded[0]:
                 metrics[name] = np.stack([entry[name][self._replicas] for entry in recorded], axis=1)
-        if "messages_sent" in metrics:  # The trace also counts messages that the algorithm chose not to send.
-            metrics["messages"] = metrics.pop("messages_sent")
         # Pipelines and servers send messages of several sizes, so their bytes were counted by event type.
         metrics["bytes"] = metrics.pop("activation_bytes", metrics["messages"] * self.run.message_bytes)
         metrics["bytes"] += metrics.pop("state_bytes", 0)  # These are the downloads after outages.
@@ -251,12 +249,7 @@ class RunOutcome:
                 layout.among_model_states(members),
             )
         trace = self.trace if run.record.trace and run.stream is None else None
-        # The trace does not record which workers stayed silent.
-        has_link_load = (
-            trace is not None
-            and setup.protocol is not None
-            and not setup.environments[0].requirements.may_stay_silent
-        )
+        has_link_load = trace is not None and setup.protocol is not None
         session = Session(
             # The events are left out so that a trace which is not kept can be freed.
             setup=dataclasses.replace(setup, events=None),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-import math
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -91,9 +90,6 @@ class Setup:
             runs.
         events: The events of all replicas, once they are known.
         is_live: Whether the events were measured on real processes.
-        is_observed: Whether the events depend on the workers' states. Such events cannot be shared with other runs.
-        diverged_s: For each replica, the time at which a diverged state ended the generation of events, or infinity. It can be
-            finite only if ``is_observed`` is true.
         trace_name: The name under which the events are saved. If several setups share their events, it is the name of the first
             of these setups.
         events_wall_s: The wall time in which the events were generated.
@@ -122,9 +118,7 @@ class Setup:
     devices: Devices | int | None = None
     shapes: BatchShapes | None = None
     events: Trace | Stream | None = None
-    is_observed: bool = False
     is_live: bool = False
-    diverged_s: tuple[float, ...] | float = math.inf
     trace_name: str = ""
     events_wall_s: float = 0.0
     warnings: tuple[str, ...] = ()

@@ -54,7 +54,6 @@ class Simulation:
     """A run in progress: its states, its position in the events, and its metrics so far.
 
     The mask ``bad`` marks the seeds that became NaN or infinite. If the run is ``tolerant``, the others continue.
-    ``later_ops`` are event types that the trace lacks, but that the caller will execute on the same states.
 
     A window is executed in ``pieces``, one per step, and ``position`` is the index of the next. ``times_s``
     and ``events`` give the time of each evaluation and the number of events before it. ``holder`` is the kind
@@ -63,7 +62,7 @@ class Simulation:
     array for one kind of state or message, and ``elements`` has the shapes of one item of each bank.
     """
 
-    def __init__(self, setup: Setup, *, tolerant: bool = False, later_ops: Collection[Op] = ()) -> None:
+    def __init__(self, setup: Setup, *, tolerant: bool = False) -> None:
         unload_excess_programs()
         trace = setup.events
         is_batched = setup.executor == BatchedExecutor.name
@@ -94,7 +93,7 @@ class Simulation:
         self.recorded: list[dict[str, np.ndarray]] = []  # The metrics of each evaluation so far.
         self.states: list[PyTree] = []  # The states at each evaluation, if record.states is set.
         self.bad = np.zeros(len(trace.replicas), bool)
-        layout = self._prepare(is_batched, later_ops)
+        layout = self._prepare(is_batched)
         self.executor: Executor = BatchedExecutor(layout) if is_batched else SequentialExecutor(layout)
         self._begin()
         with self._timed("compile"):
@@ -104,13 +103,13 @@ class Simulation:
 
     # -- preparation ---------------------------------------------------------------------------------------------------
 
-    def _prepare(self, is_batched: bool, later_ops: Collection[Op]) -> RunLayout:
+    def _prepare(self, is_batched: bool) -> RunLayout:
         """Describe the run for its executor, without allocating any state."""
         trace = self.trace
         self.per_problem = len(set(map(id, self.problems))) > 1
         # Hyperparameters that differ between the seeds get a leading seed axis.
         algorithm, hyperparameters_differ = stack_algorithms(self.algorithms, self.dtype)
-        self.program = self._program(hyperparameters_differ, is_batched, later_ops)
+        self.program = self._program(hyperparameters_differ, is_batched)
         self.served = any(op.pattern == SYNC.pattern for op in trace.ops)
         used_banks = {
             operand.bank for op in trace.ops if op.name in self.program.occurs for operand in op.operands
@@ -153,14 +152,12 @@ class Simulation:
             used=frozenset(used_banks),
         )
 
-    def _program(self, hyperparameters_differ: bool, is_batched: bool, later_ops: Collection[Op]) -> Program:
+    def _program(self, hyperparameters_differ: bool, is_batched: bool) -> Program:
         """Return the static configuration that determines the compiled code."""
         trace = self.trace
         problem = self.problems[0]
         # Event types that never occur need no code, and neither do markers, which change no state.
-        executed_ops = tuple(
-            op.name for op in trace.ops if (trace.counts[op.name] or op in later_ops) and not op.is_mark
-        )
+        executed_ops = tuple(op.name for op in trace.ops if trace.counts[op.name] and not op.is_mark)
         # This rule says how non-trainable state, such as BatchNorm statistics, is averaged.
         state_rule = model_state_rule(problem, trace.persistent["server"])
         if state_rule is not None:
@@ -347,7 +344,6 @@ class Simulation:
 
     def _check_final_state(self) -> None:
         """Look for divergence in a final state that no evaluation has seen."""
-        self.bad |= np.isfinite(self.setup.diverged_s)
         self.bad |= ~np.isfinite(self.executor.magnitudes()).reshape(len(self.bad), -1).all(1)
         with self._timed("record"):
             self.unrecorded["final"] = self.executor.measure(self._no_time, self.members)
@@ -402,8 +398,6 @@ class Simulation:
             if name == "validation_loss" or not name.startswith(_SCORES)
         ]
         self.bad |= ~(metrics.pop("finite").astype(bool) & np.isfinite(numbers).all(0))
-        # Observed events end where a state overflows, so later records would show a frozen state.
-        self.bad |= self.times_s[:, barrier] >= self.setup.diverged_s
         if self.has_diverged:
             return
         self.recorded.append(metrics)

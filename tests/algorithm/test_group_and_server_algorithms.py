@@ -20,7 +20,6 @@ from decentral.algorithm import (
     A2CiD2,
     DeMo,
     DiLoCo,
-    EventTriggered,
     GASLoC,
     Gossip,
     LocalSGD,
@@ -565,64 +564,15 @@ def test_the_theorys_consensus_step():
     problem, environment = quadratic(8, d=10)[0], Environment(named("ring", n=8))
     rho, beta, delta = (2 - np.sqrt(2)) / 3, 4 / 3, 0.2
     gamma = rho**2 * delta / (16 * rho + rho**2 + 4 * beta**2 + 2 * rho * beta**2 - 8 * rho * delta)
-    for cls in (CHOCO, EventTriggered):
-        algorithm = cls(sgd(), {"kind": "top_k", "fraction": 0.2})
-        assert algorithm.resolve(problem, environment).gamma == pytest.approx(gamma, rel=1e-12)
-        with raises_invalid("gamma", got=None):
-            algorithm.resolve(None, None)
+    algorithm = CHOCO(sgd(), {"kind": "top_k", "fraction": 0.2})
+    assert algorithm.resolve(problem, environment).gamma == pytest.approx(gamma, rel=1e-12)
+    with raises_invalid("gamma", got=None):
+        algorithm.resolve(None, None)
 
 
 def test_symmetric_weights_need_an_undirected_graph():
-    for cls in (CHOCO, EventTriggered):
-        with raises_invalid("topology", "sgp", got="directed_ring"):
-            cls(sgd(), None, 0.1).resolve(quadratic(4)[0], Environment(named_directed("directed_ring", n=4)))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("compressor", [None, "random_k", "int8"])
-def test_event_triggered_without_threshold_is_choco(compressor):
-    n = 6
-    problem, *_ = quadratic(n)
-    events, tables = round_of(n, "mix", 0, 0) * 30, [table(ring(n))]
-    trace = trace_of(events, n, tables)
-    choco, triggered = (
-        replay(trace, problem, algorithm, record=Record(events=(len(trace),)), environment=named("ring", n=n))
-        for algorithm in (CHOCO(sgd(), compressor, 0.3), EventTriggered(sgd(), compressor, 0.3))
-    )
-    np.testing.assert_array_equal(triggered.final.x, choco.final.x)
-    assert triggered.metrics["messages"] == choco.metrics["messages"] == 30 * 2 * n
-    assert triggered.metrics["bytes"] == choco.metrics["bytes"]
-
-
-@pytest.mark.slow
-def test_event_triggered_sends_less_and_counts_what_it_sent():
-    n, d, rounds = 8, 20, 300
-    start = np.random.default_rng(0).standard_normal((n, d))
-    problem = Quadratic.of(np.ones(n), np.zeros((n, d)))
-    trace = trace_of([("mix", 0, 0)] * rounds, n, [table(ring(n))])
-    spread = {}
-    for threshold, decay in ((1e6, 0.0), (0.5, 0.0), (0.5, 2.0), (0.0, 0.0)):
-        algorithm = EventTriggered(sgd(), gamma=0.5, threshold=threshold, decay=decay)
-        record = Record(events=(len(trace),), evaluate=False)
-        result = replay(
-            trace,
-            problem,
-            algorithm,
-            record=record,
-            initial=start,
-            environment=named("ring", n=n),
-        )
-        x, sent = result.final.x, int(result.metrics["messages"][0, -1])
-        assert sent == 2 * result.final.broadcasts.sum()
-        assert result.metrics["bytes"][0, -1] == sent * d * 8
-        np.testing.assert_allclose(x.mean(0), start.mean(0), atol=1e-12)
-        spread[threshold, decay] = ((x - x.mean(0)) ** 2).sum(), sent
-    np.testing.assert_allclose(spread[1e6, 0.0][0], ((start - start.mean(0)) ** 2).sum(), rtol=1e-12)
-    assert spread[1e6, 0.0][1] == 0
-    assert spread[0.0, 0.0][1] == 2 * n * rounds
-    assert 0 < spread[0.5, 0.0][1] < 0.25 * 2 * n * rounds
-    assert spread[0.5, 0.0][1] < spread[0.5, 2.0][1] < 0.5 * 2 * n * rounds
-    assert spread[0.5, 2.0][0] < 1e-4 * spread[0.5, 0.0][0], "with decay consensus goes on"
+    with raises_invalid("topology", "sgp", got="directed_ring"):
+        CHOCO(sgd(), None, 0.1).resolve(quadratic(4)[0], Environment(named_directed("directed_ring", n=4)))
 
 
 # -- arguments ---------------------------------------------------------------------------------------------------------
@@ -633,7 +583,7 @@ THEORY = {"gossip", "a2cid2", "dadao", "msda", "adom", "continuized", "extra", "
 
 @pytest.mark.parametrize("kind", sorted(set(ALGORITHMS) - THEORY))
 def test_a_learning_rate_without_a_theory_is_asked_for(kind):
-    algorithm = ALGORITHMS[kind](**({"gamma": 0.1} if kind in ("choco", "event_triggered") else {}))
+    algorithm = ALGORITHMS[kind](**({"gamma": 0.1} if kind == "choco" else {}))
     optimizer = "outer_optimizer" if kind == "demo" else "optimizer"
     with raises_invalid(f"{optimizer}.learning_rate", got=None):
         algorithm.resolve(quadratic(4)[0], Environment(named("ring", n=4)))
@@ -666,7 +616,6 @@ def test_a_learning_rate_without_a_theory_is_asked_for(kind):
         (lambda: SGP(share=0.0), raises_invalid("algorithm.share", got=0.0)),
         (lambda: SGP(share=1.5), raises_invalid("algorithm.share", got=1.5)),
         (lambda: CHOCO(compressor="zip"), raises_invalid("compressor.kind", "top_k", got="zip")),
-        (lambda: EventTriggered(threshold=-1.0), raises_invalid("algorithm.threshold", got=-1.0)),
     ],
 )
 def test_bad_arguments_are_rejected(build, rejected):
@@ -680,7 +629,7 @@ def test_the_description_given_to_the_executor_and_the_protocols():
     assert SGD().rescale == "none"
     declared = {kind: cls().requirements(ring_of_4).patterns for kind, cls in ALGORITHMS.items()}
     assert declared["sgd"] == ("gradient",)
-    assert declared["dpsgd"] == declared["choco"] == declared["event_triggered"] == ("mix",)
+    assert declared["dpsgd"] == declared["choco"] == ("mix",)
     assert declared["local_sgd"] == declared["diloco"] == ("average",)
     assert declared["noloco"] == ("pairs", "exchange")
     assert declared["sgp"] == ("push", "push_sum", "mix")

@@ -7,8 +7,7 @@ import pytest
 
 import decentral
 from decentral import ADPSGD, DPSGD, Poisson, Record, StopAtTime
-from decentral.algorithm import PETRA, SGD, Annealed, Faulty, Monitored
-from decentral.errors import InvalidInput, RunFailed
+from decentral.algorithm import PETRA, SGD, Faulty, Monitored
 from decentral.optical.maps import Direction, Features, as_features, median_distance
 from decentral.optical.newma import Newma
 from decentral.problem import (
@@ -420,15 +419,3 @@ def test_feedback_belongs_to_what_is_inside():
     assert outside == inside
     assert outside.oracle == outside.feedback == outside.inner.oracle
     assert Faulty(inside).oracle == inside.oracle
-
-
-def test_an_unsuitable_protocol_is_reported_with_the_name_of_the_wrapped_algorithm():
-    with pytest.raises(InvalidInput, match=r"DPSGD \(wrapped in Annealed\) cannot run"):
-        decentral.simulate(quadratic(4), named("ring", n=4), Annealed(DPSGD(OPTIMIZER)), Poisson(), stop=5.0)
-
-
-@pytest.mark.slow
-def test_the_advice_after_a_divergence_names_the_learning_rate_of_the_wrapped_algorithm():
-    algorithm = Annealed(decentral.Gossip({"learning_rate": 1e6}), until_s=1e3)
-    with pytest.raises(RunFailed, match=r"optimizer\.learning_rate"):
-        decentral.simulate(quadratic(4), named("ring", n=4), algorithm, Poisson(), stop=200.0)

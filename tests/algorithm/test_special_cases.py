@@ -147,7 +147,6 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
         Run("choco", {"compressor": {"kind": "top_k", "fraction": 1.0}, "gamma": 1.0}),
         DPSGD,
     ),
-    "event-triggered, no threshold": (Run("event_triggered", {"gamma": 1.0}), DPSGD),
     "diloco, everything kept": (
         Run(
             "diloco", NESTEROV | {"compressor": {"kind": "random_k", "fraction": 1.0}, "error_feedback": 0.9}
@@ -245,7 +244,6 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     "dpsgd, one worker": (alone("dpsgd", {}), ONE_ADAM),
     "local sgd, one worker": (alone("local_sgd", {"local_steps": H}), ONE_ADAM),
     "choco, one worker": (alone("choco", {}), ONE_ADAM),
-    "event-triggered, one worker": (alone("event_triggered", {"threshold": 0.3}), ONE_ADAM),
     "extra, one worker": (alone("extra", {"learning_rate": RATE}, optimizer=None), ONE_SGD),
     "d2, one worker": (alone("d2", {"learning_rate": RATE}, optimizer=None), ONE_SGD),
     "gradient tracking, one worker": (

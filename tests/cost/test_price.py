@@ -18,7 +18,7 @@ from tests.helpers.errors import raises_invalid
 N, PARAMETERS, MODEL_BYTES = 8, 1e9, 2e9
 NOT_ON_CLUSTERS = {"continuized": "cluster", "petra": "cluster.hardware", "dfa": "cluster.hardware"}
 KINDS = [kind for kind in ALGORITHMS if kind not in NOT_ON_CLUSTERS]
-NEED_EVERY_WORKER = {"choco", "event_triggered", "msda", "adom", "extra", "d2", "gradient_tracking"}
+NEED_EVERY_WORKER = {"choco", "msda", "adom", "extra", "d2", "gradient_tracking"}
 TWO_SITES = ((0.0, 0.08), (0.08, 0.0)), ((np.inf, 2e8), (2e8, np.inf))
 CLUSTERS = {
     "data center": Cluster(LogNormal(1.0, 0.02), Links(1e-5, nic_bytes_per_s=5e10)),

@@ -35,7 +35,6 @@ CELLS_WITH_MODEL_STATE = (
     "choco | rounds",
     "dadao | recorded",
     "demo | pairs",
-    "event_triggered | rounds",
     "gossip | edge clocks",
     "gossip | mailbox",
     "gossip | rendezvous",
@@ -85,9 +84,6 @@ def test_it_reproduces_the_golden_results(cell):
 @pytest.mark.parametrize("cell", CELLS_WITH_MODEL_STATE)
 def test_both_executors_agree_on_a_model_with_state(cell):
     protocol, cluster = golden.WAYS[cell.partition(" | ")[2]]
-    if cell.startswith("event_triggered"):
-        # With a limited bandwidth its timing would depend on values, which the batched executor rejects.
-        cluster = decentral.Cluster(cluster.compute, decentral.Links(latency_s=0.2))
     arguments = network(), named("grid", n=golden.N), golden.algorithm_of(cell), protocol
     options = {"cluster": cluster, "stop": 8.0, "seeds": 2, "record": Record(count=2, workers=2)}
     with warnings.catch_warnings(action="ignore"):

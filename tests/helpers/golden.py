@@ -55,7 +55,6 @@ from decentral.algorithm import (
     DecoupledDiLoCo,
     DeMo,
     DiLoCo,
-    EventTriggered,
     Faulty,
     FedBuff,
     GASLoC,
@@ -444,7 +443,6 @@ ALGORITHMS: dict[str, Any] = {
     "gasloc": GASLoC(MOMENTUM, outer_learning_rate=0.85, gossip_step=1.2, momentum=0.15, local_steps=2),
     "ringleader": Ringleader(MOMENTUM),
     "choco": CHOCO(MOMENTUM, {"kind": "top_k", "fraction": 0.7}, 0.4),
-    "event_triggered": EventTriggered(MOMENTUM, gamma=0.4, threshold=5.0, decay=0.7, neighbors=2.5),
     "msda": MSDA(mixings=3, c_2=1.7, c_3=1.4, eta=0.8, momentum=0.3),
     "adom": ADOM(
         multi_consensus=True,

@@ -8,7 +8,7 @@ import pytest
 import decentral
 from decentral.protocol import PROTOCOLS
 from tools import compatibility, model_compatibility
-from tools.compatibility import CONDITIONS, NO, UNTUNED, YES
+from tools.compatibility import CONDITIONS, NO, YES
 
 
 def cells() -> dict[tuple[str, ...], str]:
@@ -51,7 +51,6 @@ def test_every_algorithm_and_protocol_is_listed():
         pytest.param(("DiLoCo", "Rounds", "crash, `reset`"), YES, marks=pytest.mark.slow),
         pytest.param(("SGD", "Server", "message loss"), YES, marks=pytest.mark.slow),
         pytest.param(("FedBuff", "Federated", "crash, `keep`"), YES, marks=pytest.mark.slow),
-        pytest.param(("EventTriggered", "Rounds"), UNTUNED, marks=pytest.mark.slow),
     ],
 )
 def test_a_cell_predicts_whether_a_simulation_converges(key, expected):

@@ -26,7 +26,7 @@ STABLE = """
     Result Comparison Evaluation Sweep Trace
     Topology DirectedTopology Cluster Links Faults Record StopAtTime StopAtGradients Devices
     StopAtSamples StopAtEpochs StopAtTokens
-    Algorithm Optimizer Problem Protocol Node NodeProtocol WorkerView Environment pytree static
+    Algorithm Optimizer Problem Protocol Node NodeProtocol Environment pytree static
     DecentralError InvalidInput RunFailed Diverged ProtocolError RunWarning
     algorithm analysis cluster cost errors loggers optical plotting problem protocol ranks testing topology
 """
@@ -184,8 +184,7 @@ def test_paths_exist():
         (file, path)
         for file, text in prose().items()
         for path in sorted(set(re.findall(r"(?<![\w./-])\w+(?:/\w+)+\.(?:py|pyi|md|toml|json|bib)\b", text)))
-        if path.endswith(".py")
-        or path.split("/")[0] in folders - {"runs"}
-        and not any((base / path).exists() for base in (ROOT, PACKAGE, (ROOT / file).parent))
+        if path.endswith(".py") or path.split("/")[0] in folders - {"runs"}
+        if not any((base / path).exists() for base in (ROOT, PACKAGE, (ROOT / file).parent))
     ]
     assert not missing

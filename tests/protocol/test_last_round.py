@@ -85,19 +85,6 @@ def test_a_recorded_trace_stops_where_its_protocol_would(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_round_whose_timing_depends_on_the_states_is_completed():
-    result = decentral.simulate(
-        decentral.problem.quadratic(n=3, d=2),
-        named("ring", n=3),
-        decentral.algorithm.EventTriggered({"kind": "sgd", "learning_rate": 0.1}),
-        Rounds(),
-        cluster=SLOW,
-        stop=StopAtGradients(12),
-    )
-    assert result.trace.counts["mix"] == 4
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "protocol"), [("diloco", "rounds"), ("fedbuff", "federated")])
 def test_an_extended_run_equals_an_uninterrupted_one(kind, protocol, tmp_path):
     def spec(gradients):

@@ -129,10 +129,8 @@ def test_crashes_and_partitions_leave_the_weights_doubly_stochastic():
         np.testing.assert_allclose(np.bincount(table.sender, table.weight, 6), is_member)
 
 
-@pytest.mark.parametrize(
-    "algorithm", [decentral.DPSGD(SGD), pytest.param(decentral.EventTriggered(SGD), marks=pytest.mark.slow)]
-)
-def test_the_barrier_changes_the_time_but_not_the_iterates(algorithm):
+def test_the_barrier_changes_the_time_but_not_the_iterates():
+    algorithm = decentral.DPSGD(SGD)
     problem = decentral.problem.quadratic(n=6, d=3)
     ring = decentral.topology.named("ring", n=6)
     cluster = Cluster(compute=Exponential(1.0), links=Links(nic_bytes_per_s=100.0))

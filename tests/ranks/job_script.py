@@ -74,7 +74,6 @@ def main() -> None:
     decentral.run("spec.toml", log=["csv"], plot=False)
     status = command_line(["resume", "runs/small-001", "--stop", "6"])
 
-    triggered = decentral.EventTriggered({"kind": "sgd", "learning_rate": 0.1}, gamma=0.5, threshold=0.1)
     errors = {
         "different initial model": error_of(simulate, problem=regression(initial=rank)),
         "different data set": error_of(simulate, problem=regression(data_seed=rank)),
@@ -82,9 +81,6 @@ def main() -> None:
         "different algorithm": error_of(simulate, algorithm=gossip(0.1 + rank)),
         "different value of initial": error_of(simulate, initial=np.full(3, rank, np.float32)),
         "different value of name, record": error_of(simulate, record={"count": 2 + rank}),
-        "observes": error_of(
-            simulate, algorithm=triggered, cluster={"links": {"bandwidth_bytes_per_s": 100.0}}
-        ),
         "cannot be batched": error_of(simulate, executor="batched"),
         "would run once": error_of(decentral.sweep, "spec.toml", {"topology.n": [4, 8]}),
         "is not empty": error_of(result.save, "saved"),

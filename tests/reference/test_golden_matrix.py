@@ -17,7 +17,7 @@ from tests.helpers import golden
 from tests.helpers.cases import mostly_slow
 
 RESULTS = json.loads(golden.RESULTS.read_text())
-KEEP_THE_MEAN = "gossip", "a2cid2", "adpsgd", "dpsgd", "local_sgd", "choco", "event_triggered"
+KEEP_THE_MEAN = "gossip", "a2cid2", "adpsgd", "dpsgd", "local_sgd", "choco"
 
 
 def test_events_are_those_of_before():
@@ -43,7 +43,7 @@ def test_results_equal_the_golden_values(cell, monkeypatch, golden_output):
     """Run two seeds on the batched executor, in several windows if events are streamed, and resume halfway from a snapshot."""
     monkeypatch.setattr(stream, "window_events", lambda total_workers: 20)
     cut_off, again = (golden.prepared(cell, golden.SEEDS, trace=False) for _ in range(2))
-    assert cut_off.last_window > 0 or cut_off.setup.is_observed
+    assert cut_off.last_window > 0
     for _ in range(5):
         cut_off.step()
     again.restore(cut_off.snapshot())

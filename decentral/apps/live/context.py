@@ -19,10 +19,6 @@ from decentral.protocol.context import Context, Message, Slot, plain_copy
 from decentral.trace.ops import EVALUATE, OFFER, PULL, SEND, STEP, Op
 
 _CONTAINERS: dict[str, Callable] = {"tuple": tuple, "list": list, "set": set, "dict": dict}
-_CANNOT_OBSERVE = (
-    "ctx.observe and ctx.take_snapshot are not available in a live run, because they rely on the simulator's sequential "
-    "executor. Use decentral.simulate for this protocol."
-)
 
 
 def encode_plain(value: Any) -> Any:
@@ -63,12 +59,6 @@ class LiveContext(Context):
     @property
     def now_ns(self) -> int:
         return self._process.cause_ns
-
-    def observe(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        raise ProtocolError(_CANNOT_OBSERVE)
-
-    def take_snapshot(self) -> None:
-        raise ProtocolError(_CANNOT_OBSERVE)
 
     def settle(self) -> None:
         """Run the deferred calls, and then start the requested gradient, if any."""

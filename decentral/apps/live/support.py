@@ -60,12 +60,6 @@ def _check_settings(run: Setup) -> None:
     if algorithm.rescale == "realized_rate":
         message = f"rescale = {algorithm.rescale!r} {reason} Remove this setting."
         raise Conflict(f"algorithm.{name}.rescale", message, algorithm.rescale)
-    if run.environments[0].requirements.may_stay_silent:
-        message = (
-            f"The algorithm {name!r} may skip messages, but live processes send a full message in every round, so skipping "
-            "would save no time. Use simulate."
-        )
-        raise Conflict("algorithm", message, name)
     if not run.record.trace:
         raise InvalidInput(
             "record.trace",

@@ -92,11 +92,11 @@ class Measurement:
         gathered = gather_numbers(self._store, reported + self._logs())
         reports = gathered[: len(reported)]
         logs = gathered[len(reported) :]
-        messages_sent, algorithm_values = jax.tree.map(
+        algorithm_values = jax.tree.map(
             lambda *values: np.array(values, np.float64).reshape(layout.replicas, -1), *reports
         )
         worker_values = stacked_metrics(of_workers) | algorithm_values
-        metrics |= over_workers(messages_sent, worker_values, self._targets.members)
+        metrics |= over_workers(worker_values, self._targets.members)
         metrics["finite"] = np.asarray(is_finite, np.float64)
         metrics |= losses
         if logs:

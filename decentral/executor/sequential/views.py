@@ -39,7 +39,7 @@ class ModelView(NamedTuple):
     Attributes:
         stored: The parameters after the last update. It has no buffers if they never differ from ``flowed``.
         flowed: The parameters at the current time.
-        reported: A pair of the number of messages sent and the algorithm's own metrics.
+        reported: The algorithm's own metrics.
     """
 
     stored: View
@@ -135,9 +135,9 @@ class StateReader:
 
 
 def _model_view(algorithm: Any, state: PyTree, elapsed: jax.Array) -> tuple[PyTree, PyTree, PyTree]:
-    stored, flowed, sent, metrics = model_view(algorithm, state, elapsed)
+    stored, flowed, metrics = model_view(algorithm, state, elapsed)
     is_constant = _is_same(stored, flowed) or _is_same(state, algorithm.flow(state, elapsed))
-    return None if is_constant else stored, flowed, (sent, metrics)
+    return None if is_constant else stored, flowed, metrics
 
 
 def _is_same(first: PyTree, second: PyTree) -> bool:

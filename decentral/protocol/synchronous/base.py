@@ -7,7 +7,6 @@ instant when a round begins takes part in that round.
 
 from __future__ import annotations
 
-import contextlib
 import heapq
 from collections.abc import Generator, Iterator
 from functools import partial
@@ -19,12 +18,11 @@ from decentral.cluster.limits import LONGEST_NS
 from decentral.errors import RunFailed
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
-from decentral.protocol.observer import EndOfEvents
 from decentral.protocol.optical_queue import optical_queues
 from decentral.protocol.recovery import StateDownloads
 from decentral.protocol.synchronous.compute_times import ComputeTimeBuffer, StartedGradients
 from decentral.protocol.synchronous.outages import NEVER, Outages
-from decentral.protocol.synchronous.round_log import COMPUTE, ObservedLog, RoundLog
+from decentral.protocol.synchronous.round_log import COMPUTE, RoundLog
 from decentral.trace.ops import COPY, FETCH, GRADIENT_START, REQUEST, SERVE, Op
 from decentral.trace.trace import Trace
 
@@ -185,13 +183,7 @@ class SynchronousRun:
             ops = (REQUEST, SERVE, *ops)
         self.downloads = StateDownloads(environment, seed)
         self.outdated = np.zeros(self.n, bool)  # workers that have missed an update of the shared state
-        # An observer computes the events as they are logged, if the timing depends on the workers' states.
-        self.observer = environment.observer
-        if self.observer is None:
-            self.log = RoundLog(ops, self.n, events)
-        else:
-            self.log = ObservedLog(ops, self.n, events)
-            self.observer.begin(self.log.take_all())  # The empty trace tells it the event types.
+        self.log = RoundLog(ops, self.n, events)
 
     def rounds(self) -> Iterator[int]:
         """Add round after round to :attr:`log`, yielding the time in nanoseconds at least once per round.
@@ -250,21 +242,14 @@ class SynchronousRun:
 
     def pieces(self) -> Generator[Trace, None, None]:
         """Yield the trace up to the time horizon in consecutive parts. At least one part is yielded."""
-        with contextlib.suppress(EndOfEvents):
-            for now_ns in self.rounds():
-                self.complete_ns = now_ns
-                self.outages.advance(min(now_ns, self.horizon_ns), self.on_crash, self.on_recovery)
-                if now_ns > self.horizon_ns:
-                    break
-                if self.log.is_full:
-                    yield from self.log.pieces(now_ns)
+        for now_ns in self.rounds():
+            self.complete_ns = now_ns
+            self.outages.advance(min(now_ns, self.horizon_ns), self.on_crash, self.on_recovery)
+            if now_ns > self.horizon_ns:
+                break
+            if self.log.is_full:
+                yield from self.log.pieces(now_ns)
         yield from self.log.pieces(self.horizon_ns + 1, last=True)
-
-    def senders(self, time_ns: int) -> np.ndarray:
-        """Ask the observer for the mask of the workers that do not skip their next message."""
-        assert self.observer is not None
-        assert isinstance(self.log, ObservedLog)
-        return self.observer.will_send(self.log.unobserved.take_all(), time_ns / 1e9)
 
     def cuts(self, time_ns: int) -> list[int]:
         """Return the boundaries of the network partitions that are active at ``time_ns``.

@@ -110,7 +110,6 @@ _SEAT = record_type(
     n_awaited=np.int32,
     is_member=bool,  # False after a crash
     has_sent=bool,
-    is_silent=bool,  # whether its messages have no payload
 )
 PORT = record_type(
     peer=np.int32,
@@ -125,7 +124,6 @@ PORT = record_type(
 LINK = record_type(
     flow=int,  # its index in the network
     latency_ns=int,
-    empty_latency_ns=int,
     n_sent=int,
     n_drawn=int,
     sizes_bytes=(float, DRAWS_PER_LINK),  # ring buffers of the next messages
@@ -371,15 +369,14 @@ def _send(state, network, links, messages, worker):
             link.n_sent += 1
             port.is_lost = link.losses[ring_position]
             message_index = _new_message(status, messages, worker, port_index, port.link)
-            # The sender waits only for a payload on a link of limited bandwidth. A silent seat sends no payload.
-            if link.is_limited and not seat.is_silent:
+            # The sender waits only for a payload on a link of limited bandwidth.
+            if link.is_limited:
                 port.is_awaited = messages[message_index].is_transmitting = True
                 max_min.send(
                     network, link.flow, link.sizes_bytes[ring_position], message_index, status.now_ns
                 )
             else:
-                latency_ns = link.empty_latency_ns if seat.is_silent else link.latency_ns
-                _travel(state, messages[message_index], message_index, latency_ns)
+                _travel(state, messages[message_index], message_index, link.latency_ns)
         else:
             port.is_awaited = not peer_port.has_arrived  # A faster peer's message may be here already.
         if port.is_awaited:

@@ -29,16 +29,14 @@ import numpy as np
 
 from decentral.cluster.limits import LONGEST_NS
 from decentral.compiling import NONE, enlarged
-from decentral.errors import Conflict
 from decentral.protocol.base import Environment
 from decentral.protocol.horizon import RoundIncomplete
-from decentral.protocol.observer import EndOfEvents
 from decentral.protocol.synchronous import drifting_events as events
 from decentral.protocol.synchronous.drifting_events import Request
 from decentral.protocol.synchronous.drifting_traffic import Traffic, Wiring
 from decentral.protocol.synchronous.mixing import MixingSteps
 from decentral.protocol.synchronous.outages import NEVER
-from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY, RoundLog
+from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY
 from decentral.protocol.synchronous.rounds_run import RoundOptions, RoundsRun
 from decentral.trace.ops import ABANDON, COPY, GRADIENT, GRADIENT_COMMIT, MIX, Op
 
@@ -89,27 +87,13 @@ class DriftingRoundsRun(RoundsRun):
 
         self._open_rounds: deque[list[_Cohort]] = deque()  # The first has the index ``self.round_index``.
         self._logged_ns = 0  # No further event is logged before this time.
-        self._last_round = NEVER  # the round in which the observer has ended the run
-
-        # If the algorithm may skip messages, an observer executes the events to learn who sends. It needs
-        # each round before its times are known, so two separate logs replace the base class's shared one.
-        self.log = RoundLog(self.log.ops, self.n, self.log.piece_size)
-        self._observer_log = RoundLog(self.log.ops, self.n, self.log.piece_size)
-        if self._steps.queries_senders and (self.overlap or self.round_ns is not None):
-            raise Conflict(
-                "protocol.barrier",
-                f"{self.requirements.algorithm_name} skips messages. On shared NICs, this can be combined with "
-                "protocol.overlap or protocol.round_s only if all workers mix at the same time. "
-                "Remove that setting, or set protocol.barrier = true.",
-                got=False,
-            )
 
     def rounds(self) -> Iterator[int]:
         """Log rounds until the horizon or the final round, yielding the time before which the log is complete."""
         self._start_workers_and_faults()
         while (next_event_ns := self._advance()) <= self.horizon_ns:
             while self._log_oldest_round():
-                if self._was_final_round():
+                if self.gradients_left <= 0:
                     return
             complete_until_ns = min(self._logged_ns, self._now_ns)
             yield complete_until_ns
@@ -124,10 +108,6 @@ class DriftingRoundsRun(RoundsRun):
             # A partition begins and ends before anything else happens at the same instant.
             self._schedule(from_ns, COMPUTE, self._apply_partitions)
             self._schedule(until_ns, COMPUTE, self._apply_partitions)
-
-    def _was_final_round(self) -> bool:
-        """Return whether the round just logged has spent the gradient budget, or the observer has ended the run."""
-        return self.gradients_left <= 0 or self.round_index > self._last_round
 
     def _end_at_horizon(self, next_event_ns: int) -> None:
         """Log the round that the horizon interrupts, and ask for a later horizon if the run must complete it."""
@@ -199,9 +179,6 @@ class DriftingRoundsRun(RoundsRun):
                 [step.plan.links for cohort in cohorts for step in cohort.steps], self._state
             )
         self._enroll(members, row, position=len(self._open_rounds[row]) - 1)
-        # If the algorithm may skip messages, ask who sends, unless the run has been ended.
-        if self._steps.queries_senders and self._last_round == NEVER:
-            self._query_senders(members, row, steps)
 
     def _row_for_cohort(self, first_row: int) -> int:
         """Return the newest round if it can take another cohort, which saves the executor a mixing step, or else a new one."""
@@ -233,26 +210,6 @@ class DriftingRoundsRun(RoundsRun):
         labels = np.arange(self.n)
         events.merge_components(labels, sides, self._steps.links.table.source, self._steps.links.table.target)
         return labels
-
-    def _query_senders(self, members: np.ndarray, row: int, steps: list[Wiring]) -> None:
-        """Execute a round in advance to learn who skips its messages. Such runs have no faults, so its events are certain."""
-        assert self.observer is not None
-        # The observer executes the events of its log on the workers' states. The true times are not known
-        # yet, so all events get the present time.
-        times_ns = np.full((self.local_steps, self.n), self._now_ns)
-        self._observer_log.add_many(GRADIENT, times_ns, self.outages.up_workers)
-        for step_index, step in enumerate(steps):
-            try:
-                senders = self.observer.will_send(self._observer_log.take_all(), self._now_ns / 1e9)
-            except EndOfEvents:  # The observer has ended the run.
-                self._last_round = self.round_index + row
-                return
-            self._state.seats["is_silent"][row, step_index, members] = ~senders[members]
-            # Who sends next depends on the result of this step, so the observer must execute it too.
-            all_arrive = np.ones(len(step.plan.rows), bool)
-            weights = step.plan.matrix.table(all_arrive, self.outages.up)
-            table_index = self._observer_log.add_table(*weights)
-            self._observer_log.add(MIX, self._now_ns, 0, table_index)
 
     # -- faults -----------------------------------------------------------------------------------------------------------
 

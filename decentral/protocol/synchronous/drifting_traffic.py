@@ -183,7 +183,6 @@ class Traffic:
     def _new_records(self, link_set: MixingLinks) -> np.ndarray:
         links = np.zeros(len(link_set.table), events.LINK)
         links["latency_ns"] = link_set.table.latency_ns
-        links["empty_latency_ns"] = link_set.table.empty_latency_ns
         links["is_limited"] = link_set.table.transmission_ns > 0
         self._draw(link_set, links)
         return links

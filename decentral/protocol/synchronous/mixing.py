@@ -21,7 +21,6 @@ from decentral.cluster.sharing import NO_RESOURCE, FairSharing
 from decentral.cluster.transport import LinkTable, finish_times_ns
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment
-from decentral.protocol.observer import ObserverRequired
 from decentral.protocol.synchronous.base import SynchronousRun
 from decentral.protocol.synchronous.collectives import (
     has_identical_links,
@@ -128,19 +127,10 @@ class MixingLinks:
         self._last_links = np.empty(0, np.int64)
         self._last_ns = 0
 
-    @property
-    def size_matters(self) -> bool:
-        """Whether the size of a message affects its arrival time on at least one link."""
-        table = self.table
-        return bool(table.transmission_ns.any() or (table.latency_ns != table.empty_latency_ns).any())
-
-    def send(
-        self, links: np.ndarray, members: np.ndarray, cuts: list[int], senders: np.ndarray | None = None
-    ) -> tuple[int, np.ndarray]:
+    def send(self, links: np.ndarray, members: np.ndarray, cuts: list[int]) -> tuple[int, np.ndarray]:
         """Send one message on each link at once, and return the nanoseconds taken and a mask of arrivals.
 
-        Links outside the mask ``members`` or across ``cuts`` are skipped. Workers outside the mask ``senders`` send
-        empty messages. A lost message takes as long as one that arrives.
+        Links outside the mask ``members`` or across ``cuts`` are skipped. A lost message takes as long as one that arrives.
         """
         source = self.table.source[links]
         target = self.table.target[links]
@@ -149,12 +139,7 @@ class MixingLinks:
         for cut in cuts:
             arrived &= (source < cut) == (target < cut)
         used_links = links[arrived]
-        if senders is None:
-            duration_ns = self._duration_ns(used_links)
-        else:
-            has_payload = senders[self.table.source[used_links]]
-            empty_messages_ns = int(self.table.empty_latency_ns[used_links[~has_payload]].max(initial=0))
-            duration_ns = max(self._duration_ns(used_links[has_payload]), empty_messages_ns)
+        duration_ns = self._duration_ns(used_links)
         arrived[np.flatnonzero(arrived)] = self.draw_deliveries(used_links)
         return duration_ns, arrived
 
@@ -173,20 +158,16 @@ class MixingLinks:
         sizes_bytes = self.table.message_bytes[links]
         if self._jittery:
             mean_ns = self.table.transmission_ns[links]
-            transmission_ns, _ = self.uncontended_ns(links, None)
+            transmission_ns, _ = self.uncontended_ns(links)
             np.divide(sizes_bytes * transmission_ns, mean_ns, out=sizes_bytes, where=mean_ns > 0)
         return sizes_bytes
 
-    def uncontended_ns(self, links: np.ndarray, senders: np.ndarray | None) -> tuple[np.ndarray, np.ndarray]:
+    def uncontended_ns(self, links: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return how long the next message on each link takes to be transmitted and to arrive without competition."""
         transmission_ns = self.table.transmission_ns[links]
         latency_ns = self.table.latency_ns[links]
         if self._jittery:
             transmission_ns *= self._cluster.links.jitter_factor(self._uniforms(Purpose.LINK_JITTER, links))
-        if senders is not None:
-            is_empty = ~senders[self.table.source[links]]
-            transmission_ns[is_empty] = 0
-            latency_ns[is_empty] = self.table.empty_latency_ns[links[is_empty]]
         transmission_ns = np.rint(np.minimum(transmission_ns, LONGEST_NS)).astype(np.int64)
         return transmission_ns, _later_ns(transmission_ns, latency_ns)
 
@@ -272,13 +253,11 @@ class MixingSteps:
         paired: Whether a step is logged as one ``exchange`` event per pair of workers, instead of one ``mix`` event for all.
         links: The links of all matrices of the schedule, or None for random pairs.
         cycle: The steps of the schedule. It is empty for random pairs.
-        queries_senders: Whether the timing depends on which workers skip their messages.
     """
 
     def __init__(self, environment: Environment, schedule: Schedule | None, paired: bool, seed: int) -> None:
         self.paired = paired
         self.links: MixingLinks | None = None
-        self.queries_senders = False
         self._cluster = cluster = environment.cluster_or_default
         self._n = n = environment.topology.n
         self.message_bytes = environment.costs.message_bytes
@@ -298,10 +277,6 @@ class MixingSteps:
         for matrix, matrix_keys in zip(matrices, keys, strict=True):
             link_indices = np.searchsorted(link_keys, matrix_keys)
             self.cycle.append(MixingStep(matrix, self.links, link_indices))
-        self.queries_senders = environment.requirements.may_stay_silent and self.links.size_matters
-        # Who skips a message depends on the workers' states, which only an observer can read.
-        if self.queries_senders and environment.observer is None:
-            raise ObserverRequired("Rounds")  # The caller starts again, with access to the states.
 
     def __getitem__(self, number: int) -> MixingStep:
         """Return the step with this number: one of the cycle, or new random pairs that average their values."""
@@ -329,7 +304,7 @@ class MixingSteps:
     @property
     def keep_lockstep(self) -> bool:
         """Whether workers that begin a step together are certain to end it together."""
-        if self.queries_senders or self._cluster.links.jitter != "none":
+        if self._cluster.links.jitter != "none":
             return False
         if self.cycle:
             return all(step.keeps_lockstep for step in self.cycle)
@@ -340,14 +315,12 @@ class MixingSteps:
         step = self[number]
         cuts = run.cuts(start_ns)
         is_member = mask_of(members, run.n)
-        senders = self._senders(run, start_ns)
-        all_send = len(members) == run.n and (senders is None or senders.all())
-        if all_send and not cuts and not step.links.is_random:
+        if len(members) == run.n and not cuts and not step.links.is_random:
             # The outcome is the same every time, so it is cached.
             step.fault_free = step.fault_free or step.links.send(step.rows, is_member, cuts)
             duration_ns, arrived = step.fault_free
         else:
-            duration_ns, arrived = step.links.send(step.rows, is_member, cuts, senders)
+            duration_ns, arrived = step.links.send(step.rows, is_member, cuts)
         end_ns = min(start_ns + duration_ns, NEVER)
         self._log(run.log, step, arrived, is_member, np.full(run.n, end_ns), duration_ns)
         return end_ns
@@ -355,8 +328,7 @@ class MixingSteps:
     def without_barrier(self, run: SynchronousRun, number: int, ready_ns: np.ndarray) -> np.ndarray:
         """Simulate and log a step of all workers whose messages cannot contend, and return when each worker ends it."""
         step = self[number]
-        senders = self._senders(run, int(ready_ns.max()))
-        transmission_ns, transit_ns = step.links.uncontended_ns(step.rows, senders)
+        transmission_ns, transit_ns = step.links.uncontended_ns(step.rows)
         ends_ns = step.ends_ns(ready_ns, transmission_ns, transit_ns)
         arrived = step.links.draw_deliveries(step.rows)
         self._log(run.log, step, arrived, run.outages.up, ends_ns, int(transit_ns.max(initial=0)))
@@ -376,10 +348,6 @@ class MixingSteps:
                 f"For a faster run, {remedy} or use a sparser graph or schedule, such as mixing = 'matchings'.",
                 stacklevel=2,
             )
-
-    def _senders(self, run: SynchronousRun, time_ns: int) -> np.ndarray | None:
-        # A step that begins after the horizon is not part of the trace, so its gradients need not be computed.
-        return run.senders(time_ns) if self.queries_senders and time_ns <= run.horizon_ns else None
 
     def _log(
         self,

@@ -10,7 +10,6 @@ difference as its *lag*.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import numpy as np
 
@@ -195,23 +194,3 @@ class RoundLog:
         workers, durations_ns = zip(*tables, strict=True)
         sizes = np.array([len(column) for column in workers])
         return Groups.means(sizes, np.concatenate(workers), np.concatenate(durations_ns) / 1e9)
-
-
-class ObservedLog(RoundLog):
-    """A log that also adds each event to ``unobserved``, which the observer reads at its own pace."""
-
-    def __init__(self, ops: tuple[Op, ...], n: int, piece_size: int) -> None:
-        super().__init__(ops, n, piece_size)
-        self.unobserved = RoundLog(ops, n, piece_size)
-
-    def add(self, *arguments: Any, **options: Any) -> None:  # noqa: D102
-        super().add(*arguments, **options)
-        self.unobserved.add(*arguments, **options)
-
-    def add_many(self, *arguments: Any, **options: Any) -> None:  # noqa: D102
-        super().add_many(*arguments, **options)
-        self.unobserved.add_many(*arguments, **options)
-
-    def add_table(self, *columns: np.ndarray, reusable: bool = False) -> int:  # noqa: D102
-        self.unobserved.add_table(*columns, reusable=reusable)
-        return super().add_table(*columns, reusable=reusable)

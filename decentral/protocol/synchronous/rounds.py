@@ -86,9 +86,6 @@ class Rounds(ClusterProtocol):
     * The average includes the workers that have not crashed by the end of the round's local steps.
     * Live runs (real processes) keep the barrier, so they are slower than the simulation if compute times are random.
 
-    *Skipped messages.* An algorithm such as ``EventTriggered`` lets a worker skip its messages in a ``mix``
-    (``Requirements.may_stay_silent``). A skipped message counts as zero bytes, and takes only the latency of its link.
-
     *Several mixing steps.* An algorithm such as MSDA or ADOM+ mixes several times per round (``Requirements.mixings``). These
     steps run one after the other among the same workers, and each uses the next matrix of the schedule.
 

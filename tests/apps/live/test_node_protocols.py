@@ -6,7 +6,7 @@ import decentral as d
 from decentral import problem, topology
 from decentral.apps.live import Processes, live, verify
 from decentral.cluster.compute import Constant
-from tests.helpers.errors import raises_invalid, raises_with
+from tests.helpers.errors import raises_with
 from tests.helpers.node_protocols import SGD, Pull, protocol_of, times_of, trace_of
 
 
@@ -41,16 +41,6 @@ def test_a_mistake_in_a_live_run_names_the_node_and_the_time(pool):
     )
     with raises_with(d.RunFailed, "Custom", "worker 1", "<lambda>", "AttributeError"):
         run_live(pool, protocol)
-
-
-@pytest.mark.slow
-def test_timing_that_depends_on_values_is_rejected(pool):
-    protocol = protocol_of(on_gradient_done=lambda self: self.ctx.observe(lambda worker: worker.drift))
-    with raises_with(d.RunFailed, "ctx.observe", "decentral.simulate"):
-        run_live(pool, protocol)
-    algorithm = d.EventTriggered(SGD, gamma=0.5, threshold=0.1)
-    with raises_invalid("algorithm", got="eventtriggered"):
-        live(problem.quadratic(n=3, d=3), topology.named("ring", n=3), algorithm, d.Rounds(), stop=1.0)
 
 
 @pytest.mark.slow
