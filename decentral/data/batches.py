@@ -60,7 +60,7 @@ class BatchReader:
         )
         if self.is_full_batch:
             rows = np.arange(size)[None]
-        shard = self.data[worker].at_step(step)
+        shard = self.data[worker]
         indices = [shard.indices_at(positions) for positions in np.asarray(rows)]
         return BatchRequest(shard.dataset, indices, np.asarray(seeds).tolist()), key
 
@@ -69,31 +69,20 @@ class BatchReader:
     ) -> tuple[PyTree, jax.Array]:
         """Return a gradient's stacked micro-batches and the model's key, inside a compiled program.
 
-        ``shards`` holds each worker's padded ``"samples"`` and their ``"count"``. With a data drift,
-        ``"since"`` is the step from which the worker uses its changed samples.
+        ``shards`` holds each worker's padded ``"samples"`` and their ``"count"``.
         """
 
         def worker_entry(leaf: jax.Array) -> jax.Array:
             # Clipping selects the only shard if all workers share it.
             return leaf.at[worker].get(mode="clip")
 
-        has_drift = "since" in shards  # A worker's changed samples then follow its original ones.
         shard_size = worker_entry(shards["count"])
         # A full batch needs only the key, and ignores the drawn indices.
         sampling = "replacement" if self.is_full_batch else self.sampling
         indices, _, key = _draws(sampling, self.batch_size, self.accumulate, stream, step, shard_size)
         if self.is_full_batch:
             # The whole padded shard is the only micro-batch.
-            samples = jax.tree.map(worker_entry, shards["samples"])
-            if not has_drift:
-                return jax.tree.map(lambda leaf: leaf[None], samples), key
-            # With a drift, the arrays have room for two versions of the shard, and a batch is one of them.
-            stored_samples = len(jax.tree.leaves(samples)[0])
-            indices = jnp.arange(stored_samples // 2)[None]
-        if has_drift:
-            has_changed = jnp.asarray(step, jnp.uint32) >= worker_entry(shards["since"])
-            # After the change, skip the original samples.
-            indices += shard_size * has_changed
+            return jax.tree.map(lambda leaf: worker_entry(leaf)[None], shards["samples"]), key
         return jax.tree.map(lambda leaf: leaf.at[worker, indices].get(mode="clip"), shards["samples"]), key
 
 

@@ -54,19 +54,10 @@ class Permuted:
 
 @dataclass(frozen=True, eq=False)
 class Shard:
-    """The training data of one worker, stored as a data set together with the indices of the worker's samples in it.
-
-    With a data drift, the worker trains on ``changed``, which has as many samples, after ``changes_after`` gradients.
-    """
+    """The training data of one worker, stored as a data set together with the indices of the worker's samples in it."""
 
     dataset: Dataset
     indices: np.ndarray | range | Permuted
-    changed: Shard | None = None
-    changes_after: int = 2**32 - 1
-
-    def at_step(self, step: int) -> Shard:
-        """Return the data on which the worker trains after ``step`` gradients."""
-        return self.changed if self.changed is not None and step >= self.changes_after else self
 
     def read_all(self) -> PyTree:
         """Return all samples as one batch."""

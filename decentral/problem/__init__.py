@@ -17,7 +17,6 @@ from decentral.model.zoo.transformer import CausalTransformer
 from decentral.problem.adapters import Reversible, from_equinox, from_flax, from_loss, from_torch
 from decentral.problem.base import PROBLEMS, Problem, stack_shards
 from decentral.problem.datasets import breast_cancer, digits
-from decentral.problem.drift import Drifting, drifting
 from decentral.problem.finite_sum import FiniteSum, from_sample_loss
 from decentral.problem.language import language_model
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays, softmax_from_arrays
@@ -45,7 +44,6 @@ PROBLEMS |= {
     "gcn": gcn,
     "coordinates": coordinates,
     "recommender": recommender,
-    "drifting": drifting,
 }
 
 __all__ = [
@@ -53,7 +51,6 @@ __all__ = [
     "CausalTransformer",
     "ConvNet",
     "Dataset",
-    "Drifting",
     "FiniteSum",
     "Model",
     "ModelProblem",
@@ -71,7 +68,6 @@ __all__ = [
     "classification_metrics",
     "coordinates",
     "digits",
-    "drifting",
     "from_equinox",
     "from_flax",
     "from_loss",

@@ -160,7 +160,7 @@ class Problem(abc.ABC):
         def compute(shards: PyTree, key: jax.Array) -> PyTree:
             params = self.initial(key)
             worker = jnp.int32(0)
-            loss = self.loss(params, take(self.measured(shards), worker))
+            loss = self.loss(params, take(shards, worker))
             return params, loss, self.gradient(params, shards, worker, key, jnp.uint32(0))
 
         with jax.enable_x64(bool(self.dtype == np.float64)):
@@ -357,8 +357,7 @@ class Problem(abc.ABC):
             return self.gradient
 
         def dual_oracle(dual, shards, worker, key, count):
-            data, index = self._now(shards, worker, count)
-            return self.dual_gradient(dual, take(data, index))
+            return self.dual_gradient(dual, take(shards, worker))
 
         return dual_oracle
 
@@ -388,21 +387,6 @@ class Problem(abc.ABC):
             the problem has no samples.
         """
         return {}
-
-    def measured(self, shards: PyTree) -> PyTree:
-        """Return the workers' data on which losses and metrics are evaluated.
-
-        Most problems return ``shards`` unchanged. A problem whose data change during training (see :func:`drifting`) returns the
-        data from before the change.
-
-        Args:
-            shards: The data of all workers, as in the problem's attribute ``shards``.
-        """
-        return shards
-
-    def _now(self, shards: PyTree, worker: jax.Array, count: jax.Array) -> tuple[PyTree, jax.Array]:
-        """Return the data that a worker uses after ``count`` gradients, and its index in them."""
-        return shards, worker
 
     def layer_outputs(self, params: PyTree) -> Mapping[str, Any]:
         """Return the outputs of the model's layers at ``params`` on fixed samples, in order, for a coordinate check."""

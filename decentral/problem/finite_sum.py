@@ -90,7 +90,7 @@ class FiniteSum(Problem):
     @property
     def samples_per_epoch(self) -> int:
         """The number of training samples of all workers together. Data that the workers share count once."""
-        return int(np.sum(self.measured(self.shards)["count"]))
+        return int(np.sum(self.shards["count"]))
 
     def layer_outputs(self, params: PyTree) -> Mapping[str, Any]:
         activations = self.activations
@@ -98,7 +98,7 @@ class FiniteSum(Problem):
             return {}
         samples = self.validation
         if samples is None:
-            samples = take(self.measured(self.shards), jnp.int32(0))["samples"]
+            samples = take(self.shards, jnp.int32(0))["samples"]
         samples = jax.tree.map(lambda leaf: leaf[:PROBED_SAMPLES], samples)
         # JAX would sort the keys of a plain dictionary.
         return jax.vmap(lambda sample: OrderedDict(activations(params, sample)))(samples)
@@ -113,7 +113,7 @@ class FiniteSum(Problem):
         """
         if self.weights == "workers":
             return None
-        count = self.measured(shards)["count"].astype(float)
+        count = shards["count"].astype(float)
         return count / count.mean()
 
     @property
@@ -172,7 +172,7 @@ class FiniteSum(Problem):
     def _batch_loss(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> Callable:
         """Return the function ``params -> loss`` on the samples of a worker's next gradient."""
         if self.batch_size is None:
-            shard = take(*self._now(shards, worker, count))
+            shard = take(shards, worker)
             return lambda x: self.loss(x, shard)
         batch = self._mini_batch(shards, worker, key, count)
         return lambda x: jnp.mean(jax.vmap(self.sample_loss, (None, 0))(x, batch))
@@ -180,9 +180,8 @@ class FiniteSum(Problem):
     def _mini_batch(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> PyTree:
         """Return the mini-batch that a worker uses after ``count`` gradients."""
         assert self.batch_size is not None
-        shards, row = self._now(shards, worker, count)
-        rows = batch_rows(self.sampling, self.batch_size, key, count, take(shards["count"], row))
-        return jax.tree.map(lambda leaf: leaf.at[row, rows].get(mode="clip"), shards["samples"])
+        rows = batch_rows(self.sampling, self.batch_size, key, count, take(shards["count"], worker))
+        return jax.tree.map(lambda leaf: leaf.at[worker, rows].get(mode="clip"), shards["samples"])
 
     @property
     def has_dual(self) -> bool:

@@ -127,7 +127,6 @@ class ModelProblem(Problem):
     """
 
     model: Model  # pyright: ignore[reportIncompatibleVariableOverride]
-    drift: Callable[[Sequence[Shard]], list[Shard]] | None = None
     stages_error: str = ""
     """The reason why the layers of a ``Sequential`` model are not usable as stages."""
     _unpipelined: ModelProblem | None = None
@@ -311,7 +310,7 @@ class ModelProblem(Problem):
     def with_data(self, data: Sequence[Shard]) -> ModelProblem:
         """Return a copy of the problem in which copy ``k`` of the model trains on ``data[k]``."""
         problem = self.without_caches()
-        problem.data = list(data) if self.drift is None else self.drift(data)
+        problem.data = list(data)
         if self.is_full_batch:
             problem.batch_size = int(problem.shard_sizes.max())
         return problem
@@ -505,7 +504,6 @@ class ModelProblem(Problem):
             self.model.digest(self._example_batch),
             [dataset.digest() for dataset in self._datasets()],
             indices,
-            [(shard.changes_after, shard.changed.dataset.digest()) for shard in self.data if shard.changed],
             settings,
             *jax.tree.leaves(self.roles),
             *(self.stages.params.owners().items() if self.model.declares_stages and self.stages else ()),
@@ -522,8 +520,7 @@ class ModelProblem(Problem):
         model = self._traced_model()
         batch_size = None if self.is_full_batch and model.independent_samples else self.batch_size
         settings = batch_size, self.is_full_batch, self.accumulate, self.sampling
-        layout = len(self._distinct_shards), self.drift is None
-        return repr((settings, layout, model.computation_digest(self._example_batch)))
+        return repr((settings, len(self._distinct_shards), model.computation_digest(self._example_batch)))
 
     # -- training ------------------------------------------------------------------------------------------------------
 
@@ -677,32 +674,18 @@ class ModelProblem(Problem):
         - ``"samples"`` holds arrays with the leading axes ``(workers, samples)``. Each worker's data are padded to the size of
           the largest worker's data set.
         - ``"count"`` holds each worker's number of samples without the padding.
-
-        With a data drift, a worker's changed samples follow its original ones, and ``"since"`` holds the step of the change.
         """
         return self.shards if "samples" in self.shards else self._stacked_data()
 
     def _stacked_data(self) -> PyTree:
-        """Return all shards on the device, padded to one length and stacked, with their sample counts.
-
-        With a data drift, a shard's changed samples follow its original ones, and apply from step ``since``.
-        """
+        """Return all shards on the device, padded to one length and stacked, with their sample counts."""
         model = self._traced_model()
         shards = self._counts()
-        padded_length = self.shard_sizes.max()
-        if self.drift is not None:
-            shards["since"] = np.array([shard.changes_after for shard in self.data], np.uint32)
-            padded_length *= 2
         # The result is cached, so it must not belong to a trace.
         with jax.core.eval_context():
-            samples_by_shard = []
-            for shard in self._distinct_shards:
-                # shard.changed is None unless this shard drifts.
-                versions = [
-                    model.as_input(version.read_all()) for version in (shard, shard.changed) if version
-                ]
-                samples_by_shard.append(jax.tree.map(lambda *leaves: np.concatenate(leaves), *versions))
-            return jax.device_put(shards | {"samples": stack_padded(samples_by_shard, padded_length)})
+            samples_by_shard = [model.as_input(shard.read_all()) for shard in self._distinct_shards]
+            samples = stack_padded(samples_by_shard, self.shard_sizes.max())
+            return jax.device_put(shards | {"samples": samples})
 
     def _traced_model(self) -> JaxModel:
         if self.untraceable_reason:

@@ -23,7 +23,7 @@ from decentral.executor.choice import choose_executor
 from decentral.executor.devices import Devices, as_devices
 from decentral.executor.start import starts_differ
 from decentral.jaxpr.kernel import shapes_like
-from decentral.problem import Problem
+from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.protocol.stop import as_stop
 from decentral.pytrees import PyTree
@@ -34,7 +34,6 @@ from decentral.simulation.hyperparameters import resolve_all
 from decentral.simulation.memory import Size, check_memory
 from decentral.simulation.pipelines import arranged_for, arranged_for_trace, warn_of_separate_pipelines
 from decentral.simulation.tables import (
-    ALL_PROBLEMS,
     ALL_TOPOLOGIES,
     Table,
     as_cluster,
@@ -247,7 +246,7 @@ def user_setup(
     build_topology = partial(as_topology, n=workers_of(given_problems[0]))
     topologies = per_seed(build_topology, given_topologies, seed_list, ALL_TOPOLOGIES)
     n_workers = topologies[0].n
-    problems = per_seed(partial(as_problem, n=n_workers), given_problems, seed_list, ALL_PROBLEMS)
+    problems = per_seed(partial(as_problem, n=n_workers), given_problems, seed_list, PROBLEMS)
     cluster = as_cluster(cluster, n_workers, graph_used=uses_cluster_graph(topology))
     protocol = protocol_for(algorithm, n_workers, cluster, protocol)
     setup = make_setup(

@@ -20,7 +20,6 @@ from decentral.cluster.cluster import Cluster
 from decentral.cluster.file import named_topology, network_graph, read_cluster
 from decentral.config.kinds import as_tuples, function_of, made, split_table
 from decentral.errors import Conflict, InvalidInput, check_choice, check_keys
-from decentral.optical.ridge import PROBLEMS as OPTICAL_PROBLEMS
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import PROTOCOLS, Protocol
 from decentral.results.record import Record
@@ -28,7 +27,6 @@ from decentral.topology import DIRECTED, TOPOLOGIES, DirectedTopology, Topology,
 
 Table = Mapping[str, Any]
 ALL_TOPOLOGIES: ChainMap[str, Any] = ChainMap(TOPOLOGIES, DIRECTED, {"network": network_graph})
-ALL_PROBLEMS: ChainMap[str, Any] = ChainMap(PROBLEMS, OPTICAL_PROBLEMS)
 RECORDS = {"uniform": Record}
 
 
@@ -130,14 +128,14 @@ def as_problem(value: Any, seed: int, n: int, name: str = "problem") -> Problem:
     """Convert a problem's table. ``seed`` and ``n`` apply unless it has its own."""
     if isinstance(value, Problem):
         return value
-    kind, arguments = split_table(name, value, ALL_PROBLEMS)
-    check_choice(f"{name}.kind", kind, ALL_PROBLEMS)
+    kind, arguments = split_table(name, value, PROBLEMS)
+    check_choice(f"{name}.kind", kind, PROBLEMS)
     if "inner" in arguments:  # The workers are those of the inner problem.
         arguments["inner"] = as_problem(arguments["inner"], seed, n, f"{name}.inner")
     else:
         arguments.setdefault("n", n)
-    arguments = _seeded(ALL_PROBLEMS[kind], arguments, seed)
-    return function_of(name, ALL_PROBLEMS, kind, arguments)(**arguments)
+    arguments = _seeded(PROBLEMS[kind], arguments, seed)
+    return function_of(name, PROBLEMS, kind, arguments)(**arguments)
 
 
 def per_seed(

@@ -12,13 +12,14 @@ from decentral.config.plugins import NAMED, registered, remember
 from decentral.errors import Conflict, check_choice
 from decentral.executor.devices import DEVICES
 from decentral.optimizer import optimizers
+from decentral.problem import PROBLEMS
 from decentral.protocol import PROTOCOLS, STOPS
-from decentral.simulation.tables import ALL_PROBLEMS, ALL_TOPOLOGIES, RECORDS
+from decentral.simulation.tables import ALL_TOPOLOGIES, RECORDS
 from decentral.spec.tune import Tune
 
 REGISTRIES: dict[str, MutableMapping[str, Any]] = {
     "topology": ALL_TOPOLOGIES,
-    "problem": ALL_PROBLEMS,
+    "problem": PROBLEMS,
     "protocol": PROTOCOLS,
     "cluster": CLUSTERS,
     "stop": STOPS,

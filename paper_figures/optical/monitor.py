@@ -13,10 +13,11 @@ from decentral.algorithm import Faulty, Monitored
 from decentral.optical.newma import Newma
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, ORANGE, RED, SILVER
-from decentral.problem import digits, drifting
+from decentral.problem import digits
 from decentral.topology import named
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import GUIDE
+from paper_figures.optical._drift import drifting
 
 EXPERIMENTS = ()
 # The number of workers, the gradients or messages before the change, the detectors' window, and the number of seeds.

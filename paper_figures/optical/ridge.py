@@ -12,6 +12,7 @@ from decentral.plotting.style import BLUE, GRAY, INK, RED
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import final, seeds, series, ticks
 from paper_figures._lib.runs import Experiment
+from paper_figures.optical import _ridge_problem  # noqa: F401 (registers the problem of the spec)
 from paper_figures.optical._one_shot_ridge import ridge_across_workers
 
 SHARED = Experiment("optical/ridge")

@@ -6,7 +6,7 @@ import pytest
 
 import decentral
 from decentral.model.jax_adapter import JaxModel
-from decentral.problem import ModelProblem, drifting, from_sample_loss, heterogeneity
+from decentral.problem import ModelProblem, from_sample_loss, heterogeneity
 from paper_figures._lib.gradient_tuning import tune_by_gradient
 
 START = np.ones(2, np.float32)
@@ -23,11 +23,10 @@ def _pair(sizes, batch_size, independent):
     )
     options = {"validation": validation, "sampling": "replacement", "weights": "samples"}
     model = JaxModel(_loss, START, architecture="linear", independent_samples=independent)
-    problems = (
+    return (
         ModelProblem(model, data, batch_size=batch_size or "full", exact_loss=True, **options),
         from_sample_loss(_loss, START, data, batch_size=batch_size, **options),
     )
-    return [drifting(problem, worker=1, after=2) for problem in problems]
 
 
 @pytest.mark.slow
@@ -35,7 +34,7 @@ def _pair(sizes, batch_size, independent):
     ("batch_size", "independent", "executor"),
     [(None, True, "batched"), pytest.param(2, False, "sequential", marks=pytest.mark.slow)],
 )
-def test_seeds_with_unequal_drifting_shards(batch_size, independent, executor):
+def test_seeds_with_unequal_shards(batch_size, independent, executor):
     models, sums = zip(*(_pair(sizes, batch_size, independent) for sizes in ((3, 5), (6, 2))), strict=True)
     graph = decentral.topology.named("complete", n=2)
     sgd = decentral.Gossip({"kind": "sgd", "learning_rate": 0.05})

@@ -16,7 +16,7 @@ from decentral.data import builtin as data
 from decentral.data.markov_language import MarkovLanguage
 from decentral.data.tasks import picture
 from decentral.errors import InvalidInput, MissingExtra
-from decentral.problem import drifting, from_sample_loss
+from decentral.problem import from_sample_loss
 from tests.helpers.errors import raises_invalid
 
 
@@ -236,9 +236,3 @@ def problem_with_labels(labels):
 def test_integers_beyond_int32_are_rejected(label):
     with pytest.raises(InvalidInput, match="int32"):
         problem_with_labels([label, 1])
-
-
-@pytest.mark.parametrize(("before", "after"), [([1, -1, -100], [-1, 1, -100]), ([1, 1, -100], [0, 0, -100])])
-def test_a_drift_of_the_labels_keeps_ignored_positions(before, after):
-    labels = drifting(problem_with_labels(before)).shards["data"]["samples"]["target"]
-    np.testing.assert_array_equal(labels[0], [before, after])

@@ -42,15 +42,6 @@ def test_synthetic_tasks(golden_output):
     golden_output([picture(side=5), clicks(users=6, items=5, samples=20)])
 
 
-def test_drifting_data(golden_output):
-    inner = problem.logistic(3, samples_per_worker=7, **OPTIONS)
-    drifting = [
-        problem.drifting(inner, worker=1, after=4, change=change)
-        for change in ("labels", "features", "noise")
-    ]
-    golden_output([jax.tree.leaves(built.shards) for built in drifting])
-
-
 def test_partitions(golden_output):
     labels = np.arange(61) ** 2 % 5
     kinds = ("iid", "label", "dirichlet")

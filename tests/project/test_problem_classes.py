@@ -5,7 +5,7 @@ import re
 from tests.helpers.paths import ROOT
 
 CLASS_TEST = re.compile(
-    r"(isinstance|issubclass)\((?:[^()]|\([^()]*\))*?\(?[\w\s,]*\b(ModelProblem|FiniteSum|Drifting|Quadratic)\b"
+    r"(isinstance|issubclass)\((?:[^()]|\([^()]*\))*?\(?[\w\s,]*\b(ModelProblem|FiniteSum|Quadratic)\b"
     r"|hasattr\([\w.]*problem\b"
 )
 

@@ -4,7 +4,6 @@ import dataclasses
 import subprocess
 import sys
 
-import jax
 import numpy as np
 import pytest
 
@@ -16,6 +15,7 @@ from decentral.config.overrides import algorithm_tables, packaged, read_tables
 from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
 from decentral.spec.spec import load_spec
 from tests.helpers.cases import mostly_slow
+from tests.helpers.experiments import import_plugins_of
 
 EXPERIMENTS = [name for name in packaged("experiments") if "pes" not in read_tables(name)]
 TABLES = {
@@ -39,6 +39,7 @@ def construct(category, table):
 # The experiment "geant" needs topohub, which only the slow tests install.
 @pytest.mark.parametrize("name", mostly_slow(EXPERIMENTS, set(EXPERIMENTS) - {"geant"}))
 def test_constructors_build_what_the_spec_builds(name):
+    import_plugins_of(name)
     tables, spec = read_tables(name), load_spec(name)
     for own_name, table in zip(spec.algorithm_names(), algorithm_tables(tables), strict=True):
         arguments = {
@@ -71,13 +72,6 @@ def test_nested_tables_become_objects():
     assert {cluster} == {same}
     wrapped = Faulty(inner={"kind": "monitored", "inner": "gossip"})
     assert wrapped == Faulty(inner=Monitored(inner=Gossip()))
-
-
-@pytest.mark.slow
-def test_the_inner_problem_may_be_a_table():
-    given = problem.drifting({"kind": "logistic", "n": 3, "d": 2, "seed": 1})
-    expected = problem.drifting(problem.logistic(n=3, d=2, seed=1))
-    np.testing.assert_equal(jax.tree.map(np.asarray, given.shards), jax.tree.map(np.asarray, expected.shards))
 
 
 @pytest.mark.slow
@@ -116,7 +110,6 @@ def test_simulate_rejects_what_is_neither_object_nor_table(argument, value):
         (lambda: Gossip(feedback={"kind": "unknown"}), "feedback.kind"),
         (lambda: DiLoCo(outer_optimizer={"kind": "unknown"}), "outer_optimizer.kind"),
         (lambda: Faulty(inner={"kind": "gossip", "unknown": 1}), "algorithm.inner.unknown"),
-        (lambda: problem.drifting({"kind": "logistic"}), "problem.inner.n"),
     ],
 )
 def test_errors_name_the_key(build, name):

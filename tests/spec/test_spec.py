@@ -23,6 +23,7 @@ from decentral.spec.spec import Spec, load_spec, validate
 from decentral.topology import TOPOLOGIES
 from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
+from tests.helpers.experiments import import_plugins_of
 
 
 def tables(**changes) -> dict:
@@ -67,7 +68,7 @@ def test_every_topology_protocol_and_stop_is_reachable():
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", PROBLEMS)
 def test_every_problem_is_reachable(kind):
-    needs = {"quadratic": {"d": 2}, "drifting": {"inner": "digits"}}
+    needs = {"quadratic": {"d": 2}}
     spec = load_spec(tables(problem={"kind": kind} | needs.get(kind, {})))
     problem = spec.problem_of(0)
     assert (problem.n_workers, problem.dtype) == (4, spec.dtype)
@@ -167,6 +168,7 @@ def test_a_spec_survives_toml(n, seed, seeds, time_s, times_s, learning_rate, al
 )
 def test_packaged_experiments_are_valid(name):
     """``--smoke`` must be smaller in workers, seeds, time or gradients."""
+    import_plugins_of(name)
     full, smoke = load_spec(name), load_spec(name, smoke=True)
     length = "time_s" if full.stop.kind == "time" else "gradients"
     size, smaller = (spec.topology.n * spec.seeds * getattr(spec.stop, length) for spec in (full, smoke))

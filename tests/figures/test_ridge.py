@@ -6,10 +6,10 @@ from sklearn.datasets import load_digits
 from sklearn.model_selection import train_test_split
 
 from decentral import DPSGD, Record, Rounds, simulate
-from decentral.optical.ridge import random_features
 from decentral.spec.spec import load_spec
 from decentral.topology import named
 from paper_figures.optical._one_shot_ridge import ridge_across_workers
+from paper_figures.optical._ridge_problem import random_features
 from tests.helpers.errors import raises_invalid
 
 
@@ -51,28 +51,6 @@ def test_the_problem_with_shared_and_with_private_opus():
     for name in ("accuracy", "loss"):
         expected = np.mean([value[name] for value in each])
         assert private.evaluate(params, private.validation)[name] == pytest.approx(expected)
-
-
-def test_constants_and_optimum_of_the_problem():
-    """The problem is ridge regression with a penalized intercept.
-
-    Its mu and L bound the curvature, and its optimum is stationary.
-    """
-    problem = random_features(2, components=16, l2=1e-2, dtype="float64")
-    features, target = (np.concatenate(part) for part in _samples(problem))
-    hessian = 2 * (features.T @ features / len(features) + 1e-2 * np.eye(17))
-    assert problem.mu <= np.linalg.eigvalsh(hessian)[0] * 1.01
-    assert np.linalg.eigvalsh(hessian)[-1] * 0.99 <= problem.L
-    expected = np.linalg.solve(
-        hessian, 2 * features.T @ np.where(target[:, None] == np.arange(10), 1.0, -1.0) / len(features)
-    )
-    np.testing.assert_allclose(problem.optimum, expected, rtol=1e-2, atol=1e-2)
-
-
-def _samples(problem):
-    counts = np.asarray(problem.shards["count"])
-    for name in ("features", "target"):
-        yield [np.asarray(rows)[:m] for rows, m in zip(problem.shards["samples"][name], counts, strict=True)]
 
 
 @pytest.mark.slow

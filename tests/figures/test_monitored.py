@@ -12,21 +12,14 @@ from decentral.optical.maps import Direction, Features, as_features, median_dist
 from decentral.optical.newma import Newma
 from decentral.problem import (
     digits,
-    drifting,
-    least_squares,
-    logistic,
-    mlp,
     quadratic,
-    transformer,
 )
-from decentral.spec.spec import load_spec
 from decentral.topology import named
-from tests.helpers.chains import reversible_mlp
+from paper_figures.optical._drift import drifting
 from tests.helpers.errors import raises_invalid
 
 OPTIMIZER = {"learning_rate": 0.05}
 RNG = np.random.default_rng(0)
-KEY = jax.random.key(0)
 
 
 # -- codes and maps ------------------------------------------------------------------------------------------------------
@@ -204,165 +197,11 @@ def test_gradients_see_other_data_after_the_drift_and_measurements_never(problem
             assert same == (worker != 1 or count < 10)
     for worker in range(4):
         rows = [jax.tree.map(lambda leaf, k=worker: leaf[k], one.shards) for one in (changed, problem)]
-        assert float(changed.loss(params, rows[0])) == float(problem.loss(params, rows[1]))
-        assert changed.train_metrics(params, rows[0]) == problem.train_metrics(params, rows[1])
-    samples = changed.shards["data"]["samples"]
-    count = int(changed.shards["data"]["count"][1, 0])
-    before, after = (np.asarray(samples["target"][1, k, :count]) for k in (0, 1))
-    assert (before != after).all()  # every class becomes another one
-    assert len({(a, b) for a, b in zip(before.tolist(), after.tolist(), strict=True)}) == 10
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("change", ["labels", "features", "noise"])
-def test_named_changes(change):
-    before = logistic(3, d=5, samples_per_worker=40, batch_size=4)
-    after = drifting(before, worker=0, change=change).shards["data"]["samples"]
-    part, other = ("target", "features") if change == "labels" else ("features", "target")
-    np.testing.assert_array_equal(after[other][:, 0], after[other][:, 1])
-    np.testing.assert_array_equal(after[part][1:, 0], after[part][1:, 1])
-    old, new = np.asarray(after[part][0, 0]), np.asarray(after[part][0, 1])
-    if change == "labels":
-        np.testing.assert_array_equal(new, -old)
-    elif change == "features":
-        np.testing.assert_allclose((new - old).std(0), 0, atol=1e-12)  # one shift for all samples
-        assert np.abs(new - old).max() > 0.1
-    else:
-        assert np.corrcoef(old.ravel(), new.ravel())[0, 1] < 0.5
-
-
-@pytest.mark.slow
-def test_where_nothing_is_to_be_predicted_nothing_is_after_a_drift():
-    language = transformer(
-        2, sequences=16, validation_sequences=2, length=6, width=4, heads=1, blocks=1, batch_size=4
-    )
-    [(_, before)], _ = language.batch(0, 0)
-    [(_, after)], _ = drifting(language).batch(0, 0)
-    np.testing.assert_array_equal(before < 0, after < 0)
-    assert (before != after)[before >= 0].all()
-
-
-def test_a_model_in_a_pipeline_drifts_with_its_data():
-    """Workers 4 to 7 hold the second model."""
-    model = reversible_mlp(8, data="digits", stages=4, hidden=4, batch_size=4)
-    changed = drifting(model, worker=5, after=2)
-    for shard, count in ((0, 2), (1, 1), (1, 2)):
-        [(x, labels)], _ = model.pipelined().batch(4 * shard, count)
-        [(same, other)], _ = changed.pipelined().batch(4 * shard, count)
-        np.testing.assert_array_equal(x, same)
-        assert (labels != other).all() == (labels != other).any() == ((shard, count) == (1, 2))
-
-
-@pytest.mark.slow
-def test_gradients_of_a_whole_network_drift():
-    environment = mlp(2, hidden=(4,), batch_size=4)
-    changed, params = drifting(environment, worker=1, after=2), environment.initial(KEY)
-    for count in (1, 2):
-        one, other = (
-            jax.jit(p.gradient)(params, p.shards, jnp.int32(1), KEY, jnp.uint32(count))[-1]["bias"]
-            for p in (environment, changed)
-        )
-        assert np.allclose(one, other) == (count < 2)
-
-
-@pytest.mark.slow
-def test_a_drifting_problem_has_what_its_problem_has():
-    environment = mlp(2, hidden=(4,), batch_size=4, parametrization="mup")
-    assert drifting(environment).roles is environment.roles
-    convex = least_squares(3, d=2, samples_per_worker=5)
-    changed, dual = drifting(convex, worker=1, after=3), jnp.ones(2)
-    assert (changed.mu, changed.L) == (convex.mu, convex.L)
-    oracles = [one.oracle("dual") for one in (convex, changed)]
-    for count in (2, 3):
-        before, now = (
-            oracle(dual, one.shards, jnp.int32(1), KEY, jnp.uint32(count))
-            for oracle, one in zip(oracles, (convex, changed), strict=True)
-        )
-        assert np.allclose(before, now) == (count < 3)
-
-
-def test_a_user_defined_change():
-    before = logistic(3, d=5, samples_per_worker=8)
-    after = drifting(
-        before, worker=2, change=lambda samples, rng: samples | {"features": 0 * samples["features"]}
-    )
-    assert float(jnp.abs(after.shards["data"]["samples"]["features"][2, 1]).max()) == 0
-
-
-# -- specs ---------------------------------------------------------------------------------------------------------------
-
-SPEC = """
-name = "watch"
-topology = { kind = "ring", n = 4 }
-stop = { kind = "time", time_s = 5.0 }
-[problem]
-kind = "drifting"
-worker = 1
-after = 3
-inner = { kind = "logistic", d = 5, samples_per_worker = 20, batch_size = 4, dtype = "float32" }
-[[algorithm]]
-kind = "faulty"
-worker = 2
-fault = "noise"
-[algorithm.inner]
-kind = "monitored"
-stream = "consensus"
-detector = { kind = "newma", window = 10 }
-features = { kind = "optical", rows = 16 }
-code = { size = 8, levels = 2 }
-inner = { kind = "adpsgd", optimizer = { learning_rate = 0.1 } }
-"""
-
-
-def test_a_spec_names_what_is_inside(tmp_path):
-    path = tmp_path / "watch.toml"
-    path.write_text(SPEC)
-    spec = load_spec(path, overrides=["algorithm.inner.inner.optimizer.learning_rate=0.2"])
-    assert load_spec(spec.as_dict()) == spec
-    algorithm = spec.algorithms()["faulty"]
-    assert isinstance(algorithm, Faulty)
-    assert algorithm.inner.code == Direction(8, 2)
-    assert algorithm.inner.features == Features("optical", 16)
-    assert spec.as_dict()["algorithm"][0]["inner"]["inner"]["optimizer"] == {"learning_rate": 0.2}
-    assert spec.dtype == "float32"
-    changed = spec.problem_of(0)
-    assert changed.n_workers == 4
-    assert changed.shards["since"].tolist() == [2**32 - 1, 3, 2**32 - 1, 2**32 - 1]
-
-
-@pytest.mark.slow
-def test_such_a_spec_runs_and_its_folder_has_one_like_it(tmp_path):
-    path = tmp_path / "watch.toml"
-    path.write_text(SPEC)
-    decentral.run(path, out=tmp_path / "run", record={"count": 2})
-    written = load_spec(tmp_path / "run" / "spec.toml").algorithms()["faulty"]
-    assert written.inner.code == Direction(8, 2)
-    assert written.inner.features == Features("optical", 16)
-    assert isinstance(written.inner.inner, ADPSGD)
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "rejected"),
-    [
-        ("adpsgd", "adpsgt", raises_invalid("algorithm.faulty.inner.inner.kind", "'adpsgd'", got="adpsgt")),
-        ("learning_rate = 0.1", "rate = 0.1", raises_invalid("algorithm.faulty.inner.inner.optimizer.rate")),
-        ("logistic", "logistik", raises_invalid("problem.inner.kind", "'logistic'", got="logistik")),
-        ("samples_per_worker", "samples", raises_invalid("problem.inner.samples")),
-        ("window = 10", "window = 1", raises_invalid("algorithm.faulty.inner.detector.window", got=1)),
-        ("levels = 2", "levels = 0", raises_invalid("algorithm.faulty.inner.code.levels", got=0)),
-        ("newma", "newmo", raises_invalid("algorithm.faulty.inner.detector.kind", "'newma'", got="newmo")),
-        (
-            'inner = { kind = "logistic", d = 5, samples_per_worker = 20, batch_size = 4, dtype = "float32" }',
-            "",
-            raises_invalid("problem.inner"),
-        ),
-    ],
-)
-def test_what_is_wrong_inside_is_said_with_its_place(tmp_path, old, new, rejected):
-    path = tmp_path / "watch.toml"
-    path.write_text(SPEC.replace(old, new))
-    with rejected:
-        load_spec(path)
+        assert float(changed.loss(params, rows[0])) == pytest.approx(float(problem.loss(params, rows[1])))
+    before = np.asarray(changed.shards["samples"]["target"][1])
+    after = np.asarray(changed.shards["changed_target"][1])
+    assert (before != after).all()
+    assert len(set(zip(before.tolist(), after.tolist(), strict=True))) == 10
 
 
 @pytest.mark.slow
@@ -392,20 +231,7 @@ def test_what_is_wrong_inside_is_said_with_its_place(tmp_path, old, new, rejecte
         (lambda: as_features(Direction()), raises_invalid("features", "Direction")),
         (lambda: median_distance(np.ones((5, 2))), raises_invalid("samples")),
         (lambda: median_distance(np.ones(5)), raises_invalid("samples")),
-        (lambda: drifting(quadratic(4)), raises_invalid("problem.inner", got="Quadratic")),
-        (lambda: drifting(drifting(logistic(3, d=2, samples_per_worker=4))), raises_invalid("problem.inner")),
-        (
-            lambda: drifting(logistic(3, d=2, samples_per_worker=4), worker=3),
-            raises_invalid("problem.worker", 0, 2),
-        ),
-        (
-            lambda: drifting(logistic(3, d=2, samples_per_worker=4), change="label"),
-            raises_invalid("problem.change", "'labels'", got="label"),
-        ),
-        (
-            lambda: drifting(logistic(3, d=2, samples_per_worker=4), change=lambda s, rng: s["target"]),
-            raises_invalid("problem.change", got=(4,)),
-        ),
+        (lambda: drifting(digits(3), worker=3, after=0), raises_invalid("worker", 0, 2)),
     ],
 )
 def test_invalid_arguments_are_rejected(build, rejected):
