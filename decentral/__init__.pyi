@@ -33,7 +33,6 @@ from .algorithm import Continuized as Continuized
 from .algorithm import DecoupledDiLoCo as DecoupledDiLoCo
 from .algorithm import DeMo as DeMo
 from .algorithm import DiLoCo as DiLoCo
-from .algorithm import Faulty as Faulty
 from .algorithm import FedBuff as FedBuff
 from .algorithm import GASLoC as GASLoC
 from .algorithm import Gossip as Gossip
@@ -41,7 +40,6 @@ from .algorithm import GradientTracking as GradientTracking
 from .algorithm import HALoS as HALoS
 from .algorithm import LocalSGD as LocalSGD
 from .algorithm import MomentumLookAhead as MomentumLookAhead
-from .algorithm import Monitored as Monitored
 from .algorithm import NoLoCo as NoLoCo
 from .algorithm import Optimizer as Optimizer
 from .algorithm import Ringleader as Ringleader

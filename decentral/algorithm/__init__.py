@@ -19,7 +19,6 @@ from decentral.algorithm.diloco import DiLoCo, DiLoCoState
 from decentral.algorithm.dpsgd import DPSGD
 from decentral.algorithm.dpu import DPU, DPUState
 from decentral.algorithm.extra import EXTRA, EXTRAState
-from decentral.algorithm.faulty import Faulty
 from decentral.algorithm.fedbuff import FedBuff
 from decentral.algorithm.gasloc import GASLoC, GASLoCState
 from decentral.algorithm.gossip import Gossip
@@ -27,7 +26,6 @@ from decentral.algorithm.gradient_tracking import GradientTracking, GradientTrac
 from decentral.algorithm.halos import HALoS
 from decentral.algorithm.local_sgd import LocalSGD
 from decentral.algorithm.momentum_look_ahead import MomentumLookAhead
-from decentral.algorithm.monitored import Monitored
 from decentral.algorithm.msda import MSDA, MSDAState
 from decentral.algorithm.noloco import NoLoCo, NoLoCoState
 from decentral.algorithm.petra import PETRA
@@ -74,8 +72,6 @@ ALGORITHMS |= {
     "acco": ACCO,
     "dpu": DPU,
     "wp": WP,
-    "monitored": Monitored,
-    "faulty": Faulty,
 }
 
 __all__ = [
@@ -114,7 +110,6 @@ __all__ = [
     "DiLoCo",
     "DiLoCoState",
     "EXTRAState",
-    "Faulty",
     "FedBuff",
     "GASLoC",
     "GASLoCState",
@@ -125,7 +120,6 @@ __all__ = [
     "LocalSGD",
     "MSDAState",
     "MomentumLookAhead",
-    "Monitored",
     "NoLoCo",
     "NoLoCoState",
     "Optimizer",

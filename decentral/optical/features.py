@@ -15,6 +15,7 @@ from typing import Any
 
 import jax
 import numpy as np
+from scipy.spatial.distance import pdist
 from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, TransformerMixin
 from sklearn.kernel_approximation import RBFSampler
 from sklearn.utils import check_random_state
@@ -23,7 +24,6 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.optical.camera import Camera
 from decentral.optical.encoders import Thermometer
-from decentral.optical.maps import median_distance
 from decentral.optical.unit import OpticalUnit
 
 __all__ = ["FourierFeatures", "OpticalRandomFeatures"]
@@ -258,7 +258,11 @@ class FourierFeatures(_Features):
         """
         values = self._fit(X).astype(np.float64)
         subsample = values[:: max(len(values) // 1000, 1)]
-        scale = median_distance(subsample) if len(np.unique(subsample, axis=0)) > 1 else 1.0
+        distances = pdist(subsample)
+        scale = float(np.median(distances)) if distances.any() else 1.0
+        if scale == 0:
+            message = "Most samples are equal, so their median distance gives no kernel length scale. Remove the duplicates."
+            raise Conflict("samples", message)
         sampler = RBFSampler(
             gamma=1 / scale**2, n_components=self.n_components, random_state=self.random_state
         )

@@ -18,10 +18,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.config.kinds import made
 from decentral.errors import Conflict, InvalidInput, check_integer, check_number
 
-__all__ = ["DETECTORS", "Factors", "Newma", "newma_parameters"]
+__all__ = ["Factors", "Newma", "newma_parameters"]
 
 
 class Factors(NamedTuple):
@@ -275,12 +274,3 @@ def _run(detector: Newma, features: jax.Array) -> Reading:
         return jax.lax.scan(detector.step, start, stream)[1]
 
     return of_stream(features) if features.ndim == 2 else jax.vmap(of_stream)(features)
-
-
-DETECTORS: dict[str, type[Newma]] = {"newma": Newma}
-"""The classes of change detectors, keyed by the value of ``detector.kind`` in a spec."""
-
-
-def as_detector(recipe: object) -> Newma:
-    """Convert a dict such as ``{"kind": "newma", "window": 100}`` to a change detector. A detector is returned as it is."""
-    return made("detector", recipe, DETECTORS, Newma)

@@ -14,8 +14,6 @@ from decentral.algorithm.base import name_in_messages
 from decentral.algorithm.compression import compressor_table, with_layouts
 from decentral.errors import InvalidInput
 from decentral.optical.feedback import Feedback, as_feedback, check_feedback
-from decentral.optical.maps import Direction, Features
-from decentral.optical.newma import DETECTORS, Newma
 from decentral.optimizer.base import bound_to
 from decentral.problem import Problem
 from decentral.protocol import Environment
@@ -60,10 +58,6 @@ def _plain(value: Any) -> Any:
     """Convert a part of an algorithm to a table without None, and leave other values as they are."""
     if isinstance(value, Algorithm):
         value = {"kind": _kind(value), **hyperparameters([value])}
-    elif isinstance(value, Newma):
-        value = {"kind": _kind(value), **dataclasses.asdict(value)}
-    elif isinstance(value, Features | Direction):
-        value = dataclasses.asdict(value)
     elif isinstance(value, Compressor):
         value = compressor_table(value)
     elif isinstance(value, Optimizer | Feedback):
@@ -73,8 +67,8 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def _kind(value: Algorithm | Newma) -> str:
-    kinds = {cls: kind for kind, cls in (ALGORITHMS | DETECTORS).items()}
+def _kind(value: Algorithm) -> str:
+    kinds = {cls: kind for kind, cls in ALGORITHMS.items()}
     return kinds.get(type(value), type(value).__name__)
 
 

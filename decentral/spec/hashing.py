@@ -18,7 +18,6 @@ from decentral.algorithm.compression import COMPRESSORS
 from decentral.cluster.compute import COMPUTE
 from decentral.cluster.links import LINKS
 from decentral.config.plugins import code_of
-from decentral.optical.newma import DETECTORS
 from decentral.optimizer import LearningRateSchedule, optimizers
 from decentral.optimizer.schedules import SCHEDULES
 from decentral.spec.input_files import hashes_under, input_hashes
@@ -100,7 +99,7 @@ def _registered_kind(cls: type) -> str | None:
 
     A registered class counts by its ``kind``, so renaming it does not change hashes.
     """
-    for kinds in (*REGISTRIES.values(), COMPRESSORS, DETECTORS, COMPUTE, LINKS):
+    for kinds in (*REGISTRIES.values(), COMPRESSORS, COMPUTE, LINKS):
         for kind, registered in kinds.items():
             if registered is cls:
                 return kind

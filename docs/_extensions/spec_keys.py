@@ -43,16 +43,6 @@ NESTED = {
         "COMPRESSORS",
         "The compression of messages.",
     ),
-    "algorithm.detector": (
-        "decentral.optical.newma",
-        "DETECTORS",
-        "The change detector of the algorithm ``monitored``.",
-    ),
-    "algorithm.features": (
-        "decentral.optical.maps",
-        "Features",
-        "The features that the change detector of the algorithm ``monitored`` observes.",
-    ),
 }
 """The nested tables. Each maps to the module and name of the object that reads it, and to a description."""
 

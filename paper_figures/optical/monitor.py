@@ -9,7 +9,6 @@ import numpy as np
 
 import decentral
 from decentral import ADPSGD, Poisson, Record, StopAtTime
-from decentral.algorithm import Faulty, Monitored
 from decentral.optical.newma import Newma
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, ORANGE, RED, SILVER
@@ -18,6 +17,9 @@ from decentral.topology import named
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import GUIDE
 from paper_figures.optical._drift import drifting
+from paper_figures.optical._faulty import Faulty
+from paper_figures.optical._maps import Direction, Features
+from paper_figures.optical._monitored import Monitored
 
 EXPERIMENTS = ()
 # The number of workers, the gradients or messages before the change, the detectors' window, and the number of seeds.
@@ -40,12 +42,15 @@ def watched(what: str, features: str) -> dict[str, np.ndarray]:
     """
     problem = digits(WORKERS, batch_size=8, l2=1e-2, dtype="float32")
     detector = Newma(WINDOW, quantile=0.999, warmup=4 * WINDOW)
-    monitored = partial(Monitored, ADPSGD(optimizer={"learning_rate": 0.05}), detector)
-    recipe = {"kind": features, "rows": detector.factors.features}
+    code = Direction(levels=4 if features == "optical" else 0)
+    # The length scale of the Fourier features is the typical distance between encoded samples.
+    feature_map = Features(features, detector.factors.features, scale=code.distance)
+    monitored = partial(Monitored, ADPSGD(optimizer={"learning_rate": 0.05}), detector, feature_map, code)
     if what == "drift":
-        algorithm, problem = monitored("gradient", recipe), drifting(problem, worker=BAD, after=CHANGE)
+        algorithm = monitored(stream="gradient")
+        problem = drifting(problem, worker=BAD, after=CHANGE)
     else:
-        algorithm = Faulty(monitored("consensus", recipe), worker=BAD, after=CHANGE, fault="zeros")
+        algorithm = Faulty(monitored(stream="consensus"), worker=BAD, after=CHANGE, fault="zeros")
     end = CHANGE + 8.0 * WINDOW
     result = decentral.simulate(
         problem,

@@ -9,13 +9,13 @@ import jax
 import numpy as np
 
 from decentral.optical.encoders import Thermometer
-from decentral.optical.maps import Features, median_distance
 from decentral.optical.newma import Newma, newma_parameters
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, GREEN, INK, KHAKI, ORANGE, PURPLE
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import GUIDE, legend_above
 from paper_figures.optical._change_detection import detection, matched, mixture_stream
+from paper_figures.optical._maps import Features, median_distance
 
 EXPERIMENTS = ()
 WINDOW, SEGMENTS, LENGTH, SETTLING, STREAMS = 100, 40, 1000, 5, 3

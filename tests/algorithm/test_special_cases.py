@@ -279,7 +279,6 @@ NOT_IN_THE_TABLE = {
         "dfa",
     ),  # test_petra.py and test_dfa_stages.py reduce them to backpropagation and to one worker.
     "wp",  # It predicts with a stale gradient even on one worker.
-    *("monitored", "faulty"),  # They wrap another algorithm.
 }
 
 

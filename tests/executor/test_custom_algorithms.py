@@ -1,7 +1,6 @@
 """An executor either computes the right value for a user's algorithm or raises a clear error."""
 
 import dataclasses
-from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
@@ -11,7 +10,7 @@ import pytest
 
 import decentral
 from decentral import Record, Trace, problem, replay, simulate, topology
-from decentral.algorithm import PETRA, Faulty, ServerAlgorithm
+from decentral.algorithm import PETRA, ServerAlgorithm
 from decentral.protocol import AllReduce, Federated, Mailbox, Pipeline, Rounds
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
@@ -189,18 +188,6 @@ def test_optimizer_noise_is_independent_of_the_keys_of_init():
     final = replay(GRADIENTS, QUADRATIC, KeepsKeys()).final
     keys = np.concatenate([final["seen"].reshape(-1, 2), final["optimizer"][0].rng_key])
     assert len(np.unique(keys, axis=0)) == 3 * N
-
-
-def test_a_fault_is_independent_of_the_keys_of_the_inner_algorithm():
-    @decentral.pytree
-    class SendsBits(Probe):
-        def message(self, state, local, key):
-            return jax.vmap(lambda key: jax.random.bits(key, (), jnp.uint32))(jax.random.split(key, 8)), state
-
-    faulty, key = Faulty(SendsBits(), fault="noise"), jax.random.key(0)
-    message, _ = faulty.message(faulty.init(jnp.zeros(3), key), SimpleNamespace(worker=0), key)
-    assert message.draw > 0
-    assert message.draw not in message.payload | 1
 
 
 # -- random keys and empty arrays in a state ---------------------------------------------------------------------------

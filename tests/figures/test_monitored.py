@@ -7,8 +7,7 @@ import pytest
 
 import decentral
 from decentral import ADPSGD, DPSGD, Poisson, Record, StopAtTime
-from decentral.algorithm import PETRA, SGD, Faulty, Monitored
-from decentral.optical.maps import Direction, Features, as_features, median_distance
+from decentral.algorithm import CHOCO, SGD, Gossip
 from decentral.optical.newma import Newma
 from decentral.problem import (
     digits,
@@ -16,9 +15,13 @@ from decentral.problem import (
 )
 from decentral.topology import named
 from paper_figures.optical._drift import drifting
+from paper_figures.optical._faulty import Faulty
+from paper_figures.optical._maps import Direction, Features, median_distance
+from paper_figures.optical._monitored import Monitored
 from tests.helpers.errors import raises_invalid
 
 OPTIMIZER = {"learning_rate": 0.05}
+IDENTITY = Features("identity")
 RNG = np.random.default_rng(0)
 
 
@@ -93,12 +96,14 @@ def problem():
     return digits(4, batch_size=8, l2=1e-2, dtype="float32")
 
 
-def monitored(**how):
-    return Monitored(ADPSGD(optimizer=OPTIMIZER), Newma(50, quantile=0.999, warmup=200), **how)
+def monitored(features=IDENTITY, stream="gradient", inner=None):
+    code = Direction(levels=4 if features.kind == "optical" else 0)
+    detector = Newma(50, quantile=0.999, warmup=200)
+    return Monitored(inner or ADPSGD(optimizer=OPTIMIZER), detector, features, code, stream)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("features", ["identity", {"kind": "optical", "rows": 130}])
+@pytest.mark.parametrize("features", [IDENTITY, Features("optical", 130)])
 def test_the_worker_whose_data_change_is_identified(problem, features):
     changed = drifting(problem, worker=2, after=800)
     states = watched(monitored(features=features), changed).states
@@ -112,7 +117,7 @@ def test_the_worker_whose_data_change_is_identified(problem, features):
 
 @pytest.mark.slow
 def test_neighbors_of_a_broken_sender_notice(problem):
-    broken = Faulty(monitored(stream="consensus", features="identity"), worker=2, after=800, fault="zeros")
+    broken = Faulty(monitored(stream="consensus"), worker=2, after=800, fault="zeros")
     states = watched(broken, problem).states
     alarms = np.array([state.inner.own.alarms for state in states])
     assert not alarms[-3].any()
@@ -124,7 +129,7 @@ def test_a_monitor_changes_nothing_but_adds_its_metrics(problem):
     record = Record(count=4, states=True)
     plain, seen = (
         watched(algorithm, problem, 60.0, record=record, seeds=2)
-        for algorithm in (ADPSGD(optimizer=OPTIMIZER), monitored(features="identity"))
+        for algorithm in (ADPSGD(optimizer=OPTIMIZER), monitored())
     )
     for name, values in plain.metrics.items():
         np.testing.assert_allclose(seen.metrics[name], values, rtol=1e-6, err_msg=name)
@@ -141,7 +146,7 @@ def test_a_monitor_changes_nothing_but_adds_its_metrics(problem):
 
 @pytest.mark.slow
 def test_every_gradient_is_a_sample(problem):
-    result = watched(monitored(features="identity"), problem, 50.0)
+    result = watched(monitored(), problem, 50.0)
     counts = np.asarray(result.states[-1].own.detector.count)
     assert counts.sum() == result.metrics["gradients"][0, -1]
 
@@ -150,7 +155,7 @@ def test_every_gradient_is_a_sample(problem):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["zeros", "negated", "noise"])
+@pytest.mark.parametrize("fault", ["zeros", "noise"])
 def test_a_broken_sender_is_sound_itself_until_and_after(fault):
     algorithm = Faulty(DPSGD(optimizer=OPTIMIZER), worker=1, after=2, fault=fault, scale=0.5).resolve(
         None, None
@@ -173,7 +178,7 @@ def test_a_broken_sender_is_sound_itself_until_and_after(fault):
             # This is five standard errors of 4,000 draws.
             assert float(off.std()) == pytest.approx(size, rel=0.06)
         else:
-            np.testing.assert_allclose(arrived.received.x, 0 if fault == "zeros" else -params)
+            np.testing.assert_allclose(arrived.received.x, 0)
     Local.worker = jnp.int32(0)
     message, _ = algorithm.message(state, Local(), jax.random.key(9))
     np.testing.assert_array_equal(algorithm.decode(message).received.x, params)
@@ -208,40 +213,26 @@ def test_gradients_see_other_data_after_the_drift_and_measurements_never(problem
 @pytest.mark.parametrize(
     ("build", "rejected"),
     [
-        (lambda: Monitored(3), raises_invalid("algorithm.inner", got=3)),
-        (lambda: Monitored(SGD()), raises_invalid("algorithm.inner", "SGD")),
-        (lambda: Monitored(PETRA()), raises_invalid("algorithm.inner", "PETRA")),
+        (lambda: Faulty("adpsgd"), raises_invalid("inner", "ADPSGD")),
+        (lambda: Faulty(SGD()), raises_invalid("inner", got="SGD")),
+        (lambda: Faulty(CHOCO()), raises_invalid("inner", got="CHOCO")),
+        (lambda: Faulty(Gossip(compressor="top_k")), raises_invalid("inner", got="Gossip")),
+        (lambda: Faulty(ADPSGD(feedback={"kind": "dfa"})), raises_invalid("feedback")),
+        (lambda: Faulty(ADPSGD(), feedback={"kind": "dfa"}), raises_invalid("feedback")),
+        (lambda: Faulty(ADPSGD(rescale="realized_rate")), raises_invalid("inner.rescale")),
+        (lambda: Faulty(ADPSGD(), fault="zero"), raises_invalid("fault", "'zeros'")),
+        (lambda: Faulty(ADPSGD(), worker=9).resolve(quadratic(4), None), raises_invalid("worker", 0, 3)),
+        (lambda: monitored(inner=Faulty(ADPSGD())), raises_invalid("inner", "Faulty(Monitored")),
+        (lambda: monitored(stream="gradients"), raises_invalid("stream", "'gradient'")),
         (
-            lambda: Monitored(Faulty(ADPSGD())),
-            raises_invalid("algorithm.inner", "inner=Monitored", got="Faulty"),
+            lambda: Monitored(ADPSGD(), Newma(50), Features("optical"), Direction()),
+            raises_invalid("code.levels", 1),
         ),
-        (lambda: Monitored(stream="gradients"), raises_invalid("algorithm.stream", "'gradient'")),
-        (lambda: Monitored(features="optical", code=Direction()), raises_invalid("algorithm.code.levels", 1)),
-        (lambda: Monitored(features="opticle"), raises_invalid("features.kind", "'optical'")),
-        (lambda: Monitored(code={"sise": 3}), raises_invalid("code.sise", "'size'")),
-        (lambda: Faulty(fault="zero"), raises_invalid("algorithm.fault", "'zeros'")),
-        (lambda: Faulty(worker=9).resolve(quadratic(4), None), raises_invalid("algorithm.worker", 0, 3)),
-        (lambda: Direction(0), raises_invalid("code.size")),
-        (lambda: Features("fourier", 0), raises_invalid("features.rows")),
-        (lambda: Features("fourier", scale=0.0), raises_invalid("features.scale", got=0.0)),
-        (
-            lambda: Features("fourier", 4)(jnp.zeros(3)),
-            raises_invalid("features.scale", "median_distance", got=None),
-        ),
-        (lambda: as_features(Direction()), raises_invalid("features", "Direction")),
-        (lambda: median_distance(np.ones((5, 2))), raises_invalid("samples")),
-        (lambda: median_distance(np.ones(5)), raises_invalid("samples")),
+        (lambda: Features("opticle"), raises_invalid("features.kind", "'optical'")),
+        (lambda: Features("fourier", 4)(jnp.zeros(3)), raises_invalid("features.scale", "median_distance")),
         (lambda: drifting(digits(3), worker=3, after=0), raises_invalid("worker", 0, 2)),
     ],
 )
 def test_invalid_arguments_are_rejected(build, rejected):
     with rejected:
         build()
-
-
-def test_feedback_belongs_to_what_is_inside():
-    table = {"kind": "dfa"}
-    outside, inside = (Monitored(ADPSGD(), feedback=table), Monitored(ADPSGD(feedback=table)))
-    assert outside == inside
-    assert outside.oracle == outside.feedback == outside.inner.oracle
-    assert Faulty(inside).oracle == inside.oracle

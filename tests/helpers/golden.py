@@ -55,7 +55,6 @@ from decentral.algorithm import (
     DecoupledDiLoCo,
     DeMo,
     DiLoCo,
-    Faulty,
     FedBuff,
     GASLoC,
     Gossip,
@@ -63,7 +62,6 @@ from decentral.algorithm import (
     HALoS,
     LocalSGD,
     MomentumLookAhead,
-    Monitored,
     NoLoCo,
     Ringleader,
     SparseLoCo,
@@ -72,6 +70,7 @@ from decentral.algorithm import (
 from decentral.cluster import Cluster, Faults, Links, NodeLinks, TableLinks, optical_units_from
 from decentral.cluster.compute import Constant, LogNormal, Markov
 from decentral.cost.step.optical import RandomProjection
+from decentral.optical.newma import Newma
 from decentral.problem import Quadratic
 from decentral.protocol import (
     AllReduce,
@@ -95,6 +94,9 @@ from decentral.simulation.driver import run_to_end
 from decentral.simulation.simulation import Simulation
 from decentral.topology import named, named_directed
 from decentral.trace.ops import StageShape
+from paper_figures.optical._faulty import Faulty
+from paper_figures.optical._maps import Direction, Features
+from paper_figures.optical._monitored import Monitored
 from tests.helpers import outputs
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.paths import DATA
@@ -470,16 +472,16 @@ ALGORITHMS: dict[str, Any] = {
     "wp": WP(MOMENTUM),
     "petra": PETRA(MOMENTUM, accumulate=2),
     "dfa": DFA(MOMENTUM, accumulate=2),
-    "monitored": Monitored(
-        DPSGD(MOMENTUM),
-        {"kind": "newma", "window": 3, "quantile": 0.7, "warmup": 2},
-        features={"kind": "fourier", "rows": 8, "scale": 1.7, "seed": 3},
-        code={"size": 2, "levels": 15, "seed": 4},
-    ),
-    "faulty": Faulty(DPSGD(MOMENTUM), worker=2, after=3, fault="noise", scale=0.3),
 }
 """Every registered algorithm. Each runs in all the ``WAYS`` that support it."""
 VARIANTS: dict[str, Any] = {
+    "monitored | rounds": Monitored(
+        DPSGD(MOMENTUM),
+        Newma(3, quantile=0.7, warmup=2),
+        Features("fourier", rows=8, scale=1.7, seed=3),
+        Direction(size=2, levels=15, seed=4),
+    ),
+    "faulty | rounds": Faulty(DPSGD(MOMENTUM), worker=2, after=3, fault="noise", scale=0.3),
     "gossip, theory | poisson": Gossip(),
     "a2cid2, theory | poisson": A2CiD2(order="released"),
     "dadao, theory | poisson": DADAO(chi_1=1.4, mu_factor=0.8, L_factor=1.2, **CURVATURE),
@@ -512,7 +514,10 @@ VARIANTS: dict[str, Any] = {
         **OUTER,
     ),
 }
-"""Single cells for parameters that have no effect in ``ALGORITHMS``, such as the inputs of the step sizes from theory."""
+"""Single cells for the wrappers of the optical figures, and for parameters that have no effect in ``ALGORITHMS``.
+
+Such parameters include the inputs of the step sizes from theory.
+"""
 UNEQUAL = Cluster(LogNormal(0.9, 0.4), Links(latency_s=0.2, bandwidth_bytes_per_s=1e3), speeds=(1.9, 0.8))
 FAULTS = Faults(loss=0.1, crash_every_s=10.0, down_s=1.3)
 
@@ -637,6 +642,8 @@ def reported_values(result: Result) -> dict[str, Any]:
     facts = {name: value for name, value in result.info.items() if not name.endswith("_hash")}
     if isinstance(result.protocol, Recorded):
         del facts["protocol"]  # It has the path of the checkout.
+    if isinstance(result.algorithm, Faulty | Monitored):
+        del facts["hyper_parameters"]  # The package does not describe the objects inside a user's algorithm.
     has_float32_draws = isinstance(result.algorithm, PETRA | DFA | Monitored)
     names = ["gradients", "updates", "messages", "bytes"] if has_float32_draws else sorted(result.metrics)
     return {

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from decentral.optical.newma import Factors, Newma, as_detector, newma_parameters
+from decentral.optical.newma import Factors, Newma, newma_parameters
 from paper_figures.optical._change_detection import detection, matched, mixture_stream
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
@@ -140,9 +140,6 @@ def test_the_stream_of_mixtures_changes_its_variances_more_than_its_means():
             lambda: Newma(20).step(Newma(20).init(3), jnp.zeros(4)),
             raises_invalid("features", "(3,)", got=(4,)),
         ),
-        (lambda: as_detector({"kind": "newmo"}), raises_invalid("detector.kind", "'newma'")),
-        (lambda: as_detector({"kind": "newma", "windw": 20}), raises_invalid("detector.windw", "'window'")),
-        (lambda: as_detector({"window": 20}), raises_invalid("detector.kind")),
         (lambda: detection(np.zeros(10, bool), []), raises_invalid("changes", got=[])),
         (lambda: detection(np.zeros(10, bool), [5, 4]), raises_invalid("changes", got=[5, 4])),
         (lambda: detection(np.zeros(10, bool), [2.5]), raises_invalid("changes", got=[2.5])),

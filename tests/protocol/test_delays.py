@@ -12,7 +12,6 @@ from scipy.optimize import minimize
 
 import decentral as d
 from decentral import problem, topology
-from decentral.algorithm import Monitored
 from decentral.cluster import NodeLinks, TableLinks
 from decentral.cluster.cluster import linked
 from decentral.cluster.compute import Constant, Exponential, LogNormal, Markov
@@ -434,16 +433,6 @@ def test_a_replay_of_a_rendezvous_needs_no_weights():
     )
     again = d.replay(result.trace, quadratic, d.Gossip(SGD), executor="sequential")
     np.testing.assert_allclose(again.final.x, result.final.x, rtol=1e-12)
-
-
-@pytest.mark.slow
-def test_a_wrapper_passes_the_weights_on():
-    quadratic, cluster = problem.quadratic(n=4, d=2), d.Cluster(speeds=(1.0, 0.3))
-    plain, wrapped = (
-        d.simulate(quadratic, alternating_ring(4, 2.0), method, cluster=cluster, stop=60.0).metrics["loss"]
-        for method in (d.DADAO(), Monitored(d.DADAO()))
-    )
-    np.testing.assert_allclose(wrapped, plain, rtol=1e-10)
 
 
 def test_settings_that_need_ideal_clocks_are_rejected_on_a_cluster():

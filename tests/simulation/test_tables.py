@@ -9,7 +9,7 @@ import pytest
 
 import decentral
 from decentral import Cluster, Gossip, InvalidInput, problem, topology
-from decentral.algorithm import ALGORITHMS, DiLoCo, Faulty, Monitored
+from decentral.algorithm import ALGORITHMS, DiLoCo
 from decentral.cluster.compute import Exponential
 from decentral.config.overrides import algorithm_tables, packaged, read_tables
 from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
@@ -70,8 +70,6 @@ def test_nested_tables_become_objects():
         Exponential(2.0), decentral.cluster.TableLinks(((0.0, 1.0), (1.0, 0.0))), decentral.Faults(loss=0.1)
     )
     assert {cluster} == {same}
-    wrapped = Faulty(inner={"kind": "monitored", "inner": "gossip"})
-    assert wrapped == Faulty(inner=Monitored(inner=Gossip()))
 
 
 @pytest.mark.slow
@@ -109,7 +107,6 @@ def test_simulate_rejects_what_is_neither_object_nor_table(argument, value):
         (lambda: Gossip({"learning_rate": [0.1]}), "optimizer.learning_rate"),
         (lambda: Gossip(feedback={"kind": "unknown"}), "feedback.kind"),
         (lambda: DiLoCo(outer_optimizer={"kind": "unknown"}), "outer_optimizer.kind"),
-        (lambda: Faulty(inner={"kind": "gossip", "unknown": 1}), "algorithm.inner.unknown"),
     ],
 )
 def test_errors_name_the_key(build, name):

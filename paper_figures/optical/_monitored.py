@@ -1,23 +1,15 @@
 """A wrapper that runs a change detector on each worker."""
 
-from __future__ import annotations
-
-import dataclasses
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from decentral.algorithm.base import pytree, static
-from decentral.algorithm.faulty import Faulty
-from decentral.algorithm.wrapper import Wrapper, WrapperState
-from decentral.errors import Conflict, InvalidInput, check_choice
-from decentral.optical.maps import Direction, as_code, as_features
-from decentral.optical.newma import Newma, as_detector
-from decentral.pytrees import PyTree
-
-STREAMS = ("gradient", "consensus")
-WINDOW = 100
+from decentral import pytree, static
+from decentral.errors import Conflict, InvalidInput
+from decentral.optical.newma import Newma
+from paper_figures.optical._maps import Direction, Features
+from paper_figures.optical._wrapper import Wrapper, WrapperState
 
 
 class MonitorState(NamedTuple):
@@ -32,7 +24,7 @@ class MonitorState(NamedTuple):
         last: The number of the sample that raised the latest alarm, counted from 1, int32. It is 0 before the first alarm.
     """
 
-    detector: PyTree
+    detector: Any
     statistic: jax.Array
     threshold: jax.Array
     flag: jax.Array
@@ -51,61 +43,44 @@ class Monitored(Wrapper):
     - This vector is mapped to random features (``features``).
     - The detector compares recent features with older ones, and raises an alarm if they differ too much (``detector``).
 
-    By default, the encoding keeps only the direction of a sample (see :class:`~decentral.optical.maps.Direction`), because norms
-    change all the time as a run converges. A change in the data that affects only the norms is therefore not detected.
+    The encoding keeps only the direction of a sample, because norms change all the time as a run converges.
+    A change in the data that affects only the norms is therefore not detected.
 
     The wrapper adds two metrics. ``alarms`` is the number of alarms so far, and ``statistic`` is the detector's current measure
     of change. Both are means over the workers, and ``alarms_worst`` and ``statistic_worst`` are the maxima.
 
     Args:
-        inner: The wrapped algorithm, as an object, a name such as ``"gossip"``, or a dict with the name under ``"kind"`` and the
-            arguments. Its workers must send messages to each other.
-        detector: A change detector, or a dict of its settings. The default is ``{"kind": "newma", "window": 100}``, which is the
-            NEWMA detector with a window of 100 samples.
+        inner: The wrapped algorithm.
+        detector: The change detector.
+        features: The random feature map.
+        code: The encoding of a sample. Optical features need a binary one.
         stream: The samples to monitor. ``"gradient"`` uses the worker's gradients, which reveal drift in its data.
             ``"consensus"`` uses the difference between the received and the sent message of each exchange, which reveals faulty
             neighbors.
-        features: The random feature map, as an object, a name, or a dict such as ``{"kind": "optical", "rows": 534}``. The
-            default is random Fourier features, whose number is chosen to suit the detector's window.
-        code: The encoding of a sample, as ``Direction(size, levels)`` or a dict of its arguments. By default, a sample is encoded
-            as real values. Features of the kind ``"optical"`` need binary inputs, so with them the default is ``levels=4``, which
-            turns each value into 4 bits.
 
     References:
         Keriven, Garreau, Poli: NEWMA, 2020, https://arxiv.org/abs/1805.08061, for the detector. Its use in decentralized training
         is ours.
     """
 
-    detector: Any = static(default=None)
+    detector: Newma = static()
+    features: Features = static()
+    code: Direction = static()
     stream: str = static(default="gradient")
-    features: Any = static(default=None)
-    code: Any = static(default=None)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if isinstance(self.inner, Faulty):
+        if isinstance(self.inner, Wrapper):
             raise Conflict(
-                "algorithm.inner",
-                "Monitored cannot wrap 'Faulty', because in this order its change detector would not see the corrupted "
-                "messages. Use Faulty(inner=Monitored(...)) instead.",
-                "Faulty",
+                "inner",
+                "Monitored must be the innermost wrapper, or it would not see the messages as they arrive. "
+                "Use Faulty(Monitored(...)).",
             )
-        check_choice("algorithm.stream", self.stream, STREAMS)
-        detector = as_detector(Newma(WINDOW) if self.detector is None else self.detector)
-        # "rows" is the number of random features.
-        default_features = {"kind": "fourier", "rows": detector.factors.features}
-        features = as_features(default_features if self.features is None else self.features)
-        is_optical = features.kind == "optical"
-        default_levels = 4 if is_optical else 0
-        code = Direction(levels=default_levels) if self.code is None else as_code(self.code)
-        if is_optical and not code.levels:
-            advice = "An optical processing unit takes only binary inputs, and levels = 0 would leave the values real."
-            raise InvalidInput("algorithm.code.levels", 0, "at least 1 with optical features", advice)
-        if features.scale is None and not is_optical:
-            # The length scale of the features defaults to the typical distance between encoded samples.
-            features = dataclasses.replace(features, scale=code.distance)
-        for name, value in (("detector", detector), ("features", features), ("code", code)):
-            object.__setattr__(self, name, value)
+        if self.stream not in ("gradient", "consensus"):
+            raise InvalidInput("stream", self.stream, "'gradient' or 'consensus'")
+        if self.features.kind == "optical" and not self.code.levels:
+            advice = "An optical processing unit takes only binary inputs."
+            raise InvalidInput("code.levels", 0, "at least 1 with optical features", advice)
 
     def init(self, params, key) -> WrapperState:
         dtype = jnp.result_type(*jax.tree.leaves(params))
@@ -117,13 +92,6 @@ class Monitored(Wrapper):
 
     def _observe(self, monitor: MonitorState, sample) -> MonitorState:
         leaves = [leaf for leaf in jax.tree.leaves(sample) if jnp.issubdtype(leaf.dtype, jnp.floating)]
-        if not leaves:
-            raise Conflict(
-                "algorithm.stream",
-                f"stream = {self.stream!r} monitors the messages of {type(self.inner).__name__}, but they contain no "
-                "floating-point values. Set stream = 'gradient'.",
-                self.stream,
-            )
         vector = jnp.concatenate([leaf.reshape(-1) for leaf in leaves]).astype(monitor.statistic.dtype)
         detector, detection = self.detector.step(monitor.detector, self.features(self.code(vector)))
         alarm = detection.flag & ~monitor.flag

@@ -1,25 +1,17 @@
 """The inputs of change detectors: scale-free encodings of vectors of any size, and random features of these encodings."""
 
-from __future__ import annotations
-
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import lru_cache
 from statistics import NormalDist
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from scipy.spatial.distance import pdist
 
-from decentral.config.kinds import made
-from decentral.errors import SEEDS, Conflict, check_choice, check_integer, check_number
-from decentral.optical.encoders import Thermometer
-from decentral.optical.projection import Dense, Fastfood, Projection
-from decentral.optical.unit import OpticalUnit
-
-__all__ = ["Features", "median_distance"]
+from decentral.errors import Conflict, InvalidInput
+from decentral.optical import Dense, Fastfood, OpticalUnit, Projection, Thermometer
 
 MATRICES: dict[str, type[Projection]] = {"fourier": Dense, "fastfood": Fastfood, "optical": OpticalUnit}
 
@@ -55,10 +47,6 @@ class Direction:
     size: int = 32
     levels: int = 0
     seed: int = 0
-
-    def __post_init__(self) -> None:
-        for name, low in (("size", 1), ("levels", 0), ("seed", 0)):
-            check_integer(f"code.{name}", getattr(self, name), low)
 
     @property
     def outputs(self) -> int:
@@ -120,8 +108,7 @@ class Features:
               the 8-bit camera of a simulated optical processing unit. They approximate the kernel ``|x|^2 |y|^2 + (x.y)^2``.
         rows: The number of rows of the random matrix.
         scale: The length scale of the Gaussian kernel. A common choice is the result of :func:`median_distance`. Only
-            ``"fourier"`` and ``"fastfood"`` need a scale. The scale may be None if the map is passed to ``Monitored``, the
-            algorithm that runs change detectors during training, which then chooses the scale.
+            ``"fourier"`` and ``"fastfood"`` need a scale.
         seed: The seed of the random matrix.
     """
 
@@ -131,11 +118,8 @@ class Features:
     seed: int = 0
 
     def __post_init__(self) -> None:
-        check_choice("features.kind", self.kind, ("identity", *MATRICES))
-        check_integer("features.rows", self.rows)
-        check_integer("features.seed", self.seed, 0, SEEDS)
-        if self.scale is not None:
-            check_number("features.scale", self.scale, above=True)
+        if self.kind not in ("identity", *MATRICES):
+            raise InvalidInput("features.kind", self.kind, "'identity', 'fourier', 'fastfood' or 'optical'")
 
     def outputs(self, inputs: int) -> int:
         """Return the number of features for an input vector of length ``inputs``."""
@@ -163,39 +147,6 @@ class Features:
         return jnp.concatenate([jnp.cos(angles), jnp.sin(angles)], -1) / math.sqrt(self.rows)
 
 
-FEATURES = {kind: partial(Features, kind) for kind in ("identity", *MATRICES)}
-"""The constructors of :class:`Features`, keyed by the value of ``features.kind`` in a spec."""
-
-
-def as_code(recipe: object) -> Direction:
-    """Convert a dict such as ``{"size": 32, "levels": 4}`` to a :class:`Direction` encoder. An instance is returned as it is."""
-    table = {"kind": "direction", **recipe} if isinstance(recipe, Mapping) else recipe
-    return made("code", table, {"direction": Direction}, Direction)
-
-
-def as_features(recipe: object) -> Features:
-    """Convert a name, or a dict such as ``{"kind": "fourier", "rows": 512}``, to a random feature map (:class:`Features`)."""
-    return made("features", recipe, FEATURES, Features)
-
-
-def median_distance(samples: Any) -> float:
-    """Return the median pairwise Euclidean distance of samples, which is a common length scale for a Gaussian kernel.
-
-    Args:
-        samples: An array of shape ``(samples, inputs)``.
-
-    Raises:
-        InvalidInput: There are fewer than two samples, or the median distance is 0.
-    """
-    from scipy.spatial.distance import pdist
-
-    samples = np.asarray(samples, float)
-    median = float(np.median(pdist(samples))) if samples.ndim == 2 and len(samples) > 1 else 0.0
-    if not median > 0:
-        message = (
-            f"The samples, of shape {samples.shape}, have no positive median distance, so no kernel length scale can "
-            "be derived from them. Give an array of shape (samples, inputs) with at least two rows. Most rows must be"
-            " different from each other."
-        )
-        raise Conflict("samples", message, samples.shape)
-    return median
+def median_distance(samples: np.ndarray) -> float:
+    """Return the median pairwise distance of samples ``(samples, inputs)``, a common length scale for a Gaussian kernel."""
+    return float(np.median(pdist(np.asarray(samples, float))))
