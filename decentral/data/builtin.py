@@ -46,8 +46,6 @@ class DataSet:
         kinds: An optional group index for each training sample, of shape ``(samples,)``. Non-IID partitions normally split the
             data among the workers by label. If this array is given, they split by group instead.
         language: The Markov language from which the sequences were drawn, or None.
-        joined: An optional function ``(features, labels) -> (features, labels)`` that is applied to each worker's data after
-            partitioning. Node classification uses it to turn a worker's labeled nodes into one sample, a partly labeled graph.
     """
 
     train_features: np.ndarray
@@ -58,7 +56,6 @@ class DataSet:
     name: str = ""
     kinds: np.ndarray | None = None
     language: MarkovLanguage | None = None
-    joined: Callable[[np.ndarray, np.ndarray], Pair] | None = None
 
     @classmethod
     def of(
@@ -72,19 +69,19 @@ class DataSet:
     @property
     def shape(self) -> tuple[int, ...]:
         """The shape of the features of one sample."""
-        return self._as_inputs(self.train_features[:1], self.train_labels[:1])[0].shape[1:]
+        return self.train_features.shape[1:]
 
     @property
     def validation(self) -> Pair | None:
         """The validation samples as ``(features, labels)``, or None if there are none."""
         if not len(self.validation_labels):
             return None
-        return self._as_inputs(self.validation_features, self.validation_labels)
+        return self.validation_features, self.validation_labels
 
     @property
     def training(self) -> Pair:
         """All training samples as ``(features, labels)``."""
-        return self._as_inputs(self.train_features, self.train_labels)
+        return self.train_features, self.train_labels
 
     def partition_indices(
         self, n: int, kind: str, seed: int, alpha: float = 1.0, at_least: int = 1
@@ -96,14 +93,11 @@ class DataSet:
     def partitioned(self, n: int, kind: str, seed: int, alpha: float = 1.0) -> list[Pair]:
         """Split the training samples among ``n`` workers, and return one pair ``(features, labels)`` per worker."""
         parts = self.partition_indices(n, kind, seed, alpha)
-        return [self._as_inputs(self.train_features[part], self.train_labels[part]) for part in parts]
+        return [(self.train_features[part], self.train_labels[part]) for part in parts]
 
     def astype(self, dtype: np.dtype) -> DataSet:
         """Return a copy whose floating-point features have the given dtype."""
         return self.mapped(lambda x: x.astype(dtype, copy=False) if x.dtype.kind == "f" else x)
-
-    def _as_inputs(self, features: np.ndarray, labels: np.ndarray) -> Pair:
-        return self.joined(features, labels) if self.joined else (features, labels)
 
     def mapped(self, function: Callable[[np.ndarray], np.ndarray]) -> DataSet:
         """Return a copy in which ``function`` has been applied to the training features and to the validation features."""

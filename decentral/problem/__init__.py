@@ -22,7 +22,6 @@ from decentral.problem.language import language_model
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays, softmax_from_arrays
 from decentral.problem.measure import gradient_noise, heterogeneity
 from decentral.problem.networks import mlp, moe, revnet, transformer
-from decentral.problem.other_networks import coordinates, gcn, recommender
 from decentral.problem.quadratics import Quadratic, quadratic
 from decentral.problem.stages import from_stages
 from decentral.problem.synthetic import least_squares, logistic
@@ -41,9 +40,6 @@ PROBLEMS |= {
     "transformer": transformer,
     "moe": moe,
     "revnet": revnet,
-    "gcn": gcn,
-    "coordinates": coordinates,
-    "recommender": recommender,
 }
 
 __all__ = [
@@ -66,7 +62,6 @@ __all__ = [
     "WeightedMean",
     "breast_cancer",
     "classification_metrics",
-    "coordinates",
     "digits",
     "from_equinox",
     "from_flax",
@@ -74,7 +69,6 @@ __all__ = [
     "from_sample_loss",
     "from_stages",
     "from_torch",
-    "gcn",
     "gradient_noise",
     "heterogeneity",
     "image_classifier",
@@ -87,7 +81,6 @@ __all__ = [
     "moe",
     "partition",
     "quadratic",
-    "recommender",
     "reversible",
     "revnet",
     "softmax_from_arrays",

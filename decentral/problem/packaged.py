@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable
 from typing import Any
-
-import jax
 
 from decentral.data.builtin import DataSet
 from decentral.data.partitions import PARTITIONS, check_alpha
@@ -43,14 +40,8 @@ class TrainingOptions:
             check_integer("problem.batch_size", self.batch_size)
 
 
-def network_problem(
-    kind: str,
-    network: Network,
-    dataset: DataSet,
-    options: TrainingOptions,
-    derived: Callable[[dict[str, jax.Array]], dict[str, jax.Array]] | None = None,
-) -> ModelProblem:
-    """Create the problem of training ``network`` on ``dataset``. ``derived`` computes further metrics from the mean metrics."""
+def network_problem(kind: str, network: Network, dataset: DataSet, options: TrainingOptions) -> ModelProblem:
+    """Create the problem of training ``network`` on ``dataset``."""
     model = shared_model(network, dtype=options.dtype)
     dataset = dataset.astype(model.dtype)
     data, partition = _data_and_partition(dataset, options)
@@ -68,7 +59,6 @@ def network_problem(
         initial_per_worker=options.initial == "per_worker",
         tokens_per_sample=dataset.shape[0] if dataset.language else None,
         best_loss=dataset.language.entropy_rate if dataset.language else None,
-        derived=derived,
         name=f"{kind}_{dataset.name}" if dataset.name else kind,
     )
 
@@ -77,8 +67,6 @@ def _data_and_partition(dataset: DataSet, options: TrainingOptions) -> tuple[Any
     """Return the arguments ``data`` and ``partition`` of the problem."""
     if options.partition == "shared":
         return dataset.training, "shared"
-    if dataset.joined:
-        return dataset.partitioned(options.n, options.partition, options.seed, options.alpha), None
     # Shuffling needs a full batch on every worker.
     at_least = options.batch_size if options.sampling == "shuffle" and options.batch_size else 1
     # The partition is a function of the number of shards, because a pipeline has fewer shards than workers.

@@ -4,6 +4,7 @@ from decentral.plotting.canvas import canvas
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import above
 from paper_figures._lib.runs import Experiment
+from paper_figures.optical import _toy_networks  # noqa: F401 (registers the problems of the specs)
 from paper_figures.optical.dfa import compare
 
 FAMILIES = {  # Family -> experiment, metric, axis label, scale factor.

@@ -395,6 +395,7 @@ def test_figures_from_nothing_and_again(root, capsys):
         "a2cid2/gossip",
         "acco/heterogeneity",
         "dadao/changing_graphs",
+        "optical/families",
         "optical/ridge",
         "petra/throughput",
         "methods/slow_links",

@@ -24,9 +24,6 @@ SMALL = {
     "mlp": {"hidden": (6, 5), "activation": "tanh", "batch_size": 8},
     "transformer": {"width": 8, "sequences": 32, "validation_sequences": 8, "batch_size": 8},
     "moe": {"width": 8, "sequences": 32, "validation_sequences": 8, "batch_size": 8},
-    "gcn": {"hidden": (6, 5)},
-    "coordinates": {"side": 8, "hidden": (6, 5), "batch_size": 8},
-    "recommender": {"users": 9, "items": 7, "samples": 60, "embedding": 4, "hidden": (5,), "batch_size": 8},
 }
 
 
@@ -177,7 +174,7 @@ def test_the_controls_and_the_alignment():
 
 @pytest.mark.parametrize(
     ("kind", "matrix"),
-    mostly_slow(list(zip(SMALL, itertools.cycle(["optical", "gaussian"]))), [("coordinates", "optical")]),
+    mostly_slow(list(zip(SMALL, itertools.cycle(["optical", "gaussian"]))), [("mlp", "optical")]),
 )
 def test_every_network_takes_feedback(kind, matrix):
     task = PROBLEMS[kind](2, **SMALL[kind])

@@ -14,7 +14,6 @@ import pytest
 
 from decentral.data import builtin as data
 from decentral.data.markov_language import MarkovLanguage
-from decentral.data.tasks import picture
 from decentral.errors import InvalidInput, MissingExtra
 from decentral.problem import from_sample_loss
 from tests.helpers.errors import raises_invalid
@@ -221,10 +220,6 @@ def test_a_missing_package_is_one_message(monkeypatch, name, module):
         monkeypatch.setattr(data, "_mnist_5k", data._mnist_5k.__wrapped__)
     with pytest.raises(MissingExtra, match=r"pip install 'decentral\[data\]'"):
         getattr(data, name)()
-
-
-def test_the_picture_is_partitioned_by_eight_equal_stripes():
-    np.testing.assert_array_equal(picture(side=16).kinds, np.repeat(np.arange(8), 2 * 16))
 
 
 def problem_with_labels(labels):

@@ -6,7 +6,6 @@ import pytest
 
 from decentral import problem
 from decentral.data.partitions import partition
-from decentral.data.tasks import clicks, picture
 from decentral.problem.workload import computed_samples, stage_workloads, workload_of
 from tests.helpers.outputs import outcome
 
@@ -36,10 +35,6 @@ NETWORKS = {
 def test_data_and_curvature(name, golden_output):
     built = DATA[name]()
     golden_output({"shards": jax.tree.leaves(built.shards), "curvature": [built.mu, built.L]})
-
-
-def test_synthetic_tasks(golden_output):
-    golden_output([picture(side=5), clicks(users=6, items=5, samples=20)])
 
 
 def test_partitions(golden_output):

@@ -608,7 +608,6 @@ def test_a_spec_of_a_network_runs(kind, tmp_path):
         ("mlp", {"reversible": True}, raises_invalid("problem.blocks", got=0)),
         ("transformer", {"width": 9}, raises_invalid("problem.heads", 9)),
         ("moe", {"experts": 2, "top_k": 3}, raises_invalid("problem.top_k", 1, 2)),
-        ("gcn", {"weights": "samples"}, raises_invalid("problem.weights", "'workers'", got="samples")),
         ("moe", {"balance": -1.0}, raises_invalid("problem.balance", got=-1.0)),
     ],
 )
