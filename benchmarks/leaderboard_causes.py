@@ -2,8 +2,8 @@
 
 Each experiment changes one setting of one leaderboard entry, and tunes the method again with the leaderboard's search.
 
-    python benchmarks/leaderboard_causes.py            # all experiments, about five CPU minutes
-    python benchmarks/leaderboard_causes.py fedbuff    # those of one method
+    python -m benchmarks.leaderboard_causes            # all experiments, about five CPU minutes
+    python -m benchmarks.leaderboard_causes fedbuff    # those of one method
 """
 
 import json
@@ -13,29 +13,29 @@ from pathlib import Path
 import numpy as np
 
 from decentral import enable_compilation_cache
-from decentral.apps.leaderboard import leaderboard
-from decentral.config.overrides import changed, read_tables
+from paper_figures.leaderboard._run import leaderboard
+from paper_figures.leaderboard._specs import SETTINGS, SPEC, board_spec, changed, read_toml
 
-STORED = Path(__file__).resolve().parents[1] / "experiments" / "leaderboard.results.json"
-FAST_SERVER = {"cluster.server_nic_bytes_per_s": 12 * 7.65e3}
+STORED = SPEC.with_suffix(".results.json")
+FAST_SERVER = {"spec.cluster.server_nic_bytes_per_s": 12 * 7.65e3}
 ASYNCHRONOUS_PAIRS = {
-    "algorithm.noloco.protocol": {"kind": "rendezvous", "exchanges_per_gradient": 0.03125},
-    "tune.algorithm.noloco.protocol": {"exchanges_per_gradient": [2.0**k for k in range(-6, 1)]},
+    "spec.algorithm.noloco.protocol": {"kind": "rendezvous", "exchanges_per_gradient": 0.03125},
+    "spec.tune.algorithm.noloco.protocol": {"exchanges_per_gradient": [2.0**k for k in range(-6, 1)]},
 }
 EXPERIMENTS = (  # Each has the entry, a description of the change, and the changed keys.
     ("ringleader.classification.slow", "the server's NIC is 12 times as fast", FAST_SERVER),
     ("rennala.classification.slow", "the server's NIC is 12 times as fast", FAST_SERVER),
     ("fedbuff.classification.slow", "the server's NIC is 12 times as fast", FAST_SERVER),
-    ("fedbuff.classification.slow", "160 trials instead of 40", {"tune.trials": 160}),
+    ("fedbuff.classification.slow", "160 trials instead of 40", {"spec.tune.trials": 160}),
     (
         "fedbuff.classification.mixed",
         "slow workers take fewer steps",
-        {"algorithm.fedbuff.protocol.steps": "speed"},
+        {"spec.algorithm.fedbuff.protocol.steps": "speed"},
     ),
     (
         "noloco.language.wan",
         "the uplinks are four times as fast",
-        {"leaderboard.cluster.wan.cluster.links.nic_bytes_per_s": 4 * 3.825e3},
+        {"settings.cluster.wan.cluster.links.nic_bytes_per_s": 4 * 3.825e3},
     ),
     ("noloco.language.mixed", "pairs are asynchronous and non-blocking", ASYNCHRONOUS_PAIRS),
     ("noloco.language.wan", "pairs are asynchronous and non-blocking", ASYNCHRONOUS_PAIRS),
@@ -45,13 +45,14 @@ EXPERIMENTS = (  # Each has the entry, a description of the change, and the chan
 def main(methods: list[str]) -> None:
     """Print the stored loss and the new loss for the experiments of some methods, or of all if the list is empty."""
     stored = json.loads(STORED.read_text())
+    original = {"spec": board_spec(read_toml(SPEC, "spec")), "settings": read_toml(SETTINGS, "settings")}
     for number, (entry, change, values) in enumerate(EXPERIMENTS):
         method, *setting = entry.split(".")
         if methods and method not in methods:
             continue
-        tables = changed(read_tables("leaderboard"), values)
+        tables = changed(original, values)
         out = Path("runs") / "leaderboard-causes" / f"{method}-{number}"
-        found, _ = leaderboard(tables, only=[method, *setting], out=out, launcher="inline")
+        found, _ = leaderboard(tables["spec"], tables["settings"], out, only=[method, *setting])
         score = found.scores[method][tuple(setting)]
         assert score is not None, f"The run failed. Its manifest is in {out}."
         before, after = np.mean(stored[entry]["losses"]), score.losses.mean()

@@ -1,4 +1,4 @@
-"""Commands that run many specs: ``sweep``, ``leaderboard`` and ``figures``."""
+"""Commands that run many specs: ``sweep`` and ``figures``."""
 
 from __future__ import annotations
 
@@ -20,9 +20,8 @@ MOST_LISTED = 5
 
 
 def add_commands(commands: Commands) -> None:
-    """Add the subcommands ``sweep``, ``leaderboard`` and ``figures`` to the command-line parser."""
+    """Add the subcommands ``sweep`` and ``figures`` to the command-line parser."""
     _add_sweep(commands)
-    _add_leaderboard(commands)
     _add_figures(commands)
 
 
@@ -69,42 +68,6 @@ def _add_sweep(commands: Commands) -> None:
     )
     parser.add_argument("--smoke", action="store_true", help="run the small version of the spec")
     parser.add_argument("--retry", action="store_true", help="repeat the runs that failed")
-    add_imports(parser)
-
-
-def _add_leaderboard(commands: Commands) -> None:
-    parser = add_command(
-        commands,
-        "leaderboard",
-        leaderboard,
-        "compare all methods on three clusters with the same tuning budget; add your own with --import",
-    )
-    parser.set_defaults(single_threaded=True)
-    parser.add_argument(
-        "--spec",
-        default="leaderboard",
-        help="a spec with a [leaderboard] table (default: the packaged leaderboard)",
-    )
-    parser.add_argument(
-        "--only", metavar="A1,A2", help="select algorithms, settings or both, e.g. diloco,halos,language,wan"
-    )
-    add_launcher(
-        parser, "spawn", "where to run, as for a sweep (default: spawn, one process per GPU or core)"
-    )
-    parser.add_argument(
-        "--out",
-        metavar="DIR",
-        help="the output folder, whose finished runs are reused (default: runs/leaderboard)",
-    )
-    parser.add_argument(
-        "--smoke", action="store_true", help="run the small version, which takes minutes instead of hours"
-    )
-    parser.add_argument("--retry", action="store_true", help="repeat the runs that failed")
-    parser.add_argument(
-        "--recompute",
-        action="store_true",
-        help="recompute all runs instead of using the results that are stored with the spec (takes hours)",
-    )
     add_imports(parser)
 
 
@@ -161,24 +124,6 @@ def sweep(options: argparse.Namespace) -> int:
             return 0
     completed = run_plan(plan, launcher=options.launcher, progress=sys.stderr.isatty())
     return _print_sweep(completed, plan.specs)
-
-
-def leaderboard(options: argparse.Namespace) -> int:
-    """Run ``decentral leaderboard``, and return 1 if all runs failed."""
-    from decentral.apps.leaderboard.run import leaderboard as run_leaderboard
-
-    board, figure = run_leaderboard(
-        options.spec,
-        only=options.only.split(",") if options.only else (),
-        smoke=options.smoke,
-        out=options.out,
-        launcher=options.launcher,
-        retry=options.retry,
-        recompute=options.recompute,
-        progress=sys.stderr.isatty(),
-    )
-    print(f"{board.table()}\nfigure     {figure}\nintervals  {figure.with_suffix('.csv')}")
-    return 0 if any(score for row in board.scores.values() for score in row.values()) else 1
 
 
 def figures(options: argparse.Namespace) -> int:

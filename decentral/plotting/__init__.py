@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 from decentral.plotting.coordinate_check import plot_coordinate_check
 from decentral.plotting.cost import breakdown_figure
 from decentral.plotting.metrics import plot_metric
+from decentral.plotting.names import proper_name
 from decentral.plotting.style import STYLE, colors, paper_style, save_figure, styles
 from decentral.plotting.topology import topology_figure
 
@@ -19,6 +20,7 @@ __all__ = [
     "paper_style",
     "plot_coordinate_check",
     "plot_metric",
+    "proper_name",
     "save_figure",
     "styles",
     "topology_figure",

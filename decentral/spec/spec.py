@@ -265,8 +265,7 @@ def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool
         )
         raise InvalidInputs(where, [str(Conflict("pes", message))])
     errors: list[str] = []
-    # Only the leaderboard reads the [leaderboard] table.
-    tables = {key: value for key, value in tables.items() if key != "leaderboard"}
+    tables = dict(tables)
     # Plug-ins register kinds, so the tables cannot be checked while one of them is missing.
     attempt(lambda: require_imported(tables.pop("import", [])), errors)
     if errors:

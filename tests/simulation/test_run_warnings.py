@@ -14,7 +14,6 @@ import tomli_w
 
 import decentral
 from decentral import Cluster, Faults, Gossip, Record, Rendezvous, RunWarning, problem, simulate, topology
-from decentral.apps.leaderboard.run import leaderboard
 from decentral.apps.report.document import report
 from decentral.cli.main import main
 from decentral.cluster.compute import LogNormal
@@ -345,16 +344,6 @@ def test_a_figure_may_diverge_on_purpose_without_a_warning(tmp_path):
     experiment = Experiment(str(tmp_path / "wild.toml"), folder="wild")
     experiment.make(tmp_path)
     assert experiment.open(tmp_path).results["gossip"].diverged_seeds == (0, 1)
-
-
-def test_the_leaderboard_counts_a_diverged_run_as_failed(tmp_path):
-    algorithms = [
-        {"kind": "gossip", "name": name, "optimizer": sgd(rate)}
-        for name, rate in (("calm", 0.1), ("wild", 4.0))
-    ]
-    tables = spec(algorithm=algorithms, leaderboard={"size": {"eight": {"topology": {"n": 8}}}})
-    result, _ = leaderboard(tables, only=["calm", "wild"], out=tmp_path / "leaderboard")
-    assert [row["eight",] is None for row in result.scores.values()] == [False, True]
 
 
 @pytest.mark.slow

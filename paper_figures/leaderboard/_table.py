@@ -11,14 +11,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import scipy  # Its subpackages load on first use.
 
-from decentral.analysis.statistics import mean_interval, paired
-from decentral.analysis.tables import comparison_table
-from decentral.plotting.names import proper_name
-from decentral.plotting.style import BLUE, RED, STYLE
+from decentral.analysis import comparison_table, mean_interval, paired
+from decentral.plotting import STYLE, proper_name
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
+
+BLUE = "#3f90da"
+RED = "#bd1f01"
 
 Setting = tuple[str, ...]
 """A leaderboard setting, given by the name of one choice on each axis."""

@@ -1,2 +1,0 @@
-from .run import leaderboard as leaderboard
-from .table import Leaderboard as Leaderboard
