@@ -85,6 +85,7 @@ lint: $(VENV)/.installed-lint ## check formatting, lint rules, spelling, types a
 	$(BIN)/codespell $(CHECKED) docs experiments topologies *.md
 	$(BIN)/basedpyright --pythonpath $(BIN)/python
 	$(BIN)/lint-imports
+	$(BIN)/python tools/public_imports.py
 
 format: $(VENV)/.installed-lint ## format the code and apply safe fixes
 	$(BIN)/ruff format $(CHECKED)

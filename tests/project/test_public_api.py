@@ -1,6 +1,5 @@
 """The public API is what the ``__all__`` lists say, and the documentation refers only to names and files that exist."""
 
-import ast
 import importlib
 import inspect
 import pkgutil
@@ -17,6 +16,7 @@ from decentral.algorithm import ALGORITHMS
 from decentral.protocol import PROTOCOLS
 from tests.helpers.pages import blocks, pages
 from tests.helpers.paths import ROOT
+from tools.public_imports import private_uses
 
 PACKAGE = Path(decentral.__file__).parent
 NOTEBOOKS = sorted(str(path.relative_to(ROOT)) for path in (ROOT / "notebooks").glob("*.py"))
@@ -96,42 +96,6 @@ def test_importing_a_package_of_an_application_is_cheap():
 # -- names used in the documentation -----------------------------------------------------------------------------------
 
 
-def names_used(code: str) -> set[str]:
-    """Return the full dotted names of everything that some code imports from the package or reaches through those imports."""
-    tree, imported = ast.parse(code), {"decentral": "decentral"}
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            imported |= {one.asname or one.name: one.name for one in node.names}
-        elif isinstance(node, ast.ImportFrom):
-            imported |= {one.asname or one.name: f"{node.module}.{one.name}" for one in node.names}
-    names = set(imported.values())
-    for statement in tree.body:
-        nodes = list(ast.walk(statement))
-        arguments = {node.arg for node in nodes if isinstance(node, ast.arg)}  # They shadow imported names.
-        for node in nodes:
-            if isinstance(node, ast.Attribute):
-                first, _, rest = ast.unparse(node).partition(".")
-                if first in imported.keys() - arguments and re.fullmatch(r"[\w.]+", rest):
-                    names.add(f"{imported[first]}.{rest}")
-    return {name for name in names if name.startswith("decentral.")}
-
-
-def is_public(name: str) -> bool:
-    """Return whether a dotted name is a module with ``__all__``, a name in that list, or an attribute of such a name."""
-    thing = decentral
-    for part in name.split(".")[1:]:
-        if not inspect.ismodule(thing):
-            return not part.startswith("_")
-        if part in getattr(thing, "__all__", ()):
-            thing = getattr(thing, part)
-        else:
-            try:
-                thing = importlib.import_module(f"{thing.__name__}.{part}")
-            except ModuleNotFoundError:
-                return False
-    return not inspect.ismodule(thing) or hasattr(thing, "__all__")
-
-
 def test_private_names_are_recognized():
     code = """
 import decentral
@@ -139,9 +103,16 @@ from decentral import Setup
 from decentral.cluster.compute import Gamma
 from decentral.trace.ops import Op
 decentral.cluster.LogNormal(decentral.cluster.links.JITTERS, decentral.Trace.load)
+problem._constants
 """
-    private = {"Setup", "cluster.compute.Gamma", "cluster.links", "cluster.links.JITTERS"}
-    assert {name.removeprefix("decentral.") for name in names_used(code) if not is_public(name)} == private
+    private = {
+        "Setup",
+        "cluster.compute.Gamma",
+        "cluster.links",
+        "cluster.links.JITTERS",
+        "problem._constants",
+    }
+    assert {name.removeprefix("decentral.") for name in private_uses(code)} == private
 
 
 @pytest.mark.parametrize("file", [*pages(), *NOTEBOOKS, "docs/add_an_algorithm.py"])
@@ -150,9 +121,7 @@ def test_examples_use_only_public_names(file):
         code = (ROOT / file).read_text()
     else:
         code = "\n".join(block.text for block in blocks(file) if block.language == "python")
-    assert not [name for name in names_used(code) if not is_public(name)]
-    attributes = {node.attr for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Attribute)}
-    assert not [name for name in attributes if re.match(r"_(?!_|replace$|asdict$)", name)]
+    assert not private_uses(code)
 
 
 def prose() -> dict[str, str]:
