@@ -91,7 +91,7 @@ from .runner.run import run as run
 from .runner.sweep import sweep as sweep
 from .simulation.api import replay as replay
 from .simulation.api import simulate as simulate
-from .simulation.divergence import Diverged as Diverged
+from .simulation.diagnostics.divergence import Diverged as Diverged
 from .spec.registry import register as register
 from .topology import DirectedTopology as DirectedTopology
 from .topology import Topology as Topology

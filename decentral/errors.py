@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import difflib
+import inspect
 import math
 import numbers
 import pickle
 import re
 import shlex
 import traceback
-from collections.abc import Callable, Iterable, Mapping
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +32,7 @@ __all__ = [
     "RestartWarning",
     "RunFailed",
     "RunWarning",
+    "warn",
 ]
 
 LARGEST = 1e30
@@ -288,7 +293,7 @@ class RunWarning(UserWarning):
     For example, the run diverged, the workers communicated much less than assumed, the communication links were overloaded, or
     evaluating the metrics took most of the time.
 
-    The message begins with the algorithm's name, and is also kept in :attr:`decentral.Result.warnings`.
+    If it concerns a run, the message is also kept in :attr:`decentral.Result.warnings`.
     """
 
 
@@ -296,14 +301,14 @@ class DivergenceWarning(RunWarning):
     """A warning that the optimization error of a run grew by orders of magnitude, although it stayed finite."""
 
 
-class RestartWarning(UserWarning):
+class RestartWarning(RunWarning):
     """A warning that a finished run, which is being extended to a later stop, cannot continue from its final state.
 
     The longer run is computed from the beginning instead. This takes more time, but the result is correct.
     """
 
 
-class GridEdgeWarning(UserWarning):
+class GridEdgeWarning(RunWarning):
     """A warning that the best value of a tuned hyperparameter is the smallest or the largest that was tried."""
 
 
@@ -313,6 +318,46 @@ WARNING_KINDS: dict[str, type[UserWarning]] = {
     "run": RunWarning,
 }
 """The names under which a manifest stores the classes of warnings. Subclasses come before their bases."""
+
+
+_collected: ContextVar[list[UserWarning] | None] = ContextVar("collected_warnings", default=None)
+
+
+def warn(finding: str | UserWarning) -> None:
+    """Issue a warning that points to the user's line of code. It is the only function of the package that issues warnings.
+
+    Call it in your own algorithm, protocol or problem instead of ``warnings.warn``. While a run is being set up, the message
+    then also reaches :attr:`decentral.Result.warnings`.
+
+    Args:
+        finding: The warning, or the message of a :class:`RunWarning`.
+    """
+    warning = RunWarning(finding) if isinstance(finding, str) else finding
+    collected = _collected.get()
+    if collected is not None:
+        collected.append(warning)
+        return
+    level = 1
+    frame = inspect.currentframe()
+    while frame and frame.f_globals.get("__name__", "").partition(".")[0] in ("decentral", "contextlib"):
+        frame = frame.f_back
+        level += 1
+    warnings.warn(warning, stacklevel=level)
+
+
+@contextlib.contextmanager
+def collected_warnings() -> Iterator[list[UserWarning]]:
+    """Hold back the warnings of :func:`warn` in a list. If the block fails, issue them, since they may explain the error."""
+    collected: list[UserWarning] = []
+    unexplained = collected
+    token = _collected.set(collected)
+    try:
+        yield collected
+        unexplained = []
+    finally:
+        _collected.reset(token)
+        for warning in unexplained:
+            warn(warning)
 
 
 def warning_kind(category: type[Warning]) -> str:

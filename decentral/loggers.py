@@ -22,7 +22,6 @@ import io
 import os
 import secrets
 import time
-import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
@@ -30,7 +29,7 @@ from typing import Any, Self
 import numpy as np
 
 from decentral import files, ranks, untrusted
-from decentral.errors import InvalidInput, MissingExtra, check_choice
+from decentral.errors import InvalidInput, MissingExtra, check_choice, warn
 from decentral.results.folder import LOGS, claim, no_link
 from decentral.results.result import Evaluation
 
@@ -122,9 +121,8 @@ class CSVLogger(Logger):
             logged_run = _LoggedRun(logged_run.number + 1)
             to_log = received
             self._latest[name] = logged_run
-            warnings.warn(
-                f"{self.path} already holds another run of {name!r}. The new rows have run = {logged_run.number}.",
-                stacklevel=2,
+            warn(
+                f"{self.path} already holds another run of {name!r}. The new rows have run = {logged_run.number}."
             )
         self._append([row for unlogged in to_log for row in logged_run.add(unlogged)])
 

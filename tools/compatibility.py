@@ -15,7 +15,7 @@ import decentral
 from decentral import Cluster, Faults, Links, Protocol, problem, topology
 from decentral.algorithm import ALGORITHMS
 from decentral.protocol.defaults import describe_protocol
-from decentral.simulation.setup import user_setup
+from decentral.simulation.inputs import setup_of
 from tools import model_compatibility
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "compatibility.md"
@@ -161,7 +161,7 @@ def is_accepted(algorithm: str, protocol: Protocol, condition: str = "no cluster
     """Return whether a combination can be set up and its first events can be generated."""
     try:
         with warnings.catch_warnings(action="ignore"):
-            setup = user_setup(**arguments(algorithm, protocol, condition))
+            setup = setup_of(**arguments(algorithm, protocol, condition))
             protocol.timeline(setup.environments[0], decentral.StopAtTime(3.0), 0)
     except decentral.InvalidInput:
         return False

@@ -81,18 +81,15 @@ def with_objects(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return arguments
 
 
-def innermost(algorithm: Any) -> Any:
-    """Return the algorithm inside any wrappers, such as ``Annealed``."""
-    while isinstance(getattr(algorithm, "inner", None), Algorithm):
-        algorithm = algorithm.inner
-    return algorithm
+def settings_of(algorithm: Algorithm) -> dict[str, Any]:
+    """Return the hyperparameters that an algorithm declares as its fields, by name."""
+    return {field.name: getattr(algorithm, field.name) for field in dataclasses.fields(algorithm)}  # type: ignore[arg-type]
 
 
-def name_in_messages(algorithm: Any) -> str:
-    """Return a name such as ``"SGD"`` or ``"SGD (wrapped in Annealed)"``."""
-    name = type(algorithm).__name__
-    inner = innermost(algorithm)
-    return name if inner is algorithm else f"{type(inner).__name__} (wrapped in {name})"
+def optimizers_of(algorithm: Algorithm) -> dict[str, Optimizer]:
+    """Return those of the fields ``OPTIMIZERS`` that an algorithm has set."""
+    settings = settings_of(algorithm)
+    return {name: as_optimizer(settings[name], name) for name in OPTIMIZERS if settings.get(name) is not None}
 
 
 def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:

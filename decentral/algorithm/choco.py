@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import scipy.sparse as sp
 
-from decentral.algorithm.base import WithOptimizer, innermost, known, pytree, static
+from decentral.algorithm.base import WithOptimizer, known, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, contraction, decompress
 from decentral.algorithm.compressor import Compressor
 from decentral.errors import InvalidInput, check_choice, check_flag
@@ -145,11 +145,9 @@ class CHOCO(WithOptimizer):
 
 
 def for_unequal_starts(algorithm: Any) -> Any:
-    """Turn off the warm start of CHOCO-SGD, also inside a wrapper, because no worker knows where its neighbors start."""
+    """Turn off the warm start of CHOCO-SGD, because no worker knows where its neighbors start."""
     if isinstance(algorithm, CHOCO):
         return dataclasses.replace(algorithm, warm_start=False)
-    if isinstance(innermost(algorithm), CHOCO):
-        return dataclasses.replace(algorithm, inner=for_unequal_starts(algorithm.inner))
     return algorithm
 
 

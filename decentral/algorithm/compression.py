@@ -9,7 +9,6 @@ from typing import Any
 
 import jax
 
-from decentral.algorithm.base import Algorithm
 from decentral.algorithm.compressor import Compressor, Encoded, Ordered
 from decentral.algorithm.quantizers import E3M0, BFloat16, Float16, Sign, StochasticInt4, StochasticInt8
 from decentral.algorithm.sketch import Sketch
@@ -47,12 +46,10 @@ def compressor_table(compressor: Compressor) -> dict[str, Any]:
 
 
 def with_layouts(algorithm: Any, problem: Any) -> Any:
-    """Return a copy of an algorithm whose compressors, also in wrapped algorithms, know the layouts of the problem's model."""
+    """Return a copy of an algorithm whose compressors know the layouts of the problem's model."""
     bound = copy.copy(algorithm)
     for name, value in vars(algorithm).items():
-        if isinstance(value, Algorithm):
-            object.__setattr__(bound, name, with_layouts(value, problem))
-        elif isinstance(value, Ordered):
+        if isinstance(value, Ordered):
             compressor = copy.copy(value)
             object.__setattr__(compressor, "layouts", Labels.of(problem.layouts))
             object.__setattr__(bound, name, compressor)

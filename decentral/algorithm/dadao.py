@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import math
-import warnings
 from typing import Any, NamedTuple
 
 import jax
@@ -13,7 +12,7 @@ import numpy as np
 
 from decentral.algorithm.accelerated import Accelerated, check_order
 from decentral.algorithm.base import STEP_SIZES, fill, known, leafwise, pytree, static
-from decentral.errors import Conflict, check_choice, check_flag, check_number
+from decentral.errors import Conflict, check_choice, check_flag, check_number, warn
 from decentral.protocol.base import Environment, Requirements
 from decentral.pytrees import PyTree
 
@@ -230,10 +229,9 @@ class DADAO(Accelerated):
             delayed = environment.delayed
             unit = max(float(delayed.gradient_times.max()), math.sqrt(2 * delayed.chi_1 * delayed.chi_2))
             if self.time_unit is not None and self.time_unit < 0.8 * unit:
-                warnings.warn(
+                warn(
                     f"DADAO's time_unit is {self.time_unit:.3g}, but this cluster's delays and speeds need {unit:.3g}, so it "
-                    "may diverge. Leave time_unit unset, and do not reuse the resolved algorithm of another run.",
-                    stacklevel=2,
+                    "may diverge. Leave time_unit unset, and do not reuse the resolved algorithm of another run."
                 )
         # Rounding must not change the paper's constants where they apply.
         return fill(self, time_unit=1.0 if math.isclose(unit, 1.0) else unit)._filled(problem, environment)
@@ -254,11 +252,10 @@ class DADAO(Accelerated):
         # The theory's condition is checked only if chi_1 comes from the graph.
         chi_product = chi_1 * graph.chi_2 / time_unit**2 if graph is not None and self.chi_1 is None else 0.0
         if chi_product > 0.5 * (1 + 1e-9) and not self._adapts_to(environment):
-            warnings.warn(
+            warn(
                 f"DADAO needs chi_1 chi_2 <= 1/2, but the exchange rates of this run give {chi_product:.3g}, so it may "
                 "diverge. These two graph constants decrease as the workers communicate more often. Poisson() with its "
-                "default exchanges_per_time_unit meets the condition.",
-                stacklevel=4,
+                "default exchanges_per_time_unit meets the condition."
             )
         nu = mu / 2 if self.nu is None else self.nu
         s = math.sqrt(nu / smooth)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import warnings
 from collections.abc import Callable
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
@@ -11,7 +10,7 @@ import jax
 import jax.numpy as jnp
 
 from decentral.algorithm.base import WithOptimizer, choose, pytree, static
-from decentral.errors import check_integer
+from decentral.errors import check_integer, warn
 from decentral.model.losses import share_of
 from decentral.model.pipeline import StagePass, add_weighted
 from decentral.protocol.base import Environment
@@ -77,10 +76,9 @@ class StageAlgorithm(WithOptimizer):
     def resolve(self: Own, problem: Any, environment: Environment | None) -> Own:
         resolved = super().resolve(problem, environment)
         if problem is not None and resolved.optimizer.clips:
-            warnings.warn(
+            warn(
                 "optimizer.clip limits the norm of each stage's gradient and not of the whole model's, because the stages "
-                "of a pipeline have separate optimizers.",
-                stacklevel=2,
+                "of a pipeline have separate optimizers."
             )
         return resolved
 

@@ -6,7 +6,6 @@ The *exposed* time of an all-reduce is the part that does not overlap with compu
 from __future__ import annotations
 
 import os
-import warnings
 from typing import NamedTuple
 
 import numpy as np
@@ -15,7 +14,7 @@ from decentral import files
 from decentral.analysis.activity import Activity, Intervals, Outcome, activity
 from decentral.analysis.events import members, slots_of, where
 from decentral.cluster.cluster import NANOSECOND_S
-from decentral.errors import Conflict
+from decentral.errors import Conflict, warn
 from decentral.trace.ops import AVERAGE, GATHER, GRADIENT, MIX, SERVER
 from decentral.trace.trace import Trace
 
@@ -184,16 +183,14 @@ def _check_step_time(trace: Trace, times_s: np.ndarray, exposed_s: np.ndarray) -
     median_s = np.median(slowest_s) + network_per_step_s
     is_outlier = slowest_s + network_per_step_s > 3 * median_s
     if abs(fitted_s / measured_s - 1) > STEP_TOLERANCE:
-        warnings.warn(
+        warn(
             f"A step takes {fitted_s:.3g} s on the fitted cluster, but {measured_s:.3g} s in the trace. The fit assumes that "
-            "all workers take part in every step and average at regular intervals.",
-            stacklevel=3,
+            "all workers take part in every step and average at regular intervals."
         )
     elif is_outlier.sum() == 1 and fitted_s > 1.25 * median_s:
-        warnings.warn(
+        warn(
             f"One step took {slowest_s.max():.3g} s, which raises the mean step time of the fitted cluster to "
-            f"{fitted_s:.3g} s from a median of {median_s:.3g} s. If it was a warm-up, profile later steps or more of them.",
-            stacklevel=3,
+            f"{fitted_s:.3g} s from a median of {median_s:.3g} s. If it was a warm-up, profile later steps or more of them."
         )
     interval = f" with an average every {local_steps} steps" if n_averages and local_steps > 1 else ""
     return (

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import warnings
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from numbers import Real
@@ -22,7 +21,7 @@ from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.cluster.prices import Prices
 from decentral.cluster.random_streams import Purpose, uniform_runs
 from decentral.config.kinds import as_tuples, made
-from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number
+from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number, warn
 from decentral.topology import DirectedTopology, Topology, neighbors
 
 NANOSECOND_S = 1e-9
@@ -253,9 +252,8 @@ def linked(cluster: Cluster | None, topology: Topology | DirectedTopology) -> Cl
         return cluster
     cluster = cluster or Cluster()
     if cluster.links != Links():
-        warnings.warn(
-            "latency_s and bandwidth_bytes_per_s of the graph's edges have no effect, because cluster.links is set.",
-            stacklevel=5,
+        warn(
+            "latency_s and bandwidth_bytes_per_s of the graph's edges have no effect, because cluster.links is set."
         )
         return cluster
     return dataclasses.replace(cluster, links=_links_of_graph(topology))

@@ -12,7 +12,6 @@ import dataclasses
 import inspect
 import math
 import os
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -49,6 +48,7 @@ from decentral.errors import (
     attempt,
     check_choice,
     check_integer,
+    collected_warnings,
     suggest,
 )
 from decentral.topology import Topology, named
@@ -173,8 +173,7 @@ def _spec(
     ``paths`` lists the user's cluster files from which the tables were read.
     """
     # Warnings about the links are stored in the cluster. in_cluster prefixes an error's key with "cluster.".
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with collected_warnings() as caught:
         resolved = attempt(lambda: sites_and_links(tables, user_keys), problems, in_cluster)
     # After an error, placeholder links let the remaining checks run.
     site_names, link_table = resolved or (tuple(tables["sites"]), {"kind": "uniform"})
@@ -193,7 +192,7 @@ def _spec(
     if problems:
         return None
 
-    warning_messages = [f"cluster.{warning.message}" for warning in caught]
+    warning_messages = [f"cluster.{warning}" for warning in caught]
     if isinstance(link_table, dict):
         if has_hardware or tables["graph"]:
             warning_messages += _doubtful_rate_limits(link_table, user_keys)

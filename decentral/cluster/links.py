@@ -7,7 +7,6 @@ capacities is defined in :mod:`decentral.cluster.sharing`.
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from functools import cached_property
@@ -25,6 +24,7 @@ from decentral.errors import (
     check_flag,
     check_integer,
     check_number,
+    warn,
 )
 
 JITTERS = ("none", "exponential", "log_normal")
@@ -680,12 +680,11 @@ class GraphLinks(TableLinks):
         limited = np.isfinite(self.base(sources, targets)[1])
         if not self.arcs.issuperset(zip(sources[limited].tolist(), targets[limited].tolist(), strict=True)):
             # The text and the location are constant, so that Python shows the warning only once.
-            warnings.warn(
+            warn(
                 "This protocol sends messages between workers that have no edge in the graph. Each such pair gets a private "
                 "link with the bandwidth of the slowest edge on its path, so an edge can carry more than its "
                 "bandwidth_bytes_per_s and the run can be too fast. Use a protocol that sends only along edges, such as "
-                "SpanningTree or gossip, add the missing edges, or describe the network with cluster.links and its NICs.",
-                stacklevel=1,
+                "SpanningTree or gossip, add the missing edges, or describe the network with cluster.links and its NICs."
             )
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import os
 import re
-import warnings
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -18,7 +17,7 @@ import numpy as np
 from scipy.sparse.csgraph import csgraph_from_dense, shortest_path
 
 from decentral.cluster.csv_cells import header_words, number_in, read_rows
-from decentral.errors import Conflict, InvalidInput, check_choice, suggest
+from decentral.errors import Conflict, InvalidInput, check_choice, suggest, warn
 
 __all__ = ["SiteMatrix", "read_bandwidths", "read_latencies"]
 
@@ -106,10 +105,9 @@ def read_latencies(
     )
     _warn_of_other_unit(key, unit, header, header_words(header) & LATENCY_UNITS.keys())
     if not round_trip and "rtt" in header_words(header):
-        warnings.warn(
+        warn(
             f"{key}: The column {header} is read as one-way times, but its header suggests round-trip times. "
-            "Set round_trip = true.",
-            stacklevel=2,
+            "Set round_trip = true."
         )
     values = values * factor
     missing = np.isnan(values) & ~np.eye(len(names), dtype=bool)
@@ -123,9 +121,8 @@ def read_latencies(
                 "Add a measurement, or select connected sites with graph.sites."
             )
             raise Conflict(key, message, str(file))
-        warnings.warn(
-            f"{key}: {file} has no value for {_describe_pairs(names, missing)}. The shortest path over other sites is used.",
-            stacklevel=2,
+        warn(
+            f"{key}: {file} has no value for {_describe_pairs(names, missing)}. The shortest path over other sites is used."
         )
     return SiteMatrix(names, values)
 
@@ -188,18 +185,16 @@ def read_bandwidths(
     missing = np.isnan(values) & is_off_diagonal
     if missing.any():
         values[missing] = np.nanmin(values[is_off_diagonal])
-        warnings.warn(
-            f"{key}: {file} has no value for {_describe_pairs(names, missing)}. The lowest measured bandwidth is used.",
-            stacklevel=2,
+        warn(
+            f"{key}: {file} has no value for {_describe_pairs(names, missing)}. The lowest measured bandwidth is used."
         )
     return SiteMatrix(names, values)
 
 
 def _warn_of_other_unit(key: str, unit: str, header: str, stated: set[str]) -> None:
     if stated and unit not in stated:
-        warnings.warn(
-            f"{key}: The column {header} is read in {unit}, but its header suggests another unit. Set unit = {min(stated)!r}.",
-            stacklevel=3,
+        warn(
+            f"{key}: The column {header} is read in {unit}, but its header suggests another unit. Set unit = {min(stated)!r}."
         )
 
 
@@ -231,7 +226,7 @@ def warn_if_implausible(latency_s: np.ndarray, bytes_per_s: np.ndarray) -> None:
             f"bandwidth_bytes_per_s: {bytes_per_s.min():.3g} bytes/s is implausible. Are these Mb/s or Gb/s?"
         )
     for message in messages:
-        warnings.warn(f"links.{message}", stacklevel=2)
+        warn(f"links.{message}")
 
 
 def _describe_pairs(names: Sequence[str], chosen: np.ndarray) -> str:
@@ -278,9 +273,7 @@ def _read_matrix(
     has_only_zeros = is_unmeasured & (is_zero | is_zero.T).any(axis=0)
     if sites is None and has_only_zeros.any():
         left_out = ", ".join(names[site] for site in np.flatnonzero(has_only_zeros))
-        warnings.warn(
-            f"{key}: These sites have only zeros in {file} and are left out: {left_out}.", stacklevel=3
-        )
+        warn(f"{key}: These sites have only zeros in {file} and are left out: {left_out}.")
         kept = np.flatnonzero(~has_only_zeros)
         names = tuple(names[site] for site in kept)
         values = values[np.ix_(kept, kept)]
@@ -333,10 +326,7 @@ def _median_matrix(
             elif not math.isnan(value):
                 samples.setdefault((site_index[sender], site_index[receiver]), []).append(value)
     if is_ignored.any():
-        warnings.warn(
-            f"{key}: {file} has 0 for {_describe_pairs(names, is_ignored)}, which is read as not measured.",
-            stacklevel=4,
-        )
+        warn(f"{key}: {file} has 0 for {_describe_pairs(names, is_ignored)}, which is read as not measured.")
     if all(i == j for i, j in samples):
         message = (
             f"{file} has no measurement between two different sites (locations) of the cluster. Add such measurements to the "

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import math
 import os
-import warnings
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from decentral import files
 from decentral.cluster.csv_cells import header_words, number_in, read_rows
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number, warn
 
 __all__ = ["read_outages"]
 
@@ -122,7 +121,7 @@ def read_outages(
 
 
 def _warn(message: str) -> None:
-    warnings.warn(f"{_KEY}: {message}", stacklevel=3)
+    warn(f"{_KEY}: {message}")
 
 
 def _time(cell: str, row: list[str]) -> float:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import warnings
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
@@ -23,7 +22,7 @@ from decentral.cluster.optical_units import optical_units_from
 from decentral.cluster.outages import read_outages
 from decentral.cluster.prices import Prices
 from decentral.config.kinds import as_tuples
-from decentral.errors import Conflict, InvalidInput, check_integer
+from decentral.errors import Conflict, InvalidInput, check_integer, collected_warnings
 from decentral.topology import Topology
 
 MOST_WORKERS = 2**20
@@ -360,13 +359,12 @@ class ClusterSpec:
         if self.outage_trace is None:
             return faults, []
         names = [site.name for site in self._sites_of(workers) if self.sites]
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
+        with collected_warnings() as caught:
             try:
                 down = read_outages(workers=workers, sites=names, **self.outage_trace)
             except InvalidInput as error:
                 raise error.renamed(f"cluster.{error.name.removeprefix('cluster.')}") from None
-        messages = [f"cluster.{warning.message}" for warning in caught]
+        messages = [f"cluster.{warning}" for warning in caught]
         return dataclasses.replace(faults, down=faults.down + down), messages
 
     def _prices(self, workers: int) -> Prices:

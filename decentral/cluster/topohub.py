@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import json
-import warnings
 from collections import Counter
 from collections.abc import Mapping
 from importlib import resources
@@ -13,7 +12,7 @@ from typing import Any
 
 import networkx as nx
 
-from decentral.errors import InvalidInput, MissingExtra, did_you_mean
+from decentral.errors import InvalidInput, MissingExtra, did_you_mean, warn
 
 TOPOHUB_BYTES_PER_S = 1.25e9  # 10 Gb/s: the collection gives links and distances, but no bandwidths.
 
@@ -48,10 +47,9 @@ def _from_node_link(name: str, data: Mapping[str, Any]) -> dict[str, Any]:
     components = list(nx.connected_components(graph))
     largest = max(components, key=len)
     if len(components) > 1:
-        warnings.warn(
+        warn(
             f"The network {name} has {len(components)} components. Only the largest is used, which has {len(largest)} of "
-            f"{len(graph)} nodes.",
-            stacklevel=5,
+            f"{len(graph)} nodes."
         )
     names = [str(node.get("name") or node["id"]) for node in data["nodes"]]
     # Sites need unique names, so repeated names get the node's index.

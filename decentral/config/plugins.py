@@ -122,8 +122,6 @@ def _category_under(category: str | None, key: str) -> str | None:
     """Return the category of the value under ``key`` in a table of the given category."""
     if key == "kind":
         return category
-    if key == "inner":
-        return category or "algorithm"  # A tuning grid has the algorithm's name in between.
     if key == "graph":  # This is the topology of a network's table.
         return "topology"
     return next((named for named in NAMED if key == named or key.endswith(f"_{named}")), None)

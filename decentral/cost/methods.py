@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,7 +19,7 @@ from decentral.config.overrides import algorithm_names, algorithm_tables, change
 from decentral.cost.pricing import Price, price
 from decentral.cost.step.search import TooLarge
 from decentral.cost.step.worker import Performance, WorkerStep
-from decentral.errors import Conflict, InvalidInput, check_integer
+from decentral.errors import Conflict, InvalidInput, check_integer, warn
 from decentral.problem.workload import workload_of
 from decentral.protocol import AllReduce
 from decentral.simulation.tables import uses_cluster_graph
@@ -121,11 +120,11 @@ class Methods:
         topology = self.tables.get("topology", {})
         cluster = self.cluster.cluster(workers, graph_used=uses_cluster_graph(topology))
         # The problem of a pipeline determines its stages, even if another model is priced.
-        is_pipeline = isinstance(spec.algorithms()[name], StageAlgorithm)
+        is_pipeline = isinstance(spec.algorithms[name], StageAlgorithm)
         needs_problem = self.cluster.job.model is None or (is_pipeline and "problem" in self.tables)
         with precision(needs_problem and spec.dtype == "float64"):
             return price(
-                spec.algorithms()[name],
+                spec.algorithms[name],
                 cluster,
                 spec.protocol_of(name, workers, cluster),
                 topology if topology.keys() - {"n"} else None,
@@ -204,7 +203,7 @@ class Methods:
         ]
         if messages:
             for message in sorted(set.intersection(*messages)):
-                warnings.warn(message, stacklevel=3)
+                warn(message)
         return prices
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import warnings
 from dataclasses import dataclass
 
 from decentral.algorithm import Algorithm
@@ -13,7 +12,7 @@ from decentral.cost.failures import restart_goodput
 from decentral.cost.step.worker import Performance, performance
 from decentral.cost.throughput import measure, with_faults
 from decentral.cost.workload.models import Measured
-from decentral.errors import Conflict, InvalidInput, check_integer, check_number
+from decentral.errors import Conflict, InvalidInput, check_integer, check_number, collected_warnings
 from decentral.problem import Problem
 from decentral.protocol import Environment, Pipeline, Protocol, Recorded
 from decentral.protocol.cluster_protocol import ClusterProtocol
@@ -149,10 +148,10 @@ def price(
     if graph.n != workers:
         message = f"The topology has {graph.n} workers, but there are {workers}. Make the two equal."
         raise Conflict("topology.n", message, got=graph.n)
-    with warnings.catch_warnings(record=True, action="always") as caught:
+    with collected_warnings() as caught:
         environment = environment_of(protocol, graph, algorithm, problem, cluster, stages=stages)
     result = _measured_price(protocol, environment.for_seed(seed), algorithm.events_per_update)
-    notes = dict.fromkeys([*(str(warning.message) for warning in caught), *result.notes])
+    notes = dict.fromkeys([*(str(warning) for warning in caught), *result.notes])
     return dataclasses.replace(result, notes=tuple(notes))
 
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -27,7 +26,7 @@ from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.sharing import NO_RESOURCE
 from decentral.cluster.transport import LinkTable
 from decentral.cost.outages import RescaledFaults, mean_uptime_s, rescale_faults
-from decentral.errors import Conflict
+from decentral.errors import Conflict, collected_warnings
 from decentral.protocol import Environment, Federated, NodeProtocol, Protocol, Rounds, StepCosts, StopAtTime
 from decentral.protocol.simulator import Simulator
 from decentral.trace.ops import EXCHANGE, FETCH, SERVER, Op
@@ -237,9 +236,9 @@ def _simulate_enough(
     was_extended_for_precision = False
     while True:
         horizon_s = min(horizon_s, LONGEST_HORIZON_S)
-        with warnings.catch_warnings(record=True, action="always") as caught:
+        with collected_warnings() as caught:
             trace = protocol.timeline(environment, StopAtTime(horizon_s), seed)
-        messages = [str(warning.message) for warning in caught]
+        messages = [str(warning) for warning in caught]
         rounds = _rounds_in(trace, environment)
         error = 0.0 if has_scheduled_faults else _standard_error(trace, rounds)
         simulation = _Simulation(trace, horizon_s, rounds, error, messages)

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import warnings
-
 import numpy as np
 
 from decentral.data.checks import check_workers
-from decentral.errors import Conflict, check_choice, check_integer, check_number
+from decentral.errors import Conflict, check_choice, check_integer, check_number, warn
 
 PARTITIONS = ("iid", "label", "dirichlet")
 DRAWS = 5_000
@@ -17,10 +15,7 @@ DRAWS = 5_000
 def check_alpha(kind: str, alpha: float) -> None:
     """Check that the Dirichlet concentration ``alpha`` is positive, and warn if it is set for another kind of partition."""
     if check_number("problem.alpha", alpha, above=True) != 1.0 and kind != "dirichlet":
-        warnings.warn(
-            f"problem.alpha = {alpha!r} is not used, because it only applies to partition = 'dirichlet'.",
-            stacklevel=2,
-        )
+        warn(f"problem.alpha = {alpha!r} is not used, because it only applies to partition = 'dirichlet'.")
 
 
 def partition(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import inspect
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
@@ -17,7 +16,7 @@ from jax.sharding import make_single_device_sharding
 from decentral.arrays import is_key
 from decentral.data.checks import check_dtype
 from decentral.data.stacked import in_chunks
-from decentral.errors import Conflict, InvalidInput
+from decentral.errors import Conflict, InvalidInput, warn
 from decentral.jaxpr.kernel import Kernel, shapes_like
 from decentral.jaxpr.packing import Packed
 from decentral.model import jax_observation, losses
@@ -389,10 +388,9 @@ class JaxModel(Model):
         uses_key = traced_loss.reads(argument=3)  # The arguments are (params, state, batch, key, frozen).
         is_state_unchanged = traced_loss.forwards(result=1)  # The results are (loss, state).
         if uses_key or not is_state_unchanged:
-            warnings.warn(
+            warn(
                 "The loss draws random numbers or updates a state, but no evaluate function was given. The model is therefore "
-                "evaluated in training mode, with dropout and batch statistics. Pass evaluate(params, state, batch).",
-                stacklevel=6,
+                "evaluated in training mode, with dropout and batch statistics. Pass evaluate(params, state, batch)."
             )
 
     def observe(self, params: PyTree, batch: PyTree) -> Observation:  # noqa: D102

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -11,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral.errors import warn
 from decentral.pytrees import PyTree
 
 IGNORED_LABEL = -100
@@ -73,9 +73,8 @@ def share_of(weight: Any, total: Any) -> jax.Array:
 def warn_about_ignored_labels(batch: PyTree) -> None:
     """Warn if a batch has ignored labels. The caller has found that the loss does not state its weight."""
     if any(leaf.dtype.kind == "i" and (leaf == IGNORED_LABEL).any() for leaf in jax.tree.leaves(batch)):
-        warnings.warn(
+        warn(
             f"The data contain the ignored label {IGNORED_LABEL}, but the loss does not state how many labels it averages. "
             "Accumulated gradients and metrics may therefore depend on the batch size. "
-            "Return decentral.problem.WeightedMean(loss, number_of_labels).",
-            stacklevel=6,
+            "Return decentral.problem.WeightedMean(loss, number_of_labels)."
         )

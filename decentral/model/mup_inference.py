@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import warnings
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from typing import Any
@@ -20,7 +19,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral.errors import Conflict
+from decentral.errors import Conflict, warn
 from decentral.model.base import Model
 from decentral.model.layouts import Attention, Layout, Observation, Use, leaf_names, observed_layouts
 from decentral.model.mup import Role
@@ -129,7 +128,7 @@ class _Conversion:
                 return narrow
             reason = "has another number of attention layers"
         message = f"The attention scale and the output multiplier are not checked, because mup_base {reason}."
-        warnings.warn(f"{message} {_ATTENTION_ADVICE} Leave the logits unscaled.", stacklevel=2)
+        warn(f"{message} {_ATTENTION_ADVICE} Leave the logits unscaled.")
         return None
 
     def scale_attention(self) -> None:
@@ -153,7 +152,7 @@ class _Conversion:
                 continue
             if not query_tensors:
                 message = "The model is not in µP, because the weights of its attention queries could not be identified."
-                warnings.warn(f"{message} {_ATTENTION_ADVICE}", stacklevel=6)
+                warn(f"{message} {_ATTENTION_ADVICE}")
                 return
             self.roles = self._scaled(query_tensors, scale)
 

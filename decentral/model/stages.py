@@ -6,7 +6,6 @@ import abc
 import dataclasses
 import itertools
 import math
-import warnings
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
@@ -17,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.arrays import unwrap_keys
-from decentral.errors import Conflict, InvalidInput
+from decentral.errors import Conflict, InvalidInput, warn
 from decentral.jaxpr.kernel import shapes_like
 from decentral.model.flops import Operations
 from decentral.pytrees import PyTree
@@ -456,10 +455,9 @@ def warn_of_stale_state(initial: PyTree, of_stages: PyTree, of_model: PyTree) ->
         if np.array_equal(actual, before) and not np.allclose(expected, before, atol=1e-6)
     ]
     if stale:
-        warnings.warn(
+        warn(
             f"The model updates {', '.join(stale[:5])}, but no stage does, so pipelines and feedback alignment keep the "
-            "initial values. Update this state in a stage.",
-            stacklevel=2,
+            "initial values. Update this state in a stage."
         )
 
 

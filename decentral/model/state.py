@@ -7,7 +7,6 @@ model's state accompanies every gradient, every message and every point at which
 from __future__ import annotations
 
 import dataclasses
-import warnings
 from collections.abc import Callable
 from functools import cached_property, reduce
 from typing import Any, NamedTuple
@@ -18,7 +17,7 @@ import optax
 from jax.extend.core import get_opaque_trace_state
 
 from decentral.arrays import unwrap_keys, wrap_keys
-from decentral.errors import Conflict
+from decentral.errors import Conflict, warn
 from decentral.model.local_parameters import LocalParameters, LocalState, join
 from decentral.pytrees import PyTree
 
@@ -409,10 +408,9 @@ class _ParameterOracle:
         if get_opaque_trace_state() == self._trace:
             self.state = self.state._replace(model_state=gradient.model_state)
         elif jax.tree.leaves(gradient.model_state):
-            warnings.warn(
+            warn(
                 "local.gradient is called inside lax.cond, lax.scan, vmap or jit, so its forward pass does not advance the "
-                "model's running statistics. Move the call to the top level of the method message.",
-                stacklevel=2,
+                "model's running statistics. Move the call to the top level of the method message."
             )
         return self._algorithm.shared(gradient.tensors)
 

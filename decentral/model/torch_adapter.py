@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -21,7 +20,7 @@ import torch
 from decentral import compat
 from decentral.arrays import default_device
 from decentral.data.checks import check_dtype
-from decentral.errors import Conflict, InvalidInput
+from decentral.errors import Conflict, InvalidInput, warn
 from decentral.jaxpr.packing import Packed, Packing
 from decentral.model import conventions, torch_devices, torch_losses, torch_observation, torch_profile
 from decentral.model.base import Model, array_digest, check_compute_dtype, scaled
@@ -564,10 +563,9 @@ class TorchModel(Model):
         """Warn if a Python attribute of the module has grown by one."""
         counted = [name for name, value in counters_of(self._module).items() if before.get(name) == value - 1]
         if counted:
-            warnings.warn(
+            warn(
                 f"The forward pass increments the Python attribute {counted[0]}. All workers and runs share it, and it is not "
-                "saved. Register it as a buffer so that every worker has its own.",
-                stacklevel=7,
+                "saved. Register it as a buffer so that every worker has its own."
             )
 
     def _changed_buffers(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import warnings
 from collections.abc import Iterator
 from functools import cache
 from typing import Any
@@ -16,7 +15,7 @@ import torch
 
 from decentral import gpus
 from decentral.arrays import default_device
-from decentral.errors import Conflict, InvalidInput
+from decentral.errors import Conflict, InvalidInput, warn
 
 # When JAX starts, it would otherwise reserve 75% of each GPU and leave too little for PyTorch's activations.
 os.environ.setdefault(gpus.PREALLOCATE, "false")
@@ -54,10 +53,9 @@ def warn_of_preallocation(device: Any) -> None:
     if is_chosen or gpus.has_memory_fraction() or not report.get("pool_bytes"):
         return
     if report["pool_bytes"] >= 0.9 * report["bytes_limit"]:
-        warnings.warn(
+        warn(
             f"JAX has already reserved {report['pool_bytes'] / 2**30:.3g} GiB of the GPU, which PyTorch cannot "
-            f"use. Restart Python with the environment variable {gpus.PREALLOCATE}=false.",
-            stacklevel=5,
+            f"use. Restart Python with the environment variable {gpus.PREALLOCATE}=false."
         )
 
 

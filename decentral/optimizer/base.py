@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 import inspect
-import warnings
 from collections.abc import Callable, Mapping
 from numbers import Real
 from typing import TYPE_CHECKING, Any
@@ -17,7 +16,7 @@ import optax.contrib
 
 from decentral.cost.step.optimizers import OptimizerCost
 from decentral.cost.step.optimizers import learned as learned_cost
-from decentral.errors import Conflict, InvalidInput, check_choice, shown, suggest
+from decentral.errors import Conflict, InvalidInput, check_choice, shown, suggest, warn
 from decentral.model.layouts import Labels, Layout, layouts_like
 from decentral.model.mup import PARAMETRIZATIONS, check_mup, roles_of
 from decentral.optimizer.binding import Binding, contents, in_mup, in_standard_form, needs_layouts
@@ -502,10 +501,7 @@ def _normalize_common_arguments(kind: str | TorchGroups, arguments: dict[str, An
     if isinstance(arguments.get("clip"), float) and arguments["clip"] == 0:
         raise InvalidInput("optimizer.clip", 0, "a number above 0", "To turn clipping off, leave it out.")
     if kind == "sgd" and arguments.get("nesterov") and arguments.get("momentum") is None:
-        warnings.warn(
-            "optimizer.nesterov = True is not used: it needs momentum. Set optimizer.momentum.",
-            stacklevel=3,
-        )
+        warn("optimizer.nesterov = True is not used: it needs momentum. Set optimizer.momentum.")
     if arguments.get("schedule") is not None:
         arguments["schedule"] = as_schedule(arguments["schedule"])
     if "parametrization" in arguments:

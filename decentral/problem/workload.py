@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import warnings
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
@@ -24,7 +23,7 @@ from decentral.cost.workload.models import (
     Workload,
 )
 from decentral.data.stacked import AT_ONCE
-from decentral.errors import InvalidInput, RunWarning
+from decentral.errors import InvalidInput, warn
 from decentral.model.flops import Operations, count_operations, gradient_operations
 from decentral.model.losses import sample_count
 from decentral.problem.base import Problem
@@ -59,11 +58,9 @@ def workload_of(problem: Problem) -> Workload:
         measured = _measured(problem, mean, largest)
         transformer = _as_transformer(problem, measured)
         if transformer is None and mean.has_routing:
-            warnings.warn(
+            warn(
                 "The model seems to be a mixture of experts. Its experts are priced, but sending tokens to them is not, so the "
-                "throughput may be too high. Describe its shape in cluster.model, with a moe table.",
-                RunWarning,
-                stacklevel=2,
+                "throughput may be too high. Describe its shape in cluster.model, with a moe table."
             )
         vars(problem)["_workload"] = transformer or measured
     return vars(problem)["_workload"]
@@ -79,11 +76,9 @@ def product_flops(problem: Problem) -> float:
     else:
         operations = count_operations(*_traced(problem, problem.gradient))
     if operations.unknown:
-        warnings.warn(
+        warn(
             f"The cost of these operations of the model is unknown: {', '.join(sorted(operations.unknown))}. Each is counted as "
-            "a single pass, so the simulated compute time may be too short. Give a measured time in cluster.compute.",
-            RunWarning,
-            stacklevel=2,
+            "a single pass, so the simulated compute time may be too short. Give a measured time in cluster.compute."
         )
     return operations.flops or 6.0 * parameters_of(problem) * computed_samples(problem)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import warnings
 import zlib
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field
@@ -14,7 +13,7 @@ import numpy as np
 
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.limits import check_draws, to_ns
-from decentral.errors import ProtocolError
+from decentral.errors import ProtocolError, warn
 from decentral.protocol.base import Environment, Requirements, StepCosts, kind_of
 from decentral.protocol.horizon import until
 from decentral.protocol.service import gradient_rate
@@ -294,7 +293,7 @@ class Pieces:
         warning = yield from self.run(self.until_s, events)
         if warning is not None and warning not in self.warned:
             self.warned.add(warning)
-            warnings.warn(warning, stacklevel=7)
+            warn(warning)
 
 
 def _require_equal(first_pass: _Digest, later_pass: _Digest) -> None:

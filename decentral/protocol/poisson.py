@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import math
-import warnings
 from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -15,7 +14,7 @@ import numpy as np
 
 from decentral.cluster import Cluster, Links, PoissonClocks, Purpose, poisson_ticks
 from decentral.cluster.edge_links import EdgeLinks
-from decentral.errors import Conflict, InvalidInput, Needs, check_number, suggest
+from decentral.errors import Conflict, InvalidInput, Needs, check_number, suggest, warn
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.bulk_trace import bulk_pieces, can_generate_in_bulk
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
@@ -237,11 +236,10 @@ class Poisson(NodeProtocol):
             )
         # Warn only if the user has chosen the rate, and it drops by more than 1%.
         if self.exchanges_per_time_unit is not None and rates.sum() < 0.99 * topology.total_rate:
-            warnings.warn(
+            warn(
                 f"protocol.exchanges_per_time_unit is {self.exchanges_per_time_unit:g}, but the links and NICs carry only "
                 f"{2 * rates.sum() / topology.n:.3g} at protocol.max_utilization = {self.max_utilization:g}, so the edges tick "
-                "at that rate. Compress the messages, or raise the bandwidth or max_utilization.",
-                stacklevel=3,
+                "at that rate. Compress the messages, or raise the bandwidth or max_utilization."
             )
         return topology.with_edge_rates(rates)
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import re
 import sys
-import warnings
 from collections.abc import Mapping
 from typing import Any
+
+from decentral.errors import warn
 
 _DETERMINISTIC_FLAG = "--xla_gpu_deterministic_ops"
 
@@ -55,15 +56,13 @@ def warn_of_inexact_resumption(manifest: Mapping[str, Any]) -> None:
         if settings.get(name, value) != value
     ]
     if changes:
-        warnings.warn(
+        warn(
             f"The resumed run rounds differently than before, because {', and '.join(changes)}. Restore the earlier settings to "
-            "continue with the same arithmetic.",
-            stacklevel=3,
+            "continue with the same arithmetic."
         )
     elif not (settings["jax_deterministic"] and settings.get("torch_deterministic", True)):
-        warnings.warn(
+        warn(
             "The GPU's kernels are not deterministic, so the resumed run may round differently than an uninterrupted one. For "
             f"identical results, start runs with XLA_FLAGS={_DETERMINISTIC_FLAG}=true, and for a PyTorch model also with "
-            "torch.use_deterministic_algorithms(True).",
-            stacklevel=3,
+            "torch.use_deterministic_algorithms(True)."
         )

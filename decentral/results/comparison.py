@@ -6,7 +6,6 @@ A result's ``place`` is its location in a run folder, or None if it exists only 
 from __future__ import annotations
 
 import os
-import warnings
 from collections import Counter
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, Sequence, ValuesView
 from dataclasses import replace
@@ -16,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from decentral import files
-from decentral.errors import Conflict, InvalidInput, quoted, suggest
+from decentral.errors import Conflict, InvalidInput, quoted, suggest, warn
 from decentral.plotting.metrics import plot_metric
 from decentral.results import folder as folders
 from decentral.results.result import Result, RunFolder, details_html
@@ -305,7 +304,7 @@ def load(*directories: str | Path) -> Comparison:
             raise Conflict("DIR", message, str(path))
         missing = len(sweep.having("missing"))
         if missing:
-            warnings.warn(f"{path}: {missing} of its {len(sweep.runs)} runs have not run yet", stacklevel=2)
+            warn(f"{path}: {missing} of its {len(sweep.runs)} runs have not run yet")
         for run in runs:
             results += _results_of(run.folder, run.varied_of)
     return Comparison(_with_unique_names(results), paths[0] if len(paths) == 1 else None)
@@ -349,9 +348,8 @@ def _check_unfinished(run: RunFolder) -> None:
     last_times = ", ".join(
         f"{name} {result.metrics['time_s'][0, -1]:g} s" for name, result in run.results.items()
     )
-    warnings.warn(
-        f"{run.path} has not finished (its status is {status!r}). Its metrics so far end at: {last_times}. {remedy}",
-        stacklevel=4,
+    warn(
+        f"{run.path} has not finished (its status is {status!r}). Its metrics so far end at: {last_times}. {remedy}"
     )
 
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import jax
 
-from decentral.errors import InvalidInput, described, warning_kind
+from decentral.errors import InvalidInput, collected_warnings, described
 from decentral.results import folder as folders
 from decentral.results.result import Result
 from decentral.results.sweep import status_of
@@ -28,9 +28,11 @@ from decentral.runner.resume import resume
 from decentral.runner.run import run
 from decentral.simulation.batch import group_by_kind, kind_of, outcomes, together
 from decentral.simulation.common_target import with_target
+from decentral.simulation.diagnostics.findings import issue
 from decentral.simulation.events import with_events
+from decentral.simulation.inputs import Cache
 from decentral.simulation.setup import Setup
-from decentral.spec.build import Shared, build_setups
+from decentral.spec.experiment import Experiment, checked_setups
 from decentral.spec.hashing import fingerprints, source_hash
 from decentral.spec.spec import Spec
 
@@ -123,7 +125,8 @@ def _run_merged(
     ``runs`` is the parent of the run folders. A batch is computed as a whole, but only the runs in
     ``missing`` are written.
     """
-    build_cache = Shared()
+    cache = Cache()
+    experiments: dict[str, Experiment] = {}
     setups: dict[str, list[Setup]] = {}
     manifests: dict[str, dict[str, Any]] = {}
     errors: dict[str, str] = {}
@@ -133,7 +136,8 @@ def _run_merged(
             try:
                 manifests[run_id] = new_manifest(spec.name, command_line, **fingerprints(spec))
                 with keeping_warnings(manifests[run_id], aloud=False):
-                    setups[run_id] = with_events(build_setups(spec, build_cache))
+                    experiments[run_id] = spec.experiment(cache)
+                    setups[run_id] = with_events(checked_setups(experiments[run_id]))
             except Exception as error:
                 errors[run_id] = described(error)
 
@@ -151,7 +155,7 @@ def _run_merged(
                         continue
                     manifests[run_id]["merged_with"] = [other for other in batch_ids if other != run_id]
                     _write_member(
-                        runs / run_id, manifests[run_id], specs[run_id], setups[run_id], results[run_id]
+                        runs / run_id, manifests[run_id], experiments[run_id], setups[run_id], results[run_id]
                     )
                 remove_batch_checkpoints(runs.parent, batch_ids[0])
             except Exception as error:
@@ -188,29 +192,32 @@ def _run_batch(
         except InvalidInput:
             # The checkpoint is damaged, and a part of it may have been loaded, so the batch starts again.
             simulation = together(batch, batch[0].name)
-        run_with_checkpoints(simulation, checkpoints)
+        with collected_warnings():  # Each run gets its own below.
+            run_with_checkpoints(simulation, checkpoints)
         # The runs split the wall time evenly, except for "timeline", the generation of their own events.
         wall_s_per_run = {stage: value / len(batch) for stage, value in simulation.wall_s.items()}
         for run_id, outcome in zip(setups, outcomes(simulation, batch), strict=True):
             run_wall_s = wall_s_per_run | {"timeline": outcome.setup.events_wall_s}
             results[run_id].append(dataclasses.replace(outcome.result(), wall_s=run_wall_s))
-            if outcome.warning:
-                message = str(outcome.warning)
-                manifests[run_id]["warnings"].append(message)
-                manifests[run_id]["warning_kinds"][message] = warning_kind(type(outcome.warning))
-            if outcome.bad.any():
+            with keeping_warnings(manifests[run_id], aloud=False):
+                issue(outcome.warnings)
+            if outcome.ending.bad.any():
                 non_finite_ids.add(run_id)
         simulation = outcome = None  # Its state is freed before the next one is allocated.
     return {run_id: results[run_id] for run_id in results if run_id not in non_finite_ids}
 
 
 def _write_member(
-    folder: Path, manifest: dict[str, Any], spec: Spec, setups: Sequence[Setup], results: Sequence[Result]
+    folder: Path,
+    manifest: dict[str, Any],
+    experiment: Experiment,
+    setups: Sequence[Setup],
+    results: Sequence[Result],
 ) -> None:
     """Write the folder of a batched run, without figures, which take longer than the run."""
-    record = spec.record_object()
+    record = experiment.record
     with RunWriter.create(folder, manifest, overwrite=True) as writer:
-        write_inputs(writer, spec, setups)
+        write_inputs(writer, experiment, setups)
         for result in results:
             writer.write_result(result, record.final)
         writer.write_summary(with_target(results, record))

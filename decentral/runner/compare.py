@@ -15,29 +15,23 @@ from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
 from decentral.algorithm.base import as_algorithm, method_name
 from decentral.cluster import Cluster
 from decentral.config.overrides import addressed, flat, named_algorithm
-from decentral.errors import InvalidInput, InvalidInputs
-from decentral.executor.devices import Devices, as_devices
+from decentral.errors import InvalidInput
+from decentral.executor.devices import Devices
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Protocol
-from decentral.protocol.stop import as_stop
 from decentral.results import folder as folders
 from decentral.results.comparison import Comparison
 from decentral.results.record import Record
 from decentral.results.result import Callback
-from decentral.runner.run import Destination, run_spec
+from decentral.runner.run import Destination, run_experiment
 from decentral.simulation.driver import as_callbacks
-from decentral.simulation.setup import check_seeds
+from decentral.simulation.inputs import Method
 from decentral.simulation.tables import (
-    as_cluster,
-    as_problem,
-    as_record,
-    as_topology,
     protocol_for,
-    uses_cluster_graph,
-    workers_of,
 )
-from decentral.spec.objects import Method, ObjectSpec, PerSeed
-from decentral.spec.spec import grid_errors
+from decentral.spec.experiment import Experiment
+from decentral.spec.settings import has_setting, value_of
+from decentral.spec.spec import precision
 from decentral.spec.tune import Tune
 from decentral.topology import Topology
 
@@ -123,11 +117,18 @@ def compare(
         {'optimizer.learning_rate': 0.1}
         >>> figure = comparison.plot("suboptimality")
     """
-    chosen_seeds = check_seeds(seeds)
-    graph = as_topology(topology, chosen_seeds[0], workers_of(problem))
-    objective = as_problem(problem, chosen_seeds[0], graph.n)
-    resolved_cluster = as_cluster(cluster, graph.n, graph_used=uses_cluster_graph(topology))
-
+    experiment = Experiment.of(
+        problem,
+        topology,
+        name="comparison",
+        cluster=cluster,
+        stop=stop,
+        record=record,
+        devices=devices,
+        seeds=seeds,
+        executor=executor,
+        initial=initial,
+    )
     labeled_algorithms = _labeled(algorithms)
     file_names = (
         {label: label for label in labeled_algorithms}
@@ -136,36 +137,22 @@ def compare(
     )
     methods = {}
     for label, (algorithm, own_protocol) in labeled_algorithms.items():
-        chosen_protocol = protocol_for(algorithm, graph.n, resolved_cluster, protocol, own_protocol)
-        methods[label] = Method(file_names[label], algorithm, chosen_protocol, constants)
-
-    # With the objects wrapped as a spec, they run through the same code as a TOML file.
-    spec = ObjectSpec(
-        name="comparison",
-        topology=PerSeed(topology, graph, graph.n),
-        problem=PerSeed(problem, objective, graph.n),
-        algorithm=tuple(methods.values()),
-        stop=as_stop(stop),
-        record=as_record(record),
-        cluster=resolved_cluster,
-        tune=None if tune is None else _as_tune(tune, methods),
-        devices=as_devices(devices),
-        seed=chosen_seeds[0],
-        seeds=len(chosen_seeds),
-        chosen_seeds=tuple(chosen_seeds),
-        executor=executor,
-        initial=initial,
-    )
-    errors = grid_errors(spec)
-    if errors:
-        raise InvalidInputs(spec.name, dict.fromkeys(errors))
-    return run_spec(
-        spec,
-        None if out is None else Destination(out, overwrite),
-        {"kind": folders.SAVED, "titles": {name: label for label, name in file_names.items()}},
-        progress=progress,
-        callbacks=as_callbacks(callback),
-    )
+        chosen_protocol = protocol_for(
+            algorithm, experiment.n_workers, experiment.cluster, protocol, own_protocol
+        )
+        methods[label] = Method(
+            file_names[label], algorithm, chosen_protocol, constants, own_protocol is not None
+        )
+    search = None if tune is None else _as_tune(tune, methods)
+    first_problem, _ = experiment.problem_at(0)
+    with precision(first_problem.dtype == np.float64):
+        return run_experiment(
+            dataclasses.replace(experiment, methods=tuple(methods.values()), tune=search),
+            None if out is None else Destination(out, overwrite),
+            {"kind": folders.SAVED, "titles": {name: label for label, name in file_names.items()}},
+            progress=progress,
+            callbacks=as_callbacks(callback),
+        )
 
 
 def _labeled(algorithms: Any) -> dict[str, tuple[Algorithm, Any]]:
@@ -219,7 +206,7 @@ def _as_tune(tune: Any, methods: Mapping[str, Method]) -> Tune:
         full_keys = {label: _full_key(methods[label], setting) for label in addressed_labels}
         # If no algorithm has the setting, the check of the grids reports it with the valid names.
         tuned_labels = [
-            label for label in addressed_labels if methods[label].has_setting(full_keys[label])
+            label for label in addressed_labels if has_setting(methods[label], full_keys[label])
         ] or addressed_labels
         # A list for a single algorithm overrides a list for all of them.
         lists = single_algorithm_lists if named_algorithm(short_key, list(methods)) else shared_lists
@@ -229,25 +216,20 @@ def _as_tune(tune: Any, methods: Mapping[str, Method]) -> Tune:
 
 
 def _full_key(method: Method, key: str) -> str:
-    """Return the dotted key of a setting, which may belong to the optimizer or to a wrapped algorithm.
+    """Return the dotted key of a setting, which may belong to the optimizer.
 
-    For example, ``learning_rate`` may become ``inner.optimizer.learning_rate``. An unknown key is returned
+    For example, ``learning_rate`` may become ``optimizer.learning_rate``. An unknown key is returned
     unchanged.
     """
-    if method.has_setting(key) or key.startswith("protocol."):
+    if has_setting(method, key) or key.startswith("protocol."):
         return key
-    inner = getattr(method.algorithm, "inner", None)
-    if isinstance(inner, Algorithm):
-        wrapped = dataclasses.replace(method, algorithm=inner)
-        inner_key = _full_key(wrapped, key)
-        return f"inner.{inner_key}" if wrapped.has_setting(inner_key) else key
     # An outer optimizer whose learning rate is still unset takes precedence over the workers' optimizer.
-    outer = method.value_of("outer_optimizer")
+    outer = value_of(method, "outer_optimizer")
     if key == "learning_rate" and isinstance(outer, Optimizer) and outer.needs_learning_rate:
         return "outer_optimizer.learning_rate"
-    if key in _OPTIMIZER_SETTINGS and method.has_setting("optimizer"):
+    if key in _OPTIMIZER_SETTINGS and has_setting(method, "optimizer"):
         return f"optimizer.{key}"
-    if key == "optimizer.learning_rate" and method.has_setting("learning_rate"):
+    if key == "optimizer.learning_rate" and has_setting(method, "learning_rate"):
         return "learning_rate"
     return key
 

@@ -21,7 +21,6 @@ import sys
 import threading
 import time
 import uuid
-import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -33,7 +32,7 @@ from urllib.parse import parse_qsl
 from decentral import compat
 from decentral.cache import enable_compilation_cache
 from decentral.config.plugins import import_module, modules
-from decentral.errors import InvalidInput, MissingExtra, RunFailed, described
+from decentral.errors import InvalidInput, MissingExtra, RunFailed, described, warn
 from decentral.gpus import gpu_environment, jax_prefers_gpus, visible_gpus
 from decentral.runner.interrupt import Terminated
 from decentral.runner.packing import pack, unpack
@@ -350,10 +349,9 @@ def _submitit(arguments: dict[str, Any], folder: Path) -> Any:
             "launcher", f"submitit?{arguments}", "options that submitit accepts", advice
         ) from None
     if expects_slurm and launcher.cluster != "slurm":
-        warnings.warn(
+        warn(
             "The launcher has SLURM options, but SLURM's commands were not found, so the jobs run on this machine. If that is "
-            "intended, add cluster=local to the launcher's options.",
-            stacklevel=2,
+            "intended, add cluster=local to the launcher's options."
         )
     return launcher
 

@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from decentral.errors import Conflict
+import tomli_w
+
+from decentral.algorithm.base import optimizers_of, settings_of
+from decentral.errors import Conflict, warn
 from decentral.plotting.style import save_figure
 from decentral.plotting.tuning import plot_tuning
 from decentral.results import folder as folders
 from decentral.results.arithmetic import arithmetic_settings
 from decentral.results.comparison import Comparison
 from decentral.results.result import RunFolder
-from decentral.results.writer import RunWriter, event_entries
+from decentral.results.writer import NOT_RUNNABLE, RunWriter, event_entries
+from decentral.simulation.hyperparameters import hyperparameters
 from decentral.simulation.setup import Setup
-from decentral.spec.build import resolved_toml, step_size_origins
+from decentral.spec.experiment import Experiment
 from decentral.spec.hashing import hash_of
-from decentral.spec.spec import Spec
 
 
 def manifest_events(setups: Sequence[Setup]) -> dict[str, Any]:
@@ -34,14 +36,36 @@ def manifest_events(setups: Sequence[Setup]) -> dict[str, Any]:
     )
 
 
-def write_inputs(writer: RunWriter, spec: Spec, setups: Sequence[Setup]) -> None:
+def write_inputs(writer: RunWriter, experiment: Experiment, setups: Sequence[Setup]) -> None:
     """Write the manifest, the spec with its derived values, and the events."""
-    text = resolved_toml(spec, setups)
-    writer.manifest.setdefault("steps", step_size_origins(spec, setups))
+    text = _resolved_toml(experiment, setups)
+    writer.manifest.setdefault("steps", {setup.name: _step_size_origin(setup) for setup in setups})
     # The user's code may have imported and configured PyTorch since the manifest was created.
     writer.update(spec_hash=hash_of(text), arithmetic=arithmetic_settings(), **manifest_events(setups))
     writer.write_spec(text)
     write_traces(writer, setups)
+
+
+def _resolved_toml(experiment: Experiment, setups: Sequence[Setup]) -> bytes:
+    """Return ``spec.toml``, with any measurement and the step sizes that all seeds share."""
+    tables = experiment.with_measurement(setups[0]).as_dict()
+    if experiment.tables is None:
+        return (NOT_RUNNABLE + tomli_w.dumps(tables)).encode()
+    for table, setup in zip(tables["algorithm"], setups, strict=True):
+        table |= hyperparameters(setup.algorithms)
+    return tomli_w.dumps(tables).encode()
+
+
+def _step_size_origin(setup: Setup) -> str:
+    """Return whether step sizes were "tuned", "given", or left unset and derived from "theory"."""
+    if setup.tuned:
+        return "tuned"
+    optimizer = optimizers_of(setup.given).get("optimizer")
+    if optimizer is not None:
+        return "theory" if optimizer.needs_learning_rate else "given"
+    resolved = settings_of(setup.algorithms[0])
+    unset = [name for name, value in settings_of(setup.given).items() if value is None]
+    return "theory" if any(resolved[name] is not None for name in unset) else "given"
 
 
 def write_traces(writer: RunWriter, setups: Sequence[Setup]) -> None:
@@ -63,5 +87,5 @@ def write_figures(results: Comparison) -> list[Path]:
                 plot_tuning(run.tuning, folders.claim(run.path, "tuning.png"), run.manifest.get("titles"))
             )
     except Conflict as error:  # The results are complete, so the run has not failed.
-        warnings.warn(f"A figure was not saved. {error}", stacklevel=2)
+        warn(f"A figure was not saved. {error}")
     return paths

@@ -11,7 +11,6 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import os
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -20,7 +19,7 @@ import numpy as np
 
 from decentral import files, loggers, ranks
 from decentral.config.plugins import flags
-from decentral.errors import Conflict, InvalidInput, RunWarning, quoted
+from decentral.errors import Conflict, InvalidInput, quoted, warn
 from decentral.protocol import AnyStop
 from decentral.protocol.stop import STOPS, as_stop
 from decentral.results import folder as folders
@@ -29,20 +28,20 @@ from decentral.results.checkpoint import read_checkpoint, verify_checkpoint
 from decentral.results.comparison import Comparison
 from decentral.results.provenance import provenance
 from decentral.results.result import Callback, Result, RunFolder
-from decentral.results.sweep import is_sweep
+from decentral.results.sweep import Sweep, is_sweep
 from decentral.results.writer import RunWriter, keeping_warnings, locked_for_job, mark_resumed, require_shared
 from decentral.runner.checkpoints import CHECKPOINT_EVERY_S, Checkpoints
 from decentral.runner.interrupt import interruptible
 from decentral.runner.output import manifest_events, write_inputs, write_traces
 from decentral.runner.run import (
-    checked_setups,
     execute,
     explaining_failures,
     how_to_continue,
+    runnable_setups,
     simulations_of,
     stored,
 )
-from decentral.runner.tuning import trial_setups, tuned
+from decentral.runner.tuning import trial_setups, tuned, with_choices
 from decentral.simulation.api import run_setup
 from decentral.simulation.budgets import resolved_stop
 from decentral.simulation.driver import as_callbacks
@@ -50,7 +49,7 @@ from decentral.simulation.events import with_events
 from decentral.simulation.extension import continue_from, extended
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
-from decentral.spec.build import build_setups
+from decentral.spec.experiment import Experiment, checked_setups
 from decentral.spec.hashing import fingerprints, hash_of
 from decentral.spec.input_files import require_same_inputs
 from decentral.spec.spec import Spec, load_spec, precision, validate
@@ -141,14 +140,16 @@ def resume(
             else:
                 spec = _extend(writer, spec, stop)
 
+            experiment = _as_executed(spec.experiment(), manifest)
             # If tuning was interrupted, the setups and simulations can be built only after it has finished.
             trials = None
             setups = []
             simulations = None
             if partial_tuning is not None:
-                trials = trial_setups(_as_executed(spec, manifest), partial_tuning)
+                trials = trial_setups(experiment, partial_tuning)
             else:
-                setups = _setups(writer, spec, starts_extension=stop is not None)
+                experiment = with_choices(experiment, RunFolder(path).tuning)
+                setups = _setups(writer, experiment, starts_extension=stop is not None)
                 simulations = _restored(writer, setups, starts_extension=stop is not None)
 
             # Everything above only reads, so a rejected run is left as it was.
@@ -162,9 +163,9 @@ def resume(
                 writer.update()
                 loggers.claim_files(log, path)
                 if trials is not None:
-                    spec = tuned(spec, trials, partial_tuning or {}, writer, progress=progress)
-                    setups = checked_setups(_as_executed(spec, manifest))
-                _update_inputs(writer, spec, setups, just_tuned=trials is not None)
+                    experiment = tuned(experiment, trials, partial_tuning or {}, writer, progress=progress)
+                    setups = runnable_setups(experiment)
+                _update_inputs(writer, experiment, setups, just_tuned=trials is not None)
                 if simulations is None:
                     simulations = simulations_of(setups)
                 results = execute(
@@ -194,12 +195,14 @@ def _prepare_folder(writer: RunWriter, setups: Sequence[Setup], *, starts_extens
         writer.manifest |= manifest_events(setups)
 
 
-def _update_inputs(writer: RunWriter, spec: Spec, setups: Sequence[Setup], *, just_tuned: bool) -> None:
+def _update_inputs(
+    writer: RunWriter, experiment: Experiment, setups: Sequence[Setup], *, just_tuned: bool
+) -> None:
     """Write the inputs that tuning or an extension has changed, or that may be missing."""
     if just_tuned or writer.manifest.get("extended"):
         if ranks.is_first():
             folders.remove(writer.path, "summary.json")
-        write_inputs(writer, spec, setups)
+        write_inputs(writer, experiment, setups)
     else:
         write_traces(writer, setups)  # The first start may have ended before it wrote them.
 
@@ -240,7 +243,7 @@ def _folder_of(run: Any) -> Path:
     if isinstance(run, Result) and run.place:
         folder = run.place.run.path
     else:
-        folder = getattr(run, "folder", run)
+        folder = run.folder if isinstance(run, Comparison | Sweep) else run
     if not isinstance(folder, str | os.PathLike):
         raise InvalidInput(
             "run",
@@ -359,7 +362,8 @@ def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
 
     It warns if step sizes that were derived from the shorter run's events stay in use.
     """
-    _require_later(stop, spec.stop_object())
+    experiment = spec.experiment()
+    _require_later(stop, experiment.stop)
     tables = spec.as_dict()
     results = RunFolder(writer.path).results
     # The longer run keeps the evaluation times of the shorter one, so the manifest must remember them.
@@ -375,13 +379,11 @@ def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
     for name in shorter_runs:
         # Step sizes are in spec.toml if all seeds share them. Otherwise they are derived again, and the run restarts.
         seeds_share_step_sizes = isinstance(results[name].info.get("hyper_parameters"), dict)
-        is_derived_from_events = spec.constants_of(name) == "realized"
+        is_derived_from_events = experiment.by_name[name].constants == "realized"
         if is_derived_from_events and seeds_share_step_sizes:
-            warnings.warn(
+            warn(
                 f"{name}: the extension keeps the step sizes in spec.toml, which follow from the events of the shorter run. "
-                "A new run with the later stop would derive its own.",
-                RunWarning,
-                stacklevel=3,
+                "A new run with the later stop would derive its own."
             )
     stop_kind = next(stop_kind for stop_kind, stop_class in STOPS.items() if isinstance(stop, stop_class))
     new_stop = {"kind": stop_kind, **dataclasses.asdict(stop)}
@@ -399,12 +401,12 @@ def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
     return longer_spec
 
 
-def _as_executed(spec: Spec, manifest: Mapping[str, Any]) -> Spec:
+def _as_executed(experiment: Experiment, manifest: Mapping[str, Any]) -> Experiment:
     """Keep the sequential executor for a run that has used several ranks, even if one process would batch it."""
     starts = [manifest, *manifest.get("resumed", [])]
     if any(isinstance(start, dict) and "ranks" in start for start in starts):
-        return validate(spec.as_dict() | {"executor": "sequential"}, "spec.toml")
-    return spec
+        return dataclasses.replace(experiment, executor="sequential")
+    return experiment
 
 
 def _distinct_rows(times_s: np.ndarray) -> list[list[float]]:
@@ -412,10 +414,10 @@ def _distinct_rows(times_s: np.ndarray) -> list[list[float]]:
     return [list(row) for row in distinct]
 
 
-def _setups(writer: RunWriter, spec: Spec, *, starts_extension: bool) -> list[Setup]:
+def _setups(writer: RunWriter, experiment: Experiment, *, starts_extension: bool) -> list[Setup]:
     """Rebuild the setups. Unless an extension starts, their events must match the manifest."""
     manifest = writer.manifest
-    setups = build_setups(_as_executed(spec, manifest), may_stream=spec.devices is None)
+    setups = checked_setups(experiment, may_stream=experiment.devices is None)
     if manifest.get("extended"):
         # An extended run keeps the evaluation times of the run that it continues.
         with files.blaming(writer.path / "manifest.json", "manifest", advice=folders.DAMAGED):

@@ -10,8 +10,8 @@ import contextlib
 import dataclasses
 import itertools
 import time
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -23,20 +23,19 @@ from decentral.config.plugins import flags
 from decentral.errors import Conflict, InvalidInput, RunFailed, quoted
 from decentral.results import folder as folders
 from decentral.results.comparison import Comparison, titled
-from decentral.results.result import Callback, Place, Result, RunFolder, without_large_state
+from decentral.results.result import Callback, Place, Result, RunFolder
 from decentral.results.writer import RunWriter, keeping_warnings, new_manifest
 from decentral.runner.checkpoints import CHECKPOINT_EVERY_S, Checkpoints, run_with_checkpoints
 from decentral.runner.interrupt import interruptible
 from decentral.runner.output import write_figures, write_inputs
 from decentral.runner.tuning import trial_setups, tuned
-from decentral.simulation.common_target import with_target
-from decentral.simulation.divergence import Diverged
-from decentral.simulation.driver import as_callbacks, run_to_end
+from decentral.simulation.diagnostics.divergence import Diverged
+from decentral.simulation.driver import as_callbacks, run_all, run_to_end
 from decentral.simulation.events import with_events
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
-from decentral.spec.build import build_setups
+from decentral.spec.experiment import Experiment, checked_setups
 from decentral.spec.hashing import fingerprints
 from decentral.spec.spec import Spec, precision, validate
 
@@ -152,13 +151,19 @@ def run(
     destination = Destination(
         out, overwrite, command_line, loggers.check_names(log), plot, checkpoint_every_s
     )
-    return run_spec(
-        spec, destination, fingerprints(spec), live=live, progress=progress, callbacks=as_callbacks(callback)
-    )
+    with precision(spec.dtype == "float64"):
+        return run_experiment(
+            spec.experiment(),
+            destination,
+            fingerprints(spec),
+            live=live,
+            progress=progress,
+            callbacks=as_callbacks(callback),
+        )
 
 
-def run_spec(
-    spec: Spec,
+def run_experiment(
+    experiment: Experiment,
     destination: Destination | None,
     manifest_entries: Mapping[str, Any],
     *,
@@ -166,7 +171,7 @@ def run_spec(
     progress: bool | None,
     callbacks: Sequence[Callback],
 ) -> Comparison:
-    """Tune and run the algorithms of a validated spec. Without a destination, nothing is written.
+    """Tune and run the methods of an experiment. Without a destination, nothing is written.
 
     With ``live``, the events are measured on real processes instead of being simulated.
     """
@@ -178,23 +183,22 @@ def run_spec(
         )
     with contextlib.ExitStack() as stack:
         set_resume_hint = stack.enter_context(interruptible())
-        stack.enter_context(precision(spec.dtype == "float64"))
-        manifest = _manifest(spec, destination, manifest_entries)
+        manifest = _manifest(experiment, destination, manifest_entries)
         stack.enter_context(keeping_warnings(manifest))
         if live is not None:
-            live.check_protocols(*spec.protocols().values())
+            live.check_protocols(*(method.protocol for method in experiment.methods))
             manifest["live"] = live.describe()
 
         # Nothing is written until the input is known to be valid, as far as that can be known before tuning.
         trials = None
         setups = []
         simulations = None
-        if spec.tune is not None:
-            trials = trial_setups(spec)
+        if experiment.tune is not None:
+            trials = trial_setups(experiment)
         else:
-            setups = checked_setups(spec, live)
+            setups = runnable_setups(experiment, live)
             if live is None:
-                simulations = simulations_of(setups, tolerant=spec.survives_divergence)
+                simulations = simulations_of(setups, tolerant=experiment.survives_divergence)
 
         writer = None
         if destination is not None:
@@ -202,20 +206,20 @@ def run_spec(
                 RunWriter.create(destination.out, manifest, overwrite=destination.overwrite)
             )
             stack.enter_context(explaining_failures(writer))
-            import_flags = "" if live else flags(spec.as_dict())
+            import_flags = "" if live else flags(experiment.as_dict())
             set_resume_hint(how_to_continue(writer) + import_flags)
 
         # Tuning and live runs write to the run folder, so their simulations can be built only now.
         if trials is not None:
-            spec = tuned(spec, trials, done={}, writer=writer, progress=progress)
-            setups = checked_setups(spec, live)
+            experiment = tuned(experiment, trials, done={}, writer=writer, progress=progress)
+            setups = runnable_setups(experiment, live)
         if live is not None:
             assert writer is not None
             setups = live.with_events(setups, writer.path, progress=bool(progress))
         if simulations is None:
-            simulations = simulations_of(setups, tolerant=spec.survives_divergence)
+            simulations = simulations_of(setups, tolerant=experiment.survives_divergence)
         if writer is not None:
-            write_inputs(writer, spec, setups)
+            write_inputs(writer, experiment, setups)
             open_loggers = stack.enter_context(loggers.opened(manifest.get("log", ()), writer.path))
             loggers.claim_files(manifest.get("log", ()), writer.path)
             callbacks = [*open_loggers, *callbacks]
@@ -226,23 +230,25 @@ def run_spec(
     return stored(results, writer.path, plot=destination.plot)
 
 
-def _manifest(spec: Spec, destination: Destination | None, entries: Mapping[str, Any]) -> dict[str, Any]:
+def _manifest(
+    experiment: Experiment, destination: Destination | None, entries: Mapping[str, Any]
+) -> dict[str, Any]:
     """Return the manifest of a run that starts now. Only a run folder needs the provenance."""
     if destination is None:
         return dict(entries)
-    manifest = new_manifest(spec.name, destination.command_line, **entries)
-    manifest["trace"] = {name: name for name in spec.algorithm_names()}
+    manifest = new_manifest(str(experiment.name), destination.command_line, **entries)
+    manifest["trace"] = {name: name for name in experiment.by_name}
     if destination.log:
         manifest["log"] = list(destination.log)
     return manifest
 
 
-def checked_setups(spec: Spec, live: EventSource | None = None) -> list[Setup]:
+def runnable_setups(experiment: Experiment, live: EventSource | None = None) -> list[Setup]:
     """Return the setup of each algorithm, with its events unless the run is live."""
     if live is None:
-        return with_events(build_setups(spec, may_stream=spec.devices is None))
+        return with_events(checked_setups(experiment, may_stream=experiment.devices is None))
     # Without a cluster the times are those of the real machines, so it is not known which settings matter.
-    setups = build_setups(spec, check_unused=spec.cluster is not None)
+    setups = checked_setups(experiment, check_unused=experiment.cluster is not None)
     live.check(setups)
     return setups
 
@@ -287,43 +293,30 @@ def execute(
     callbacks: Sequence[Callback],
 ) -> list[Result]:
     """Run the simulations in turn, and write their results if there is a run folder."""
+    if writer is None:
+        return run_all(simulations, partial(run_to_end, progress=progress, callback=callbacks))
     checkpoints = None
-    if writer is not None and checkpoint_every_s is not None:
+    if checkpoint_every_s is not None:
         checkpoints = Checkpoints.of_run(writer.path, writer.manifest, checkpoint_every_s)
-    results = []
-    for simulation in simulations:
-        record_options = simulation.record
-        if writer is None:
-            result = run_to_end(simulation, progress=progress, callback=callbacks)
-        else:
-            result = _run_one(writer, simulation, checkpoints, progress, callbacks)
-        # A tolerant simulation survives divergence, and leaves the warning to its caller.
-        warning = RunOutcome(simulation).warning if simulation.tolerant else None
-        if warning:
-            warnings.warn(warning, stacklevel=4)
-        del simulation  # Its state is freed before the next one is allocated.
-        if writer is not None:
-            writer.write_result(result, record_options.final)
-            # A stored run is extended from its folder, so the result can release its checkpoint.
-            assert result.session is not None
-            result = dataclasses.replace(result, session=dataclasses.replace(result.session, checkpoint=None))
-        # A large state stays in memory only if a checkpoint was requested and no folder holds it.
-        if writer is not None or record_options.final != "checkpoint":
-            result = without_large_state(result)
-        results.append(result)
-    # The times to the target come last, because the default target depends on all results.
-    results = with_target(results, results[0].session.setup.record)
-    if writer is not None:
-        writer.write_summary(results)
+    run_one = partial(_run_one, writer, checkpoints, progress, callbacks)
+    results = run_all(simulations, run_one, partial(_store, writer))
+    writer.write_summary(results)
     return results
+
+
+def _store(writer: RunWriter, result: Result) -> Result:
+    """Write a result, and release its checkpoint, because a stored run is extended from its folder."""
+    assert result.session is not None
+    writer.write_result(result, result.session.setup.record.final)
+    return dataclasses.replace(result, session=dataclasses.replace(result.session, checkpoint=None))
 
 
 def _run_one(
     writer: RunWriter,
-    simulation: Simulation,
     checkpoints: Checkpoints | None,
     progress: bool | None,
     callbacks: Sequence[Callback],
+    simulation: Simulation,
 ) -> Result:
     """Run one simulation with checkpoints, and keep its stored metrics up to date, also if it fails."""
     outcome = RunOutcome(simulation)  # This view reads the metrics that have been recorded so far.

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import os
-import warnings
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,13 +22,14 @@ from decentral.analysis.tables import comparison_table
 from decentral.cluster import MeasuredTime
 from decentral.config.grid import Point, points_of
 from decentral.config.overrides import changed, check_not_tuned, read_tables
-from decentral.errors import WARNING_KINDS, Conflict, InvalidInput, InvalidInputs, without_numbers
+from decentral.errors import WARNING_KINDS, Conflict, InvalidInput, InvalidInputs, warn, without_numbers
 from decentral.results.provenance import provenance
 from decentral.results.sweep import is_sweep, read, status_of
 from decentral.results.writer import keeping_warnings
 from decentral.runner.batch import precision
+from decentral.simulation.inputs import Cache
 from decentral.simulation.memory import Size
-from decentral.spec.build import Shared, build_setups
+from decentral.spec.experiment import Experiment, checked_setups
 from decentral.spec.hashing import source_hash
 from decentral.spec.spec import Spec, validate
 
@@ -172,7 +172,7 @@ def _check_runs(
     Warnings are shown at once. Errors are raised together, with ``where`` as the name of the spec.
     """
     runs = _CheckedRuns()
-    build_cache = Shared()
+    cache = Cache()
     points_by_error: dict[str, list[Point]] = {}
     for point in points:
         try:
@@ -188,22 +188,24 @@ def _check_runs(
             if run_id not in earlier_ids or runs.status[run_id] != "finished":
                 captured_warnings: dict[str, Any] = {}
                 with keeping_warnings(captured_warnings, aloud=False), precision(spec):
-                    runs.sizes[run_id] = _sizes(spec, build_cache)
+                    runs.sizes[run_id] = _sizes(spec.experiment(cache))
                 show_warnings(run_id, point, captured_warnings, runs.warned)
         except InvalidInput as error:
-            # InvalidInputs bundles several messages as `problems`.
-            for message in getattr(error, "problems", [str(error)]):
+            for message in error.problems if isinstance(error, InvalidInputs) else [str(error)]:
                 points_by_error.setdefault(message, []).append(point)
     if points_by_error:
         raise InvalidInputs(where, _error_messages(points_by_error, len(points)))
     return runs
 
 
-def _sizes(spec: Spec, shared: Shared) -> dict[str, Size]:
-    """Return the expected events and memory of each algorithm."""
+def _sizes(experiment: Experiment) -> dict[str, Size]:
+    """Return the expected events and memory of each algorithm, with the first value of each tuned hyperparameter."""
     # As in a single run, events are streamed except during tuning and on several devices.
-    may_stream = spec.devices is None and spec.tune is None
-    setups = build_setups(_first_trial(spec), shared, may_stream=may_stream, dry=True)
+    may_stream = experiment.devices is None and experiment.tune is None
+    first = {
+        name: {key: values[0] for key, values in grid.items()} for name, grid in experiment.grids().items()
+    }
+    setups = checked_setups(experiment.at(first), may_stream=may_stream, dry=True)
     return {setup.name: setup.size for setup in setups if setup.size}
 
 
@@ -235,20 +237,13 @@ def _run_entries(
 
 def _warn_of_measurements(specs: Mapping[str, Spec]) -> None:
     """Warn if several runs would each measure the time of a gradient."""
-    clusters = [spec.cluster_object() for spec in specs.values()]
+    clusters = [spec.experiment().cluster for spec in specs.values()]
     computes = [cluster.compute for cluster in clusters if cluster]
     if sum(isinstance(compute, MeasuredTime) and compute.needs_problem for compute in computes) > 1:
-        warnings.warn(
+        warn(
             "The runs of this sweep measure the time of a gradient separately, so their simulated times differ by timing "
-            "noise. To avoid this, do one run first, and copy cluster.compute.measured_s from its spec.toml.",
-            stacklevel=4,
+            "noise. To avoid this, do one run first, and copy cluster.compute.measured_s from its spec.toml."
         )
-
-
-def _first_trial(spec: Spec) -> Spec:
-    """Set each tuned hyperparameter to its first value, so that the spec can be sized."""
-    first = {name: {key: values[0] for key, values in grid.items()} for name, grid in spec.grids().items()}
-    return spec.at(first) if first else spec
 
 
 def label_of(point: Point) -> str:
@@ -271,7 +266,7 @@ def show_warnings(
         if without_numbers(text) not in shown and len(shown) <= SHOWN:
             more = "Further warnings are not shown. They are listed in the manifest.json of each run."
             message = f"run {run_id} ({label_of(point)}): {text}" if len(shown) < SHOWN else more
-            warnings.warn(message, category, stacklevel=4)
+            warn(category(message))
             shown.add(without_numbers(text))
 
 
@@ -328,10 +323,14 @@ def _shape_of(spec: Spec) -> str | None:
     tables = spec.as_dict()
     if spec.tune is not None or spec.record.events is not None or "devices" in tables:
         return None
-    pairs = zip(spec.algorithms().items(), spec.protocols().values(), strict=True)
     algorithms = [
-        (name, type(algorithm).__name__, type(protocol).__name__, str(jax.tree.structure(algorithm)))
-        for (name, algorithm), protocol in pairs
+        (
+            method.name,
+            type(method.algorithm).__name__,
+            type(method.protocol).__name__,
+            str(jax.tree.structure(method.algorithm)),
+        )
+        for method in spec.experiment().methods
     ]
     same = [spec.topology.n, tables["problem"], tables["stop"], tables["record"], spec.cluster is None]
     return json.dumps([same, algorithms], sort_keys=True)

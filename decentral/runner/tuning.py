@@ -8,7 +8,7 @@ compute times. Trials that differ in the structure of the algorithm, such as its
 
 A search runs in *rounds*, each of which tries several points. A finished trial is a dict with its point
 (``values``), its ``final`` metric per seed, and its ``score``, the mean of that metric or of the time to the
-target. The value of a failed seed is None, and so is the score then. ``Shared`` caches graphs and problems.
+target. The value of a failed seed is None, and so is the score then.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ import contextlib
 import dataclasses
 import math
 import time
-import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -26,19 +26,22 @@ import numpy as np
 from decentral import ranks
 from decentral.analysis.statistics import missing_and_mean, time_to_target
 from decentral.config.grid import Point, on_edge, points
-from decentral.errors import GridEdgeWarning, RunFailed, RunWarning
+from decentral.errors import Conflict, GridEdgeWarning, RunFailed, collected_warnings
 from decentral.executor.batched.executor import BatchedExecutor
 from decentral.executor.batched.schedule import BatchShapes
+from decentral.problem import PROBLEMS
 from decentral.results import folder as folders
 from decentral.results.writer import RunWriter
 from decentral.runner.search import BATCH_SIZE, INITIAL_TRIALS, Index, initial_points, next_batch
 from decentral.simulation.batch import group_by_kind, kind_of, outcomes, together
+from decentral.simulation.diagnostics.findings import Finding, named
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.events import NoGradients, with_events
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
-from decentral.spec.build import Shared, build_setups, with_measurement
-from decentral.spec.spec import Spec
+from decentral.simulation.tables import takes_seed
+from decentral.spec.experiment import Experiment, checked_setups
+from decentral.spec.settings import with_settings
 from decentral.spec.tune import Tune, deciding
 
 
@@ -47,39 +50,40 @@ class Trials(NamedTuple):
 
     points: list[Point]
     batches: list[list[Setup]]
-    shared: Shared
 
 
-def _tune_of(spec: Spec) -> Tune:
-    tune = spec.tune_object()
-    assert tune is not None
-    return tune
+def _tune_of(experiment: Experiment) -> Tune:
+    assert experiment.tune is not None
+    return experiment.tune
 
 
-def _trials_spec(spec: Spec, trials: Mapping[str, Sequence[Point]]) -> Spec:
-    """Return a spec on the tuning seeds that lists every trial as a separate algorithm."""
-    tables = []
-    for name, trial_points in trials.items():
-        position = spec.algorithm_names().index(name)
-        for point in trial_points:
-            table = spec.at({name: point}).algorithm[position]
-            tables.append(dataclasses.replace(table, name=_title(name, point)))
+def _trials_experiment(experiment: Experiment, trials: Mapping[str, Sequence[Point]]) -> Experiment:
+    """Return an experiment on the tuning seeds that has every trial as a separate method."""
+    methods = [
+        dataclasses.replace(with_settings(experiment.by_name[name], point), name=_title(name, point))
+        for name, trial_points in trials.items()
+        for point in trial_points
+    ]
+    n_seeds = _tune_of(experiment).seeds
+    first_seed = max(experiment.seeds) + 1
     return dataclasses.replace(
-        spec.with_seeds(max(spec.seed_list) + 1, _tune_of(spec).seeds),
-        algorithm=tuple(tables),
-        # Evaluation points given as event counts would count the events of all replicas together.
-        record=dataclasses.replace(spec.record, events=None),
+        experiment.with_methods(methods),
+        seeds=tuple(range(first_seed, first_seed + n_seeds)),
+        problems=experiment.problems[:1] * n_seeds,
+        topologies=experiment.topologies[:1] * n_seeds,
+        # Evaluations at given counts of events would count the events of all trials together.
+        record=dataclasses.replace(experiment.record, events=None),
         tune=None,
     )
 
 
-def _set_up(spec: Spec, trials: Mapping[str, list[Point]], shared: Shared) -> dict[str, Trials]:
+def _set_up(experiment: Experiment, trials: Mapping[str, list[Point]]) -> dict[str, Trials]:
     """Generate the events of each algorithm's trials, and group the trials into batches."""
-    # This spec lists each trial as a separate algorithm, under the name that _title gives it.
-    trials_spec = _trials_spec(spec, trials)
+    of_trials = _trials_experiment(experiment, trials)
+    setups = checked_setups(of_trials)
     # Every trial would repeat the warnings that the final run with the chosen values issues anyway.
-    with warnings.catch_warnings(action="ignore", category=RunWarning):
-        setups = {setup.name: setup for setup in _with_gradients(build_setups(trials_spec, shared))}
+    with collected_warnings():
+        setups = {setup.name: setup for setup in _with_gradients(setups)}
     rounds = {}
     for name, trial_points in trials.items():
         trial_names = [_title(name, point) for point in trial_points]
@@ -88,10 +92,10 @@ def _set_up(spec: Spec, trials: Mapping[str, list[Point]], shared: Shared) -> di
             trial_name: kind_of(setups[trial_name]) for trial_name in trial_names if trial_name in setups
         }
         batches = [[setups[trial_name] for trial_name in group] for group in group_by_kind(batching_keys)]
-        rounds[name] = Trials(trial_points, batches, shared)
+        rounds[name] = Trials(trial_points, batches)
         for batch in batches:
-            replicas = len(batch) * trials_spec.seeds
-            data_sets = replicas if trials_spec.drawn_per_seed("problem") else 1
+            replicas = len(batch) * len(of_trials.seeds)
+            data_sets = replicas if takes_seed(of_trials.problems[0], PROBLEMS) else 1
             batch[0].checked_size(replicas, data_sets)  # This rejects a batch that does not fit into memory.
     return rounds
 
@@ -99,21 +103,21 @@ def _set_up(spec: Spec, trials: Mapping[str, list[Point]], shared: Shared) -> di
 def _with_gradients(setups: Sequence[Setup]) -> list[Setup]:
     """Generate the events, and drop the trials that complete no gradient."""
     try:
-        return with_events(setups)
+        return with_events(setups, checks=())
     except NoGradients:
         usable = []
         for setup in setups:
             with contextlib.suppress(NoGradients):
-                usable += with_events([setup])
+                usable += with_events([setup], checks=())
         return usable
 
 
-def _initial_points(spec: Spec, name: str, budget: int) -> list[Point]:
+def _initial_points(experiment: Experiment, name: str, budget: int) -> list[Point]:
     """Return at most ``budget`` points that are spread over an algorithm's grid."""
-    grid = spec.grids()[name]
+    grid = experiment.grids()[name]
 
     def start(key: str, values: list) -> int:
-        value = spec.value_of(name, key)
+        value = experiment.stated_value(name, key)
         return values.index(value) if value in values else len(values) // 2
 
     count = min(budget, INITIAL_TRIALS if budget > INITIAL_TRIALS else BATCH_SIZE)
@@ -122,14 +126,16 @@ def _initial_points(spec: Spec, name: str, budget: int) -> list[Point]:
     return [_point_at(grid, index) for index in initial_points(shape, first, count)]
 
 
-def _next_points(spec: Spec, name: str, trials: Sequence[Mapping[str, Any]], sign: int) -> list[Point]:
+def _next_points(
+    experiment: Experiment, name: str, trials: Sequence[Mapping[str, Any]], sign: int
+) -> list[Point]:
     """Return the points to try after ``trials``, or none if the search is complete."""
-    grid = spec.grids()[name]
-    tune = _tune_of(spec)
+    grid = experiment.grids()[name]
+    tune = _tune_of(experiment)
     if tune.trials is None:  # A full grid search tries all points in its first round.
         return [] if trials else points(grid)
     # A Bayesian search starts with fixed points, and then chooses by the results so far.
-    untried_initial_points = _initial_points(spec, name, tune.trials)[len(trials) :]
+    untried_initial_points = _initial_points(experiment, name, tune.trials)[len(trials) :]
     if untried_initial_points:
         return untried_initial_points[:BATCH_SIZE]
     tried_indices = [
@@ -159,36 +165,43 @@ def _order(trial: Mapping[str, Any], sign: int) -> tuple:
     return missing_and_mean(trial.get("time_to_target_s", ())), missing_and_mean(trial["final"], sign)
 
 
-def trial_setups(spec: Spec, done: Iterable[str] = ()) -> dict[str, Trials]:
+def trial_setups(experiment: Experiment, done: Iterable[str] = ()) -> dict[str, Trials]:
     """Prepare the first round of trials of each algorithm that is not in ``done``.
 
     A full grid search has only one round.
     """
+    if len({*map(id, experiment.problems)}) > 1 or len({*map(id, experiment.topologies)}) > 1:
+        raise Conflict(
+            "tune",
+            "Tuning runs further seeds, so it needs one problem and one graph instead of a list of them.",
+        )
+    to_check = _tune_of(experiment).points_to_check(list(experiment.by_name))
+    experiment.call_all({"": [partial(experiment.at, {name: point}) for name, point in to_check]})
     # The sign has no effect as long as there are no results.
-    first_points = {name: _next_points(spec, name, trials=[], sign=1) for name in spec.grids()}
-    first_rounds = _set_up(spec, first_points, Shared())
+    first_points = {name: _next_points(experiment, name, trials=[], sign=1) for name in experiment.grids()}
+    first_rounds = _set_up(experiment, first_points)
     for name, trials in first_rounds.items():
         if not trials.batches:  # No trial completes a gradient. This raises the error that explains why.
-            with_events(build_setups(_trials_spec(spec, {name: trials.points}), trials.shared))
+            with_events(checked_setups(_trials_experiment(experiment, {name: trials.points})))
     pending = {name: trials for name, trials in first_rounds.items() if name not in done}
-    tune = _tune_of(spec)
+    tune = _tune_of(experiment)
     if pending:
         # Building one simulation reveals further invalid settings before the run folder is created.
         name, trials = next(iter(pending.items()))
         recorded_metrics = together(trials.batches[0], name).metric_names()
-        deciding(tune, spec.record_object(), recorded_metrics)  # This rejects an unknown tuning metric.
+        deciding(tune, experiment.record, recorded_metrics)  # This rejects an unknown tuning metric.
     return pending
 
 
 def tuned(
-    spec: Spec,
+    experiment: Experiment,
     trials: Mapping[str, Trials],
     done: Mapping[str, Any],
     writer: RunWriter | None,
     *,
     progress: bool | None,
-) -> Spec:
-    """Tune the algorithms, and return the spec with their best values.
+) -> Experiment:
+    """Tune the algorithms, and return the experiment with their best values.
 
     ``trials`` has the first round of each algorithm that remains to be tuned. ``tuning.json`` is updated
     after each algorithm, so that an interrupted run can resume. ``done`` holds its earlier entries.
@@ -196,12 +209,12 @@ def tuned(
     if trials:
         # If the gradient time was measured, all trials and the final run use the same measurement.
         first_batch = next(iter(trials.values())).batches[0]
-        spec = with_measurement(spec, first_batch[0])
-    tune = _tune_of(spec)
+        experiment = experiment.with_measurement(first_batch[0])
+    tune = _tune_of(experiment)
     entries = dict(done)
     record = {
-        "spec": spec.as_dict(),
-        "seeds": _trials_spec(spec, {}).seed_list,
+        "spec": experiment.as_dict(),
+        "seeds": list(_trials_experiment(experiment, {}).seeds),
         "target": tune.target,
         "algorithms": entries,
     }
@@ -213,9 +226,37 @@ def tuned(
 
     save()
     for name, first_round in trials.items():
-        entries[name] = tune_algorithm(spec, name, first_round, progress=progress)
+        entries[name] = tune_algorithm(experiment, name, first_round, progress=progress)
         save()
-    return spec.at({name: entries[name]["chosen"] for name in spec.grids()})
+    chosen = {name: entries[name]["chosen"] for name in experiment.grids()}
+    return with_choices(experiment.at(chosen), record)
+
+
+def with_choices(experiment: Experiment, record: Mapping[str, Any]) -> Experiment:
+    """Give the methods the chosen values of a ``tuning.json``, and the warnings about them, for their results."""
+    methods = experiment.by_name
+    for name, entry in record.get("algorithms", {}).items():
+        if name in experiment.grids():
+            findings = _tuning_findings(experiment.grids()[name], entry, _tune_of(experiment).target)
+            methods[name] = dataclasses.replace(
+                methods[name], tuned=entry["chosen"], warnings=tuple(named(name, findings))
+            )
+    return experiment.with_methods(list(methods.values()))
+
+
+def _tuning_findings(
+    grid: Mapping[str, list], entry: Mapping[str, Any], target: float | None
+) -> Iterator[Finding]:
+    """Find a search without a successful trial, and chosen values on the edge of their grid."""
+    if all(trial["score"] is None for trial in entry["trials"]):
+        failure = "diverged" if target is None else f"did not reach {entry['metric']} {target:g}"
+        yield f"every tried point of the tuning grid {failure} on at least one seed."
+    chosen = entry["chosen"]
+    for key, extreme in on_edge(grid, chosen).items():
+        yield GridEdgeWarning(
+            f"the best {key}, {chosen[key]:g}, is the {extreme} value that was tried, so the optimum may be outside the "
+            "grid. Extend its list in tune before you draw conclusions from this run."
+        )
 
 
 def _title(name: str, point: Mapping[str, Any]) -> str:
@@ -236,7 +277,7 @@ def _measure(outcome: RunOutcome, metric: str, target: float | None, side: str) 
     entry = {
         key: [
             None if diverged or not math.isfinite(value) else value
-            for value, diverged in zip(values.tolist(), outcome.diverged, strict=True)
+            for value, diverged in zip(values.tolist(), outcome.ending.diverged, strict=True)
         ]
         for key, values in per_seed.items()
     }
@@ -244,35 +285,24 @@ def _measure(outcome: RunOutcome, metric: str, target: float | None, side: str) 
     return entry | {"score": None if missing else mean}
 
 
-def tune_algorithm(spec: Spec, name: str, first: Trials, *, progress: bool | None = False) -> dict[str, Any]:
+def tune_algorithm(
+    experiment: Experiment, name: str, first: Trials, *, progress: bool | None = False
+) -> dict[str, Any]:
     """Run an algorithm's trials, choose the best, and return its entry in ``tuning.json``.
 
-    ``first`` is the first round of trials. A chosen value on the edge of the grid causes a warning.
+    ``first`` is the first round of trials.
     """
     began_s = time.perf_counter()
-    tune = _tune_of(spec)
-    trials, metric, direction = _run_trials(spec, name, first, progress)
+    trials, metric, direction = _run_trials(experiment, name, first, progress)
     sign = 1 if direction == "below" else -1
     best = min(trials, key=lambda trial: _order(trial, sign))
-    if all(value is None for value in best["final"]) and not spec.survives_divergence:
+    if all(value is None for value in best["final"]) and not experiment.survives_divergence:
         raise RunFailed(
             f"{name}: tuning failed because all {len(trials)} hyperparameter combinations that were tried diverged. "
             "Try smaller step sizes."
         )
-    if best["score"] is None:
-        failure = "diverged" if tune.target is None else f"did not reach {metric} {tune.target:g}"
-        warnings.warn(
-            f"{name}: every tried point of the tuning grid {failure} on at least one seed.", stacklevel=2
-        )
     chosen = best["values"]
-    edges = on_edge(spec.grids()[name], chosen)
-    for key, extreme in edges.items():
-        warnings.warn(
-            f"{name}: the best {key}, {chosen[key]:g}, is the {extreme} value that was tried, so the optimum may be outside the "
-            f"grid. Extend its list in tune before you draw conclusions from this run.",
-            GridEdgeWarning,
-            stacklevel=2,
-        )
+    edges = on_edge(experiment.grids()[name], chosen)
     return {
         "metric": metric,
         "direction": direction,
@@ -285,10 +315,10 @@ def tune_algorithm(spec: Spec, name: str, first: Trials, *, progress: bool | Non
 
 
 def _run_trials(
-    spec: Spec, name: str, first_round: Trials, progress: bool | None
+    experiment: Experiment, name: str, first_round: Trials, progress: bool | None
 ) -> tuple[list[dict[str, Any]], str, str]:
     """Run all rounds of a search, and return its trials, its metric and the metric's direction."""
-    tune = _tune_of(spec)
+    tune = _tune_of(experiment)
     failed_result = {"final": [None] * tune.seeds, "score": None}
     if tune.target is not None:
         failed_result["time_to_target_s"] = [None] * tune.seeds
@@ -304,8 +334,9 @@ def _run_trials(
         results_by_title = {_title(name, point): failed_result for point in current_round.points}
         for batch in current_round.batches:
             simulation = together(batch, f"tuning {name}", compiled_shapes)
-            metric, direction = deciding(tune, spec.record_object(), simulation.metric_names())
-            run_to_end(simulation, progress=progress)
+            metric, direction = deciding(tune, experiment.record, simulation.metric_names())
+            with collected_warnings():  # Poor trials are expected.
+                run_to_end(simulation, progress=progress)
             for outcome in outcomes(simulation, batch):
                 results_by_title[outcome.setup.name] = _measure(outcome, metric, tune.target, direction)
             if compiled_shapes is not None and isinstance(simulation.executor, BatchedExecutor):
@@ -314,7 +345,7 @@ def _run_trials(
             {"values": point, **results_by_title[_title(name, point)]} for point in current_round.points
         ]
 
-        next_points = _next_points(spec, name, trials, sign=1 if direction == "below" else -1)
+        next_points = _next_points(experiment, name, trials, sign=1 if direction == "below" else -1)
         if not next_points:
             return trials, metric, direction
-        current_round = _set_up(spec, {name: next_points}, first_round.shared)[name]
+        current_round = _set_up(experiment, {name: next_points})[name]

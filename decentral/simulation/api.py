@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from decentral.algorithm import Algorithm
 from decentral.cluster import Cluster
-from decentral.errors import InvalidInput
+from decentral.errors import InvalidInput, collected_warnings
 from decentral.executor.devices import Devices
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.results.record import Record
-from decentral.results.result import Callback, Result, without_large_state
-from decentral.simulation.common_target import with_target
-from decentral.simulation.driver import run_to_end
-from decentral.simulation.events import require_gradients, with_events
+from decentral.results.result import Callback, Result
+from decentral.simulation.diagnostics.after_events import (
+    REPLAY_CHECKS,
+    missing_time_unit,
+)
+from decentral.simulation.diagnostics.findings import diagnosed
+from decentral.simulation.driver import run_all, run_to_end
+from decentral.simulation.events import with_events
 from decentral.simulation.extension import continue_from, extended
-from decentral.simulation.misleading_runs import warn_of_missing_weights
-from decentral.simulation.setup import Setup, replay_setup, user_setup
-from decentral.simulation.shapes import flows
+from decentral.simulation.inputs import setup_of
+from decentral.simulation.setup import Setup, replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.topology import Topology
 from decentral.trace.trace import Trace
@@ -110,7 +113,7 @@ def simulate(
         >>> bool(error[0, -1] < error[0, 0])
         True
     """
-    setup = user_setup(
+    setup = setup_of(
         problem,
         topology,
         algorithm,
@@ -146,21 +149,12 @@ def run_setup(
         setup = extended(setup, resume_from.metrics["time_s"], resume_from.info)
         simulation = Simulation(with_events([setup])[0])
         continue_from(simulation, resume_from.checkpoint())
-    return _finished(simulation, progress, callback)
-
-
-def _finished(
-    simulation: Simulation, progress: bool | None, callback: Callback | Sequence[Callback]
-) -> Result:
-    result = run_to_end(simulation, progress=progress, callback=callback)
-    if simulation.record.final != "checkpoint":
-        result = without_large_state(result)
-    return with_target([result], simulation.record)[0]
+    return run_all([simulation], partial(run_to_end, progress=progress, callback=callback))[0]
 
 
 def prepare(*arguments: Any, **options: Any) -> Simulation:
     """Return the simulation that :func:`simulate` would run, with all its events in memory."""
-    return Simulation(with_events([user_setup(*arguments, **options)])[0])
+    return Simulation(with_events([setup_of(*arguments, **options)])[0])
 
 
 def replay(
@@ -218,47 +212,20 @@ def replay(
         >>> result.states[-1].x_tilde.shape  # Each worker's state after its own last event.
         (3, 5)
     """
-    setup = replay_setup(
-        trace,
-        problem,
-        algorithm,
-        environment=environment,
-        record=record,
-        initial=initial,
-        states=states,
-        executor=executor,
-        name=name,
-        devices=devices,
-    )
-    simulation = Simulation(setup)
-    has_time_unit = trace.replicas[0].unit_s or not isinstance(environment, Topology | None)
-    if not has_time_unit:
-        _warn_of_missing_time_unit(trace, setup)
-    if not any(environment and environment.cluster for environment in setup.environments):
-        warn_of_missing_weights(trace, setup.algorithms[0])
-    if _unfinished_gradients(trace) or not len(trace):  # A trace that has only communication is valid.
-        require_gradients(trace, [None] * len(trace.replicas))
-    return _finished(simulation, progress, callback)
-
-
-def _warn_of_missing_time_unit(trace: Trace, setup: Setup) -> None:
-    """Warn if the algorithm has a flow, and a gradient takes far more or less than a second."""
-    rate = trace.realized_rates()["gradient"]
-    if trace.duration_s is None or not rate or 0.5 <= rate <= 2:
-        return
-    if flows(setup.problems[0], setup.algorithms[0]):
-        warnings.warn(
-            "This trace stores no time unit, so the algorithm's flow measures time in seconds. The theory's unit is "
-            f"the mean time between two gradients, which is {1 / rate:.3g} s here. To set the unit, pass "
-            "environment=decentral.Environment(topology).with_time_unit(seconds).",
-            stacklevel=3,
+    with collected_warnings() as noticed:
+        setup = replay_setup(
+            trace,
+            problem,
+            algorithm,
+            environment=environment,
+            record=record,
+            initial=initial,
+            states=states,
+            executor=executor,
+            name=name,
+            devices=devices,
         )
-
-
-def _unfinished_gradients(trace: Trace) -> int:
-    return sum(
-        trace.counts[op.name] * (operand.opens - operand.closes)
-        for op in trace.ops
-        for operand in op.operands
-        if operand.bank == "gradient"
-    )
+    has_time_unit = trace.replicas[0].unit_s or not isinstance(environment, Topology | None)
+    checks = REPLAY_CHECKS if has_time_unit else (missing_time_unit, *REPLAY_CHECKS)
+    simulation = Simulation(diagnosed(setup, checks, noticed))
+    return run_all([simulation], partial(run_to_end, progress=progress, callback=callback))[0]

@@ -7,7 +7,6 @@ import math
 from collections.abc import Sequence
 
 from decentral.algorithm import Algorithm
-from decentral.algorithm.base import name_in_messages
 from decentral.cluster.limits import MOST_EVENTS
 from decentral.errors import Conflict, InvalidInput
 from decentral.problem import Problem
@@ -25,7 +24,7 @@ def resolved_stop(stop: AnyStop, problems: Sequence[Problem], algorithm: Algorit
     ((unit, amount),) = dataclasses.asdict(stop).items()
     name = f"stop.{unit}"
     if algorithm.gradients_per_message:
-        reason = f"{name_in_messages(algorithm)} also computes gradients for its messages, which a budget of {unit} cannot count."
+        reason = f"{type(algorithm).__name__} also computes gradients for its messages, which a budget of {unit} cannot count."
         raise Conflict(name, f"{reason} {_OTHER_STOP}", amount)
     counts = {_gradients(stop, name, amount, problem) for problem in problems}
     if len(counts) > 1:

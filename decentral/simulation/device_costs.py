@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable, Sequence
 
 from decentral.algorithm import SGD, Algorithm, Optimizer
-from decentral.algorithm.base import innermost
+from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.algorithm.petra import PETRA, VARIANTS
 from decentral.algorithm.sketch import Sketch
 from decentral.cluster import Cluster, Job
@@ -30,7 +30,6 @@ from decentral.cost.workload.models import ProjectionSize, StageWorkload, Transf
 from decentral.errors import Conflict, InvalidInput
 from decentral.executor.memory import size_of
 from decentral.optical.feedback import as_feedback
-from decentral.optimizer.base import as_optimizer
 from decentral.problem import Problem
 from decentral.problem.pipelining import required_stages
 from decentral.problem.workload import computed_samples, projection_of, stage_workloads, workload_of
@@ -45,28 +44,19 @@ LEARNED_STATE_BYTES = 8
 
 
 def with_optimizers(algorithm: Algorithm, change: Callable[[str, Optimizer], Optimizer]) -> Algorithm:
-    """Apply ``change(name, optimizer)`` to the optimizers of an algorithm, or of the algorithm that it wraps."""
-    inner = getattr(algorithm, "inner", None)
-    if isinstance(inner, Algorithm):
-        return dataclasses.replace(algorithm, inner=with_optimizers(inner, change))  # type: ignore[type-var]
-    for name in ("optimizer", "outer_optimizer"):
-        optimizer = getattr(algorithm, name, None)
-        if optimizer is not None:
-            algorithm = dataclasses.replace(algorithm, **{name: change(name, as_optimizer(optimizer))})  # type: ignore[type-var]
-    return algorithm
+    """Apply ``change(name, optimizer)`` to the optimizers of an algorithm."""
+    changed = {name: change(name, optimizer) for name, optimizer in optimizers_of(algorithm).items()}
+    return dataclasses.replace(algorithm, **changed)  # type: ignore[type-var]
 
 
 def optical_sketch(algorithm: Algorithm) -> Sketch | None:
     """Return an algorithm's compressor if it needs an optical processing unit."""
-    compressor = getattr(innermost(algorithm), "compressor", None)
+    compressor = settings_of(algorithm).get("compressor")
     return compressor if isinstance(compressor, Sketch) and compressor.projector == "optical" else None
 
 
 def for_any_model(algorithm: Algorithm) -> Algorithm:
     """Replace the parts of an algorithm that restrict the model, keeping its message sizes."""
-    inner = getattr(algorithm, "inner", None)
-    if isinstance(inner, Algorithm):
-        return dataclasses.replace(algorithm, inner=for_any_model(inner))  # type: ignore[type-var]
     sketch = optical_sketch(algorithm)
     if sketch:
         digital = dataclasses.replace(sketch, projector="gaussian")
@@ -79,12 +69,8 @@ def for_any_model(algorithm: Algorithm) -> Algorithm:
 
 def optimizer_costs(algorithm: Algorithm) -> tuple[OptimizerCost | None, OptimizerCost | None]:
     """Return the costs of the inner and the outer optimizer, each None unless it is learned."""
-
-    def cost_of(name: str) -> OptimizerCost | None:
-        optimizer = getattr(innermost(algorithm), name, None)
-        return None if optimizer is None else as_optimizer(optimizer).cost
-
-    return cost_of("optimizer"), cost_of("outer_optimizer")
+    costs = {name: optimizer.cost for name, optimizer in optimizers_of(algorithm).items()}
+    return costs.get("optimizer"), costs.get("outer_optimizer")
 
 
 def with_model_sizes(costs: StepCosts, resolved: Algorithm, parameters: float, bits: float) -> StepCosts:
@@ -259,7 +245,7 @@ def _optimizer_bytes(job: Job, algorithm: Algorithm, resolved: Algorithm, proble
     """
     if job.optimizer_bytes is not None:
         return job.optimizer_bytes
-    optimizer = as_optimizer(getattr(innermost(algorithm), "optimizer", None) or Optimizer())
+    optimizer = optimizers_of(algorithm).get("optimizer", Optimizer())
     if optimizer.cost:  # Only a learned optimizer has a cost.
         return OPTIMIZER_BYTES + LEARNED_STATE_BYTES
     # Plain SGD is the default of every algorithm, but the models that a cluster names are trained with Adam.
@@ -271,7 +257,7 @@ def _optimizer_bytes(job: Job, algorithm: Algorithm, resolved: Algorithm, proble
     else:
         # The job's model is never built, so the state is measured on a stand-in, with any learning rate.
         if optimizer.has_groups:
-            optimizer = as_optimizer(innermost(resolved).optimizer)  # This one knows the sizes of its groups.
+            optimizer = optimizers_of(resolved)["optimizer"]  # This one knows the sizes of its groups.
         if optimizer.needs_learning_rate:
             optimizer = optimizer.with_learning_rate(1.0)
         state_copies = _state_copies(SGD(optimizer), problem=None)

@@ -2,20 +2,45 @@
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 
 from decentral import ranks
-from decentral.errors import InvalidInput
+from decentral.errors import InvalidInput, collected_warnings
 from decentral.progress import bar
 from decentral.ranks import watchdog
-from decentral.results.result import Callback, Evaluation, Result
-from decentral.simulation.divergence import Diverged, remedy
+from decentral.results.result import Callback, Evaluation, Result, without_large_state
+from decentral.simulation.common_target import with_target
+from decentral.simulation.diagnostics.divergence import Diverged, remedy
+from decentral.simulation.diagnostics.findings import issue
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.simulation import Simulation
 from decentral.topology.nodes import worker_name
+
+
+def run_all(
+    simulations: Iterable[Simulation],
+    run: Callable[[Simulation], Result],
+    store: Callable[[Result], Result] | None = None,
+) -> list[Result]:
+    """Finish simulations one after another with ``run``, and return results that share one target.
+
+    ``store`` writes a result to a run folder, and returns what remains in memory.
+    """
+    results = []
+    for simulation in simulations:
+        record = simulation.record
+        result = run(simulation)
+        del simulation  # Its state is freed before the next one is allocated.
+        if store is not None:
+            result = store(result)
+        # A large state stays in memory only if a checkpoint was requested and no folder holds it.
+        if store is not None or record.final != "checkpoint":
+            result = without_large_state(result)
+        results.append(result)
+    # The times to the target come last, because the default target depends on all results.
+    return with_target(results, results[0].session.setup.record)
 
 
 def run_to_end(
@@ -27,7 +52,7 @@ def run_to_end(
 ) -> Result:
     """Run a simulation from its current position to its end.
 
-    Unless the simulation is ``tolerant``, this raises ``Diverged`` and issues the outcome's warning.
+    Unless the simulation is ``tolerant``, this raises ``Diverged``.
     """
     callbacks = as_callbacks(callback)
     outcome = RunOutcome(simulation)
@@ -36,8 +61,10 @@ def run_to_end(
     ranks.barrier(f"step {simulation.position} of {simulation.name}")
     # In a collective block, an error on one rank ends the job, since the others would wait for it forever.
     # Diverged is exempt below, because all ranks raise it together.
-    with watchdog.collective():
+    with watchdog.collective(), collected_warnings() as noticed:
         simulation.warm_up()
+    simulation.warnings += noticed
+    issue(simulation.warnings)
     bar_format = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
     total_s = simulation.trace.horizon_s
     with (
@@ -55,8 +82,7 @@ def run_to_end(
                 reported_records += 1
             progress_bar.update(simulation.reached_s - progress_bar.n)
             after_step()
-    if not simulation.tolerant and outcome.warning:
-        warnings.warn(outcome.warning, stacklevel=5)
+    issue(outcome.warnings)
     return outcome.result()
 
 

@@ -6,16 +6,15 @@ The *job* is the cluster's workload, and ``environment.worst`` is set only for t
 from __future__ import annotations
 
 import dataclasses
-import warnings
 from functools import lru_cache, partial
 
 from decentral.algorithm import Algorithm, Optimizer
-from decentral.algorithm.base import name_in_messages
+from decentral.algorithm.base import settings_of
 from decentral.algorithm.sketch import Sketch
 from decentral.cluster import Cluster, Constant, Hardware, Job, device
 from decentral.cluster.cluster import linked
 from decentral.cluster.compute import DeviceTime, MeasuredTime
-from decentral.errors import Conflict
+from decentral.errors import Conflict, collected_warnings
 from decentral.executor.memory import size_of
 from decentral.optimizer.base import bound_to
 from decentral.problem import Problem, quadratic
@@ -138,7 +137,7 @@ def environment_of(
     # The sizes and durations in turn change the rates.
     if has_hardware:
         costs, cluster = on_devices(protocol, algorithm, traced_algorithm, problem, environment)
-        with warnings.catch_warnings(action="ignore"):  # The final rates below issue the warnings.
+        with collected_warnings():  # The final rates below issue the warnings.
             environment = environment_for(cluster, costs)
     elif environment.exchanges_overlap and environment.worst is None:
         # The bandwidth limits how often an edge can exchange messages of this size.
@@ -167,9 +166,7 @@ def _with_labels_of(topology: Topology | DirectedTopology, environment: Environm
 
 
 def _requirements(algorithm: Algorithm, environment: Environment) -> Requirements:
-    return dataclasses.replace(
-        algorithm.requirements(environment), algorithm_name=name_in_messages(algorithm)
-    )
+    return dataclasses.replace(algorithm.requirements(environment), algorithm_name=type(algorithm).__name__)
 
 
 def _trainable_parameters(job: Job, problem: Problem) -> float:
@@ -254,9 +251,6 @@ def _stand_in(n: int) -> Problem:
 
 def _for_stand_in(algorithm: Algorithm) -> Algorithm:
     """Return an algorithm with the same messages that needs neither a neural network nor tuned learning rates."""
-    inner = getattr(algorithm, "inner", None)
-    if isinstance(inner, Algorithm):
-        return dataclasses.replace(algorithm, inner=_for_stand_in(inner))  # type: ignore[type-var]
     if algorithm.feedback is not None:
         algorithm = dataclasses.replace(algorithm, feedback=None)  # type: ignore[type-var]
     return with_learning_rates(for_any_model(algorithm))
@@ -264,13 +258,10 @@ def _for_stand_in(algorithm: Algorithm) -> Algorithm:
 
 def with_learning_rates(algorithm: Algorithm) -> Algorithm:
     """Fill in missing learning rates with a placeholder, which does not affect the times of events."""
-    inner = getattr(algorithm, "inner", None)
-    if isinstance(inner, Algorithm):
-        return dataclasses.replace(algorithm, inner=with_learning_rates(inner))  # type: ignore[type-var]
-    if getattr(algorithm, "learning_rate", 0.0) is None:
+    if settings_of(algorithm).get("learning_rate", 0.0) is None:
         algorithm = dataclasses.replace(algorithm, learning_rate=0.01)  # type: ignore[type-var]
     # The outer optimizer needs no placeholder if the algorithm has a separate outer_learning_rate.
-    has_outer_rate = getattr(algorithm, "outer_learning_rate", None) is not None
+    has_outer_rate = settings_of(algorithm).get("outer_learning_rate") is not None
 
     def with_rate(name: str, optimizer: Optimizer) -> Optimizer:
         lacks_rate = optimizer.needs_learning_rate and (name == "optimizer" or not has_outer_rate)

@@ -2,28 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import time
-import warnings
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Sequence
 
-from decentral.errors import Conflict, RunWarning, without_numbers
+from decentral.errors import Conflict, collected_warnings, without_numbers
 from decentral.protocol import Environment, Protocol, Recorded, Stop
-from decentral.simulation.evaluation_cost import evaluation_warning
+from decentral.simulation.diagnostics import after_events
+from decentral.simulation.diagnostics.findings import diagnosed
 from decentral.simulation.graph_constants import (
     realized_environments,
-    warn_of_other_constants,
 )
 from decentral.simulation.hyperparameters import resolve_all
 from decentral.simulation.memory import can_stream
-from decentral.simulation.misleading_runs import (
-    compression_warning,
-    ignored_start_warning,
-    no_communication_warning,
-    warn_of_missing_weights,
-)
-from decentral.simulation.poor_mixing import mixing_warning
 from decentral.simulation.setup import Setup
 from decentral.simulation.weights import unequal_samples
 from decentral.topology.nodes import naming
@@ -40,47 +31,33 @@ class NoGradients(Conflict):
     """The error for a run that ends before any worker completes a gradient, and so would learn nothing."""
 
 
-def with_events(setups: Sequence[Setup]) -> list[Setup]:
-    """Return the setups with their events. All must have the same seeds and stop.
+def with_events(setups: Sequence[Setup], checks: Sequence[Callable] = after_events.CHECKS) -> list[Setup]:
+    """Generate and check the events of runs. Those with the same timing share their events.
 
-    Runs with the same protocol and rates share their events, unless the protocol observes the workers' states.
-
-    This also issues the warnings about the events. With ``constants="realized"``, it derives the step sizes
-    again from the rates in the events.
+    With ``constants="realized"``, the step sizes are derived again from the rates in the events.
     """
-    # A source is the first setup with a given timing. Later ones reuse its events.
-    source_by_key: dict[Hashable, Setup] = {}
+    # A source is the first setup with a given timing, with what its protocol has noticed. Later ones reuse both.
+    sources: dict[Hashable, tuple[Setup, list[UserWarning]]] = {}
     completed = []
     for setup in setups:
         # A single setup needs no key, and the settings of a user's protocol may be mutable.
         key = _timing_key(setup) if len(setups) > 1 else setup.name
-        is_first = key not in source_by_key
-        source = _generated(setup) if is_first else source_by_key[key]
-        source_by_key[key] = source
+        wall_s = 0.0
+        if key not in sources:
+            began_s = time.perf_counter()
+            sources[key] = _generated(setup)
+            wall_s = time.perf_counter() - began_s
+        source, noticed = sources[key]
         assert source.events is not None
-
-        messages = _warning_messages(setup, source)
-        for message in messages:
-            warnings.warn(message, RunWarning, stacklevel=4)
-        algorithms = setup.algorithms
+        setup = dataclasses.replace(setup, events=source.events, events_wall_s=wall_s, trace_name=source.name)
         if setup.constants == "realized":
             # `setup.given` is the user's algorithm, whose default step sizes are still unset.
             realized = realized_environments(source.events, setup.environments)
-            algorithms = resolve_all((setup.given,) * len(realized), setup.problems, realized)
-        else:
-            warn_of_other_constants(setup, source.events)
-        if isinstance(setup.protocol, Recorded):
-            warn_of_missing_weights(setup.protocol.trace, algorithms[0])
-
-        if is_first:
-            setup_with_events = source
-        else:
-            setup_with_events = dataclasses.replace(setup, events=source.events, events_wall_s=0.0)
-        completed.append(
-            dataclasses.replace(
-                setup_with_events, algorithms=algorithms, trace_name=source.name, warnings=messages
-            )
-        )
+            with collected_warnings() as of_algorithm:
+                algorithms = resolve_all((setup.given,) * len(realized), setup.problems, realized)
+            setup = dataclasses.replace(setup, algorithms=algorithms)
+            noticed = noticed + of_algorithm
+        completed.append(diagnosed(setup, checks, noticed))
     return completed
 
 
@@ -94,30 +71,17 @@ def _timing_key(setup: Setup) -> Hashable:
     return key
 
 
-def _warning_messages(setup: Setup, source: Setup) -> tuple[str, ...]:
-    """Return the warnings about a run that uses the events of ``source``."""
-    texts = (
-        *source.warnings,
-        evaluation_warning(dataclasses.replace(setup, events=source.events)),
-        compression_warning(setup),
-        ignored_start_warning(setup),
-    )
-    return tuple(f"{setup.name}: {text}" for text in texts if text)
-
-
-def _generated(setup: Setup) -> Setup:
-    """Return a setup with its own events and the warnings about them."""
-    began = time.perf_counter()
-    with _collected_warnings() as messages:
+def _generated(setup: Setup) -> tuple[Setup, list[UserWarning]]:
+    """Return a setup with its own events, and its protocol's warnings without those that differ only in numbers."""
+    with collected_warnings() as noticed:
         events = _events_of(setup)
-    # Poor mixing takes precedence, because the other warning's advice to stop later would not help.
-    message = mixing_warning(events, setup.environments, setup.protocol)
-    message = message or no_communication_warning(events)
-    if message:
-        messages.append(message)
-    wall_s = time.perf_counter() - began
-    setup.record.schedule(events)  # This rejects records beyond the end.
-    return dataclasses.replace(setup, events=events, events_wall_s=wall_s, warnings=tuple(messages))
+        if not isinstance(setup.protocol, Recorded):  # Its number of gradients does not follow from any rate.
+            _require_gradients(events, setup.environments)
+    setup.record.schedule(events)  # This rejects evaluations beyond the end.
+    by_template: dict[str, UserWarning] = {}
+    for warning in noticed:
+        by_template.setdefault(without_numbers(str(warning)), warning)
+    return dataclasses.replace(setup, events=events), list(by_template.values())
 
 
 def _events_of(setup: Setup) -> Trace | Stream:
@@ -126,17 +90,9 @@ def _events_of(setup: Setup) -> Trace | Stream:
     assert setup.size is not None
     is_long = setup.size.events > windows.window_events(environment.topology.n * len(setup.seeds))
     if is_long and setup.may_stream and can_stream(setup.protocol, setup.record, environment):
-        events = _stream_of(setup)
-    else:
-        replicas = zip(setup.environments, setup.seeds, strict=True)
-        events = merge(
-            [_timeline(setup.protocol, environment, setup.stop, seed) for environment, seed in replicas]
-        )
-    if isinstance(setup.protocol, Recorded):  # Its number of gradients does not follow from any rate.
-        require_gradients(events, [None] * len(setup.seeds))
-    else:
-        require_gradients(events, setup.environments)
-    return events
+        return _stream_of(setup)
+    pairs = zip(setup.environments, setup.seeds, strict=True)
+    return merge([_timeline(setup.protocol, environment, setup.stop, seed) for environment, seed in pairs])
 
 
 def _stream_of(setup: Setup) -> Stream:
@@ -160,57 +116,24 @@ def _stream_of(setup: Setup) -> Stream:
 
 def _timeline(protocol: Protocol, environment: Environment, stop: Stop, seed: int) -> Trace:
     with naming(environment.topology.labels):
-        return _marked(protocol.timeline(environment, stop, seed), environment)
-
-
-def _marked(trace: Trace, environment: Environment) -> Trace:
+        trace = protocol.timeline(environment, stop, seed)
     return dataclasses.replace(trace, replicas=(environment.marked(trace.replicas[0]),))
 
 
-def require_gradients(trace: Trace | Stream, environments: Sequence[Environment | None]) -> None:
-    """Warn of a seed without gradients, or raise ``NoGradients`` if many were expected."""
+def _require_gradients(trace: Trace | Stream, environments: Sequence[Environment]) -> None:
+    """Raise ``NoGradients`` for a seed that has none, although many were expected."""
     gradients_per_seed = trace.gradients_of_workers.reshape(len(environments), -1).sum(1)
     for replica, environment, n_gradients in zip(
-        trace.replicas, environments, gradients_per_seed.tolist(), strict=True
+        trace.replicas, environments, gradients_per_seed, strict=True
     ):
-        only_gossips = environment is not None and not environment.gradients_per_s and len(trace) > 0
-        if n_gradients or only_gossips:
+        expected = environment.gradients_per_s * replica.horizon_s
+        if n_gradients or expected < MANY_GRADIENTS:
             continue
-        finding = f"No worker computed a gradient in {replica.horizon_s:.3g} s"
-        expected = 0.0 if environment is None else environment.gradients_per_s * replica.horizon_s
-        if expected >= MANY_GRADIENTS:
-            advice = "If you wrote the protocol, check that its workers call ctx.compute()."
-            if environment is not None and environment.cluster_or_default.faults.outage:
-                advice = f"Check the outages in cluster.faults (down, crash_every_s, down_s). {advice}"
-            message = (
-                f"{finding}, although each would compute about {expected:.3g} if it never waited. Workers may be down, or "
-                f"waiting for messages that do not arrive in time. {advice}"
-            )
-            raise NoGradients("cluster", message)
-        warnings.warn(f"{finding}, so nothing is learned. Try a later stop.", stacklevel=3)
-        return
-
-
-@contextlib.contextmanager
-def _collected_warnings() -> Iterator[list[str]]:
-    """Collect a block's user warnings, keeping the first of those that differ only in numbers.
-
-    If the block fails, they are shown instead, because they may explain the error.
-    """
-    messages = []
-    caught = []
-    seen_templates = set()
-    failed = True
-    try:
-        with warnings.catch_warnings(record=True, action="always") as caught:
-            yield messages
-        failed = False
-    finally:
-        for warning in caught:
-            if failed or not issubclass(warning.category, UserWarning):
-                warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
-                continue
-            template = without_numbers(str(warning.message))
-            if template not in seen_templates:
-                seen_templates.add(template)
-                messages.append(str(warning.message))
+        advice = "If you wrote the protocol, check that its workers call ctx.compute()."
+        if environment.cluster_or_default.faults.outage:
+            advice = f"Check the outages in cluster.faults (down, crash_every_s, down_s). {advice}"
+        message = (
+            f"No worker computed a gradient in {replica.horizon_s:.3g} s, although each would compute about {expected:.3g} if "
+            f"it never waited. Workers may be down, or waiting for messages that do not arrive in time. {advice}"
+        )
+        raise NoGradients("cluster", message)

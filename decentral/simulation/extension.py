@@ -8,7 +8,6 @@ Otherwise the longer run is computed from its beginning, so the result never dep
 from __future__ import annotations
 
 import dataclasses
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -115,9 +114,8 @@ def continue_from(simulation: Simulation, checkpoint: Mapping[str, np.ndarray] |
         if not difference:
             return
         reason = f"the two runs differ in {difference}"
-    warnings.warn(
+    message = (
         f"{simulation.name}: the shorter run cannot be continued exactly, because {reason}. It is computed again from the "
-        "beginning, which takes longer and gives the result of an uninterrupted run.",
-        RestartWarning,
-        stacklevel=4,
+        "beginning, which takes longer and gives the result of an uninterrupted run."
     )
+    simulation.warnings.append(RestartWarning(message))

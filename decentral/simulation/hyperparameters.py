@@ -9,8 +9,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral.algorithm import ALGORITHMS, Algorithm, Compressor, Optimizer
-from decentral.algorithm.base import name_in_messages
+from decentral.algorithm import Algorithm, Compressor, Optimizer
+from decentral.algorithm.base import settings_of
 from decentral.algorithm.compression import compressor_table, with_layouts
 from decentral.errors import InvalidInput
 from decentral.optical.feedback import Feedback, as_feedback, check_feedback
@@ -45,31 +45,24 @@ def hyperparameters(algorithms: Sequence[Algorithm]) -> dict[str, Any]:
 
 
 def _plain_fields(algorithm: Algorithm) -> dict[str, Any]:
-    table = {}
-    for field in dataclasses.fields(algorithm):  # type: ignore[arg-type]
-        value = getattr(algorithm, field.name)
-        # Arrays, such as a step size per edge, are derived from the other values again.
-        if not isinstance(value, np.ndarray | jax.Array):
-            table[field.name] = _plain(value)
-    return table
+    settings = settings_of(algorithm)
+    # Arrays, such as a step size per edge, are derived from the other values again.
+    return {
+        name: _plain(value)
+        for name, value in settings.items()
+        if not isinstance(value, np.ndarray | jax.Array)
+    }
 
 
 def _plain(value: Any) -> Any:
     """Convert a part of an algorithm to a table without None, and leave other values as they are."""
-    if isinstance(value, Algorithm):
-        value = {"kind": _kind(value), **hyperparameters([value])}
-    elif isinstance(value, Compressor):
+    if isinstance(value, Compressor):
         value = compressor_table(value)
     elif isinstance(value, Optimizer | Feedback):
         value = value.as_dict()
     if isinstance(value, dict):
         return {name: item for name, item in value.items() if item is not None}
     return value
-
-
-def _kind(value: Algorithm) -> str:
-    kinds = {cls: kind for kind, cls in ALGORITHMS.items()}
-    return kinds.get(type(value), type(value).__name__)
 
 
 def resolved(algorithm: Algorithm, problem: Problem, environment: Environment | None) -> Algorithm:
@@ -79,6 +72,6 @@ def resolved(algorithm: Algorithm, problem: Problem, environment: Environment | 
     check_trains_model(problem, algorithm)
     if algorithm.feedback is not None:
         algorithm = dataclasses.replace(algorithm, feedback=as_feedback(algorithm.feedback))
-        check_feedback(algorithm.feedback, algorithm.oracle, name_in_messages(algorithm), problem)
+        check_feedback(algorithm.feedback, algorithm.oracle, type(algorithm).__name__, problem)
     algorithm = algorithm.resolve(problem, environment)
     return with_layouts(bound_to(algorithm, problem), problem)

@@ -18,7 +18,7 @@ from decentral.analysis.pipeline import in_flight, stage_bytes
 from decentral.analysis.trace_summary import summary_of
 from decentral.cluster import DeviceTime, MeasuredTime
 from decentral.cost.step.worker import performance
-from decentral.errors import DivergenceWarning, RunWarning
+from decentral.errors import DivergenceWarning
 from decentral.files import LazyArrays
 from decentral.problem import Problem
 from decentral.protocol import Environment, StepCosts
@@ -27,12 +27,12 @@ from decentral.pytrees import PyTree
 from decentral.results.model import FinalModels
 from decentral.results.result import KEPT_STATE_BYTES, Info, Result, Session
 from decentral.simulation.device_costs import optimizer_costs
-from decentral.simulation.divergence import HUGE, Growth, error_metrics, growth, remedy, worsening
+from decentral.simulation.diagnostics import after_run
+from decentral.simulation.diagnostics.findings import findings_of, named
 from decentral.simulation.extension import ExtendedRecord
 from decentral.simulation.fingerprint import Fingerprint, problem_hash
 from decentral.simulation.graph_constants import GRAPH_CONSTANTS, graph_constants, has_graph_constants
 from decentral.simulation.hyperparameters import hyperparameters
-from decentral.simulation.model_warnings import model_warnings
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.weights import unequal_samples
@@ -72,125 +72,12 @@ class RunOutcome:
         self.problems = run.problems[self._replicas]
         self.algorithms = run.algorithms[self._replicas]
         self.environments = run.environments[self._replicas]
-
-    @property
-    def bad(self) -> np.ndarray:
-        """A boolean mask of shape ``(replicas,)`` of the seeds whose state has become NaN or infinite."""
-        return self.run.bad[self._replicas]
-
-    @property
-    def diverged(self) -> np.ndarray:
-        """A mask of the seeds that are :attr:`bad`, or whose error exploded."""
-        return self.bad | np.array([increase is not None for increase in self._growths])
+        self.ending = after_run.Ending(run, self.setup, self.trace, self._replicas, self.times_s)
 
     @cached_property
-    def _error_curves(self) -> dict[str, np.ndarray]:
-        """The error metrics from the start to the end, of shape ``(replicas, points)``. An unfinished run has none."""
-        run = self.run
-        if not run.done or run.has_diverged or not run.recorded:
-            return {}
-        points = [run.unrecorded.get("initial"), *run.recorded, run.unrecorded.get("final")]
-        points = [metrics for metrics in points if metrics]
-        names = [*error_metrics(points[0]), "consensus_distance"]
-        return {name: np.stack([point[name][self._replicas] for point in points], axis=1) for name in names}
-
-    @cached_property
-    def _growths(self) -> list[Growth | None]:
-        """Each seed's metric that exploded but stayed finite, or None. It needs a finished run."""
-        run = self.run
-        curves = self._error_curves
-        if not curves:
-            return [None] * len(self.trace.replicas)
-        # The curves include the initial and the final state, even if no record falls there.
-        initial_progress = [0.0] if "initial" in run.unrecorded else []
-        final_progress = [1.0] if "final" in run.unrecorded else []
-        growths = []
-        for index, replica in enumerate(self.trace.replicas):
-            record_progress = self.times_s[index] / (replica.horizon_s or 1.0)
-            progress = np.concatenate([initial_progress, record_progress, final_progress])
-            seed_curves = {name: values[index] for name, values in curves.items()}
-            growths.append(growth(seed_curves, progress, float(np.finfo(run.dtype).eps)))
-        if not error_metrics(curves):
-            # The consensus distance misses a single model that diverges, and workers that diverge together.
-            largest_entries = run.executor.magnitudes().reshape(len(run.bad), -1).max(1)[self._replicas]
-            for index in np.flatnonzero(largest_entries > HUGE):
-                growths[index] = growths[index] or Growth(
-                    "the largest entry of the state", np.nan, float(largest_entries[index])
-                )
-        return [None if bad else increase for increase, bad in zip(growths, self.bad, strict=True)]
-
-    @cached_property
-    def divergence_warning(self) -> str | None:
-        """The warning about the seeds whose error grew by orders of magnitude while staying finite, or None."""
-        grown = [(index, increase) for index, increase in enumerate(self._growths) if increase is not None]
-        if not grown:
-            return None
-        index, increase = grown[0]
-        replicas = self.trace.replicas
-        initial = "" if np.isnan(increase.initial) else f" from {increase.initial:.2g}"
-        return (
-            f"{self.run.name}: the run diverged in {len(grown)} of {len(replicas)} seeds. In seed {replicas[index].seed or 0}, "
-            f"{increase.quantity} grew{initial} to {increase.final:.2g} within {replicas[index].horizon_s:.6g} s. "
-            + self._remedy(index)
-        )
-
-    @cached_property
-    def warning(self) -> RunWarning | None:
-        """The most serious warning about the finished run, or None."""
-        message = self._overflow_message() or self.divergence_warning
-        if message:
-            return DivergenceWarning(message)
-        message = self._worsening_message() or self._idle_server_message()
-        messages = [message] if message else []
-        if self.run.done:
-            messages += model_warnings(self.problems[0], self.algorithms[0], self.trace, self.run.elements)
-        return RunWarning(f"{self.run.name}: {' Also, '.join(messages)}") if messages else None
-
-    def _remedy(self, index: int) -> str:
-        return remedy(self.algorithms[index], self.environments[index], self.run.holder)
-
-    def _overflow_message(self) -> str | None:
-        """Return a message if the run went on although a state had become NaN or infinite."""
-        if not self.run.tolerant or not self.bad.any():
-            return None
-        index = int(self.bad.argmax())
-        advice = self._remedy(index)
-        if not all(np.isfinite(values[index, 0]) for values in self._error_curves.values()):
-            advice = "It was so at the first evaluation. Check the initial parameters, the loss function and the data."
-        return f"{self.run.name}: the run diverged to NaN or infinity in {self.bad.sum()} of {len(self.bad)} seeds. {advice}"
-
-    def _worsening_message(self) -> str | None:
-        """Return a message if the error of some seed ended clearly above its initial value."""
-        replicas = self.trace.replicas
-        increases = {}
-        for index in range(len(replicas)):
-            curves = {name: values[index] for name, values in self._error_curves.items()}
-            increase = worsening(curves, self.problems[index].optimum)
-            if increase:
-                increases[index] = increase
-        if not increases:
-            return None
-        index, increase = next(iter(increases.items()))
-        return (
-            f"the run ended worse than it began in {len(increases)} of {len(replicas)} seeds. "
-            f"In seed {replicas[index].seed or 0}, {increase.quantity} rose from {increase.initial:.3g} to {increase.final:.3g}. "
-            + self._remedy(index)
-        )
-
-    def _idle_server_message(self) -> str | None:
-        """Return a message if uploads arrived, but buffers or regional servers kept them from the global model."""
-        if not self.run.served or self.setup.warnings:
-            return None
-        names = error_metrics(self._error_curves)
-        if not names:
-            return None
-        # An error that is constant but not zero shows that the global model was never updated.
-        errors = self._error_curves[names[0]]
-        is_solved = np.abs(errors).max() <= np.finfo(self.run.dtype).eps
-        has_changed = np.ptp(errors, axis=1).any()
-        if is_solved or has_changed:
-            return None
-        return "the run ended before the global server's model had changed. Use a later stop, unless a step size is zero."
+    def warnings(self) -> list[UserWarning]:
+        """The warnings about the end of the run."""
+        return named(self.setup.name, findings_of(self.ending, after_run.CHECKS))
 
     def metrics(self, first: int = 0) -> dict[str, np.ndarray]:
         """Return the metrics from the evaluation ``first`` on, each of shape ``(seeds, records)``."""
@@ -417,14 +304,13 @@ class RunOutcome:
 
     def _warning_entries(self) -> dict[str, list]:
         entries = {}
-        messages = list(self.setup.warnings)
-        if self.warning:
-            messages.append(str(self.warning))
+        messages = [*self.setup.warnings, *map(str, self.run.warnings + self.warnings)]
         if messages:
-            entries["warnings"] = messages
-        if isinstance(self.warning, DivergenceWarning):
-            replicas = self.trace.replicas
-            entries["diverged_seeds"] = [replicas[index].seed or 0 for index in np.flatnonzero(self.diverged)]
+            entries["warnings"] = list(dict.fromkeys(messages))
+        if any(isinstance(warning, DivergenceWarning) for warning in self.warnings):
+            entries["diverged_seeds"] = [
+                self.setup.seeds[index] for index in np.flatnonzero(self.ending.diverged)
+            ]
         return entries
 
     def _cluster_entries(self) -> dict[str, float]:

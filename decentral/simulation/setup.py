@@ -2,63 +2,44 @@
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import jax
-import numpy as np
 
 from decentral.algorithm import Algorithm
-from decentral.algorithm.base import as_algorithm, method_name
+from decentral.algorithm.base import as_algorithm
 from decentral.algorithm.choco import for_unequal_starts
 from decentral.cluster import Cluster
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
+from decentral.errors import Conflict
 from decentral.executor.batched.schedule import BatchShapes
 from decentral.executor.choice import choose_executor
 from decentral.executor.devices import Devices, as_devices
 from decentral.executor.start import starts_differ
 from decentral.jaxpr.kernel import shapes_like
-from decentral.problem import PROBLEMS, Problem
-from decentral.protocol import AnyStop, Environment, Protocol
-from decentral.protocol.stop import as_stop
+from decentral.problem import Problem
+from decentral.protocol import Environment
 from decentral.pytrees import PyTree
 from decentral.results.record import Record
-from decentral.simulation.budgets import resolved_stop
-from decentral.simulation.environment import environment_of, with_gradient_time
 from decentral.simulation.hyperparameters import resolve_all
 from decentral.simulation.memory import Size, check_memory
-from decentral.simulation.pipelines import arranged_for, arranged_for_trace, warn_of_separate_pipelines
+from decentral.simulation.pipelines import arranged_for_trace
 from decentral.simulation.tables import (
-    ALL_TOPOLOGIES,
     Table,
-    as_cluster,
-    as_problem,
     as_record,
-    as_topology,
-    per_seed,
-    protocol_for,
-    uses_cluster_graph,
-    workers_of,
 )
-from decentral.simulation.unused_settings import warn_of_unused
-from decentral.simulation.worker_scales import check_rescalable
-from decentral.topology import DirectedTopology, Topology
+from decentral.topology import Topology
 from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
-
-CONSTANTS = ("assumed", "realized")
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Setup:
     """Everything that defines the run of one algorithm on all its seeds.
 
-    A setup is created in two steps. First, :func:`make_setup` checks and collects the inputs. Then
+    A setup is created in two steps. First, :func:`decentral.simulation.inputs.setups_of` checks and collects the inputs. Then
     :func:`decentral.simulation.events.with_events` adds the events (gradients, messages and so on), which a ``Simulation`` can
     execute. Below, a replica is the set of workers of one seed.
 
@@ -82,7 +63,6 @@ class Setup:
         initial: The initial parameters that the user gave, or None to use those of the problem.
         states: The workers' initial states that the user gave, or None to create them with the algorithm's ``init``.
         executor: ``"batched"`` or ``"sequential"``.
-        requested_executor: The executor as the user gave it, which may be ``"auto"``.
         devices: The devices over which the workers are spread.
         shapes: The array shapes for which an earlier run was compiled, so that this run can reuse the compiled code. An empty
             ``BatchShapes()`` marks the first run of such a series, which allocates spare message buffers for the sake of later
@@ -92,7 +72,7 @@ class Setup:
         trace_name: The name under which the events are saved. If several setups share their events, it is the name of the first
             of these setups.
         events_wall_s: The wall time in which the events were generated.
-        warnings: The messages of the warnings that were issued about the events.
+        warnings: The messages of the warnings that were issued about the inputs and the events.
         tuned: The hyperparameter values that tuning chose, by dotted key, or None if the algorithm was not tuned.
     """
 
@@ -113,7 +93,6 @@ class Setup:
     initial: PyTree = None
     states: PyTree = None
     executor: str = "batched"
-    requested_executor: str = "auto"
     devices: Devices | int | None = None
     shapes: BatchShapes | None = None
     events: Trace | Stream | None = None
@@ -148,126 +127,6 @@ class Setup:
         )
 
 
-def make_setup(
-    name: str,
-    problems: Sequence[Problem],
-    topologies: Sequence[Topology | DirectedTopology],
-    algorithm: Algorithm,
-    protocol: Protocol,
-    *,
-    cluster: Cluster | None,
-    stop: AnyStop,
-    record: Record,
-    seeds: Sequence[int],
-    constants: str = "assumed",
-    data_sets: int | None = None,
-    executor: str = "auto",
-    may_stream: bool = False,
-    **fields: Any,
-) -> Setup:
-    """Derive a run's rates and step sizes, and check its memory, without generating events.
-
-    ``problems`` and ``topologies`` have one item per seed. ``fields`` are further fields of :class:`Setup`.
-    """
-    check_choice("constants", constants, CONSTANTS)
-    # A pipeline algorithm needs the model split into stages.
-    problems = [arranged_for(algorithm, problem, topologies[0]) for problem in problems]
-    chosen_executor = _executor(executor, problems, record, fields.get("devices"))
-    protocol_stop = resolved_stop(stop, problems, algorithm)
-    cluster = with_gradient_time(cluster, problems[0])
-    if starts_differ(problems, fields.get("initial")):
-        algorithm = for_unequal_starts(algorithm)
-    # Seeds that share their graph and problem share this work, for which JAX has to trace the algorithm.
-    environment_cache: dict[tuple[int, int], Environment] = {}
-    environments = []
-    for topology, problem, seed in zip(topologies, problems, seeds, strict=True):
-        if problem.n_workers != topology.n:
-            message = (
-                f"The problem is split over {problem.n_workers} workers, but the topology has {topology.n}. Build the problem "
-                f"with n={topology.n}, or pass a graph with {problem.n_workers} nodes."
-            )
-            raise Conflict("problem.n_workers", message, problem.n_workers)
-        key = id(topology), id(problem)
-        if key not in environment_cache:
-            environment_cache[key] = environment_of(protocol, topology, algorithm, problem, cluster)
-        environments.append(environment_cache[key].for_seed(seed))
-    setup = Setup(
-        name=name,
-        seeds=tuple(seeds),
-        problems=tuple(problems),
-        environments=tuple(environments),
-        algorithms=resolve_all((algorithm,) * len(seeds), problems, environments),
-        given=algorithm,
-        record=record,
-        protocol=protocol,
-        cluster=cluster,
-        stop=protocol_stop,
-        given_stop=stop,
-        constants=constants,
-        trace_name=name,
-        executor=chosen_executor,
-        may_stream=may_stream and chosen_executor == "batched",
-        requested_executor=executor,
-        **fields,
-    )
-    check_rescalable(algorithm, protocol, environments[0])
-    warn_of_separate_pipelines(protocol, environments[0])
-    _warn_of_float64_on_gpu(problems[0])
-    size = setup.checked_size(data_sets=data_sets)
-    if constants == "assumed":
-        _warn_of_unknown_rates(name, algorithm, protocol, problems[0], environments[0])
-    return dataclasses.replace(setup, size=size)
-
-
-def user_setup(
-    problem: Problem | Table | Sequence[Problem],
-    topology: Any,
-    algorithm: Algorithm | Table,
-    protocol: Protocol | Table | str | None = None,
-    *,
-    cluster: Cluster | Table | None = None,
-    stop: AnyStop | Table | float,
-    record: Record | Table | None = None,
-    devices: Devices | Table | int | None = None,
-    seeds: int | Sequence[int] = 1,
-    name: str | None = None,
-    check_unused: bool = True,
-    **fields: Any,
-) -> Setup:
-    """Convert and check the arguments of :func:`decentral.simulate`."""
-    name = name or method_name(algorithm) or ""
-    algorithm = as_algorithm(algorithm)
-    stop = as_stop(stop)
-    record = as_record(record)
-    devices = as_devices(devices)
-    seed_list = check_seeds(seeds)
-    given_problems = one_per_seed("problem", problem, len(seed_list))
-    given_topologies = one_per_seed("topology", topology, len(seed_list))
-    build_topology = partial(as_topology, n=workers_of(given_problems[0]))
-    topologies = per_seed(build_topology, given_topologies, seed_list, ALL_TOPOLOGIES)
-    n_workers = topologies[0].n
-    problems = per_seed(partial(as_problem, n=n_workers), given_problems, seed_list, PROBLEMS)
-    cluster = as_cluster(cluster, n_workers, graph_used=uses_cluster_graph(topology))
-    protocol = protocol_for(algorithm, n_workers, cluster, protocol)
-    setup = make_setup(
-        name or type(algorithm).__name__.lower(),
-        problems,
-        topologies,
-        algorithm,
-        protocol,
-        cluster=cluster,
-        stop=stop,
-        record=record,
-        devices=devices,
-        seeds=seed_list,
-        **fields,
-    )
-    if check_unused:
-        components = {"cluster": cluster, "protocol": protocol, "algorithm": algorithm}
-        warn_of_unused([(components, setup.environments[0])])
-    return setup
-
-
 def replay_setup(
     trace: Trace | Stream,
     problem: Problem | Sequence[Problem],
@@ -296,7 +155,7 @@ def replay_setup(
     if isinstance(trace, Stream):
         executor = "batched"
     else:
-        executor = _executor(executor, problems, record, fields.get("devices"))
+        executor = checked_executor(executor, problems, record, fields.get("devices"))
     return Setup(
         name=name,
         seeds=tuple(replica.seed or 0 for replica in trace.replicas),
@@ -312,7 +171,7 @@ def replay_setup(
     )
 
 
-def _executor(
+def checked_executor(
     requested: str, problems: Sequence[Problem], record: Record, devices: Devices | Table | int | None
 ) -> str:
     """Check that the problems can run together, and return the name of their executor."""
@@ -359,49 +218,6 @@ def check_workers(problems: Sequence[Problem], trace: Trace | Stream) -> None:
                 f"with n={trace.n_workers}."
             )
             raise Conflict("problem.n_workers", message, problem.n_workers)
-
-
-def _warn_of_float64_on_gpu(problem: Problem) -> None:
-    """Warn of float64 on a GPU, which is easy to overlook because it is the default of a spec's convex problems."""
-    if problem.dtype == np.float64 and jax.default_backend() == "gpu":
-        warnings.warn(
-            "The run computes in float64, which is slow on most GPUs. Set the problem's dtype to 'float32', or keep float64 and "
-            "use the CPU with JAX_PLATFORMS=cpu.",
-            stacklevel=5,
-        )
-
-
-def _warn_of_unknown_rates(
-    name: str, algorithm: Algorithm, protocol: Protocol, problem: Problem, environment: Environment
-) -> None:
-    """Warn if default step sizes need edge rates that the protocol does not declare."""
-    graph = environment.topology
-    if environment.rates_are_known or not isinstance(graph, Topology) or graph.n == 1:
-        return
-    slower = dataclasses.replace(environment, topology=graph.with_total_rate(graph.total_rate / 100))
-    step_sizes = jax.tree.leaves(algorithm.resolve(problem, environment))
-    slower_step_sizes = jax.tree.leaves(algorithm.resolve(problem, slower))
-    if not all(map(np.array_equal, step_sizes, slower_step_sizes)):
-        warnings.warn(
-            f"{name}: its default step sizes depend on how often each edge is used, which {type(protocol).__name__} does not "
-            "declare, so the run may diverge. Set them explicitly (the learning rate, and for A2CiD2 also eta and "
-            "alpha_tilde), or declare the edge rates in the protocol's environment method.",
-            stacklevel=5,
-        )
-
-
-def check_seeds(seeds: int | Sequence[int]) -> list[int]:
-    """Return the list of seeds, given either their number or the seeds themselves."""
-    if not isinstance(seeds, Sequence | np.ndarray):
-        return list(range(check_integer("seeds", seeds)))
-    if not len(seeds):
-        raise InvalidInput("seeds", seeds, "at least one seed")
-    seed_list = [check_integer("seeds", seed, 0) for seed in seeds]
-    if len(set(seed_list)) != len(seed_list):
-        raise InvalidInput(
-            "seeds", seed_list, "distinct seeds", "A repeated seed would only repeat the same run."
-        )
-    return seed_list
 
 
 def one_per_seed(name: str, value: Any, count: int) -> tuple:

@@ -11,7 +11,6 @@ import jax
 import jax.numpy as jnp
 
 from decentral.algorithm import Algorithm
-from decentral.algorithm.base import innermost, name_in_messages
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import ServerAlgorithm
 from decentral.errors import Conflict
@@ -64,7 +63,7 @@ def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
     """Reject an algorithm that needs more of a model than its mini-batch gradients."""
     if problem.model is None:
         return
-    name = name_in_messages(algorithm)
+    name = type(algorithm).__name__
     if algorithm.oracle not in ("gradient", algorithm.feedback):
         message = (
             f"{name} needs the conjugate of each worker's objective, but this problem provides only mini-batch gradients. Build "
@@ -77,7 +76,7 @@ def _check_trains_local_parameters(algorithm: Algorithm, params: PyTree, key: An
     """Raise :class:`InvalidInput` unless every worker has its own model, and an optimizer for its local parameters."""
 
     def check(params, key):
-        has_own_models = type(innermost(algorithm)).message is not Algorithm.message
+        has_own_models = type(algorithm).message is not Algorithm.message
         if (
             not has_own_models
             or isinstance(algorithm, StageAlgorithm)
@@ -85,7 +84,7 @@ def _check_trains_local_parameters(algorithm: Algorithm, params: PyTree, key: An
         ):
             raise Conflict(
                 "problem.local",
-                f"Local parameters need a whole model and an optimizer on each worker, which {name_in_messages(algorithm)} does "
+                f"Local parameters need a whole model and an optimizer on each worker, which {type(algorithm).__name__} does "
                 "not have. Use a method such as LocalSGD, DiLoCo, FedBuff or Gossip, or share all parameters with local=[].",
             )
 

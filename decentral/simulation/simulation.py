@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import time
-import warnings
 from collections.abc import Collection, Iterator, Mapping
 
 import jax
@@ -17,7 +16,7 @@ import numpy as np
 
 from decentral.algorithm import Algorithm
 from decentral.cache import unload_excess_programs
-from decentral.errors import Conflict
+from decentral.errors import Conflict, collected_warnings
 from decentral.executor.base import Executor, RunLayout
 from decentral.executor.batched.executor import BatchedExecutor
 from decentral.executor.devices import as_devices
@@ -93,11 +92,13 @@ class Simulation:
         self.recorded: list[dict[str, np.ndarray]] = []  # The metrics of each evaluation so far.
         self.states: list[PyTree] = []  # The states at each evaluation, if record.states is set.
         self.bad = np.zeros(len(trace.replicas), bool)
-        layout = self._prepare(is_batched)
-        self.executor: Executor = BatchedExecutor(layout) if is_batched else SequentialExecutor(layout)
-        self._begin()
-        with self._timed("compile"):
-            self.executor.allocate()
+        # These are the warnings of the executor and of the traced code.
+        with collected_warnings() as self.warnings:
+            layout = self._prepare(is_batched)
+            self.executor: Executor = BatchedExecutor(layout) if is_batched else SequentialExecutor(layout)
+            self._begin()
+            with self._timed("compile"):
+                self.executor.allocate()
         if self.record.target_metric is not None:
             self.record.check_target(self.metric_names())
 
@@ -296,7 +297,7 @@ class Simulation:
         if self.window_number >= 0:
             self._past_windows.add(self.window.trace)
         # A stream is simulated again here, and its first pass has already reported the protocol's warnings.
-        with self._timed("timeline"), warnings.catch_warnings(action="ignore", category=UserWarning):
+        with self._timed("timeline"), collected_warnings():
             self.window = next(self._windows)
         self.window_number += 1
         self.position = 0

@@ -9,13 +9,13 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from collections import ChainMap
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
 import scipy.sparse as sp
 
-from decentral.algorithm.base import Algorithm, name_in_messages
+from decentral.algorithm.base import Algorithm
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.file import named_topology, network_graph, read_cluster
 from decentral.config.kinds import as_tuples, function_of, made, split_table
@@ -68,7 +68,7 @@ def as_protocol(value: Any) -> Protocol:
 def _with_settings(protocol: Any, settings: Table, algorithm: Algorithm) -> Protocol:
     """Return a copy of a protocol with other values for some of its fields."""
     names = [field.name for field in dataclasses.fields(protocol)]
-    owner = f"The protocol {type(protocol).__name__} of {name_in_messages(algorithm)}"
+    owner = f"The protocol {type(protocol).__name__} of {type(algorithm).__name__}"
     check_keys("protocol", settings, names, names, of=owner, also=["kind"])
     return dataclasses.replace(protocol, **{key: as_tuples(value) for key, value in settings.items()})
 
@@ -115,8 +115,8 @@ def _from_graph(graph: Any) -> Topology | DirectedTopology:
 def workers_of(problem: Any) -> int | None:
     """Return the number of workers of a problem or of its table, or None if it does not state one."""
     if isinstance(problem, Mapping):
-        return problem.get("n") or workers_of(problem.get("inner"))
-    return getattr(problem, "n_workers", None)
+        return problem.get("n")
+    return problem.n_workers if isinstance(problem, Problem) else None
 
 
 def uses_cluster_graph(topology: Any) -> bool:
@@ -124,35 +124,15 @@ def uses_cluster_graph(topology: Any) -> bool:
     return isinstance(topology, Mapping) and topology.get("kind") == "network"
 
 
-def as_problem(value: Any, seed: int, n: int, name: str = "problem") -> Problem:
+def as_problem(value: Any, seed: int, n: int) -> Problem:
     """Convert a problem's table. ``seed`` and ``n`` apply unless it has its own."""
     if isinstance(value, Problem):
         return value
-    kind, arguments = split_table(name, value, PROBLEMS)
-    check_choice(f"{name}.kind", kind, PROBLEMS)
-    if "inner" in arguments:  # The workers are those of the inner problem.
-        arguments["inner"] = as_problem(arguments["inner"], seed, n, f"{name}.inner")
-    else:
-        arguments.setdefault("n", n)
+    kind, arguments = split_table("problem", value, PROBLEMS)
+    check_choice("problem.kind", kind, PROBLEMS)
+    arguments.setdefault("n", n)
     arguments = _seeded(PROBLEMS[kind], arguments, seed)
-    return function_of(name, PROBLEMS, kind, arguments)(**arguments)
-
-
-def per_seed(
-    convert: Callable[[Any, int], Any],
-    values: Sequence[Any],
-    seeds: Sequence[int],
-    kinds: Mapping[str, Callable],
-) -> tuple[Any, ...]:
-    """Return ``convert(value, seed)`` for each seed, sharing the objects that are not random."""
-    built: dict[tuple[int, int | None], Any] = {}
-    of_seeds = []
-    for value, seed in zip(values, seeds, strict=True):
-        key = (id(value), seed if takes_seed(value, kinds) else None)
-        if key not in built:
-            built[key] = convert(value, seed)
-        of_seeds.append(built[key])
-    return tuple(of_seeds)
+    return function_of("problem", PROBLEMS, kind, arguments)(**arguments)
 
 
 def takes_seed(table: Any, kinds: Mapping[str, Callable]) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from decentral.algorithm import Algorithm
-from decentral.algorithm.base import name_in_messages
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.analysis.pipeline import broadcasts_errors
@@ -26,7 +25,7 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
     ``holder`` is the kind of node that stores the models, and ``served`` says whether both workers and
     servers have states. An *op* is a type of event, and a *group* op is a collective.
     """
-    name = name_in_messages(algorithm)
+    name = type(algorithm).__name__
     worker_ops = [op for op in trace.ops if op.name in program.occurs and op.is_of_workers]
     sending_ops = [op for op in worker_ops if op.messages or op.is_group]
 

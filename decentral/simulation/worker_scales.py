@@ -7,7 +7,6 @@ number of steps, so it scales the optimizer's steps, where normalization and cli
 from __future__ import annotations
 
 import enum
-import warnings
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -16,14 +15,13 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from decentral.algorithm import Algorithm, Optimizer
+from decentral.algorithm import Algorithm
 from decentral.algorithm.averaging import accumulators_of
-from decentral.algorithm.base import WithOptimizer, innermost
+from decentral.algorithm.base import WithOptimizer, optimizers_of, settings_of
 from decentral.errors import Conflict
 from decentral.executor.program import Program
 from decentral.jaxpr.kernel import Kernel
 from decentral.problem import Problem
-from decentral.protocol import Environment, Mailbox, Protocol
 from decentral.pytrees import PyTree
 from decentral.simulation.weights import worker_weights
 from decentral.trace.ops import AVERAGE, PUSH
@@ -62,7 +60,6 @@ def worker_scales(
 
     ``program.occurs`` names the event types that the run executes, and ``active_groups`` are its collectives.
     """
-    inner = innermost(algorithm)
     problem = problems[0]
     gradient_scales = None
     # An average over all workers applies the objective's weights itself.
@@ -72,34 +69,20 @@ def worker_scales(
     # asynchronous parameter server does in a `push`.
     averages_before_optimizer = has_one_optimizer and PUSH.name not in program.occurs
     if gradient_scales is not None and np.ptp(gradient_scales) and not averages_before_optimizer:
-        _check_sample_weights(inner, problem, has_one_optimizer)
+        _check_sample_weights(algorithm, problem, has_one_optimizer)
 
     step_scales = None
     if algorithm.rescale == "realized_rate":
         gradient_counts = trace.gradients_of_workers.reshape(len(trace.replicas), -1)
         inverse_rates = (gradient_counts.mean(1, keepdims=True) / np.maximum(gradient_counts, 1)).ravel()
-        if _steps_with_optimizer(inner, problem) and not _averages_accumulators(inner, problem):
+        if _steps_with_optimizer(algorithm, problem) and not _averages_accumulators(algorithm, problem):
             step_scales = inverse_rates
         else:
             # Fast workers would dominate a shared momentum, so the correction has to precede the optimizer.
-            _check_rescaled_gradients(inner, problem)
+            _check_rescaled_gradients(algorithm, problem)
             gradient_scales = inverse_rates if gradient_scales is None else gradient_scales * inverse_rates
     arrays = jax.tree.map(lambda factors: jnp.asarray(factors, problem.dtype), (gradient_scales, step_scales))
     return WorkerScales(*arrays)
-
-
-def check_rescalable(algorithm: Algorithm, protocol: Protocol, environment: Environment) -> None:
-    """Reject ``rescale`` if fast workers would dominate through their messages, or warn if that is unknown."""
-    if algorithm.rescale == "none" or not environment.cluster_or_default.unequal:
-        return
-    reason = (
-        "rescale = 'realized_rate' corrects the number of steps, but a bias remains if fast workers also send more one-sided "
-        "messages"
-    )
-    if isinstance(protocol, Mailbox) and not protocol.replies(environment.requirements):
-        raise Conflict("algorithm.rescale", f"{reason}. Set protocol.reply = true.", algorithm.rescale)
-    if not environment.rates_are_known:
-        warnings.warn(f"{reason}. Check that they do not under {type(protocol).__name__}.", stacklevel=5)
 
 
 def _steps_with_optimizer(algorithm: Algorithm, problem: Problem) -> bool:
@@ -152,7 +135,7 @@ def _check_rescaled_gradients(algorithm: Any, problem: Problem) -> None:
 
 
 def _averages_accumulators(algorithm: Any, problem: Problem) -> bool:
-    if getattr(algorithm, "accumulators", "local") != "average":
+    if settings_of(algorithm).get("accumulators") != "average":
         return False
     state = jax.eval_shape(algorithm.optimizer.transformation().init, _small_params(problem))
     return bool(accumulators_of(state))
@@ -160,8 +143,8 @@ def _averages_accumulators(algorithm: Any, problem: Problem) -> bool:
 
 def _response(algorithm: Algorithm, problem: Problem) -> _Response:
     """Classify an algorithm's optimizer by trying it, because an optax transformation cannot be inspected."""
-    optimizer = getattr(algorithm, "optimizer", None)
-    if not isinstance(optimizer, Optimizer):
+    optimizer = optimizers_of(algorithm).get("optimizer")
+    if optimizer is None:
         return _Response.PROPORTIONAL
     transformation = optimizer.transformation()
     params = _small_params(problem)

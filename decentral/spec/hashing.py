@@ -32,21 +32,14 @@ def source_hash(spec: Spec) -> str:
 
     Equivalent specs have the same hash. Input files and the user's modules count by their contents.
     """
-    algorithms = spec.algorithms()
-    protocols = spec.protocols()
-    cluster = _canonical(spec.cluster_object())  # This is [kind, arguments].
-    if getattr(spec.cluster, "file", None):
+    experiment = spec.experiment()
+    cluster = _canonical(experiment.cluster)  # This is [kind, arguments].
+    if spec.cluster is not None and spec.cluster.file:
         # The kind is left out for a cluster file, so that the hashes in existing run folders stay valid.
         cluster[0] = None
-    settings = [
-        cluster,
-        spec.stop_object(),
-        spec.record_object(),
-        spec.tune_object(),
-        spec.devices_object(),
-    ]
+    settings = [cluster, experiment.stop, experiment.record, experiment.tune, experiment.devices]
     settings += [
-        [name, algorithm, protocols[name], spec.constants_of(name)] for name, algorithm in algorithms.items()
+        [method.name, method.algorithm, method.protocol, method.constants] for method in experiment.methods
     ]
     if spec.executor not in (None, "auto"):  # The executors round differently.
         settings.append(spec.executor)

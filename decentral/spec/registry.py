@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, MutableMapping
 from typing import Any, TypeVar
 
@@ -87,7 +88,7 @@ def register(category: str, name: str | None = None) -> Callable[[Thing], Thing]
                 f"A built-in {category} is already called {kind!r}. Choose another name.",
                 got=kind,
             )
-        if category in ("algorithm", "protocol") and not hasattr(component, "__dataclass_fields__"):
+        if category in ("algorithm", "protocol") and not dataclasses.is_dataclass(component):
             raise Conflict(
                 "register",
                 f"The {category} {kind!r} must be a frozen dataclass, because its fields identify a run. "

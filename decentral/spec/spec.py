@@ -11,17 +11,16 @@ import dataclasses
 import inspect
 import json
 import os
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 import jax
 
 from decentral.algorithm import Algorithm
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.file import read_cluster
-from decentral.config.grid import points
 from decentral.config.overrides import read_tables, set_in
 from decentral.config.plugins import needed, require_imported
 from decentral.errors import (
@@ -33,14 +32,15 @@ from decentral.errors import (
     suggest,
 )
 from decentral.executor.choice import EXECUTORS
-from decentral.executor.devices import Devices
 from decentral.problem import Problem
-from decentral.protocol import AnyStop, Protocol
+from decentral.protocol import Protocol
 from decentral.results.folder import check_name
-from decentral.results.record import Record
+from decentral.simulation.inputs import Cache, Method
 from decentral.simulation.tables import protocol_for
+from decentral.spec.experiment import Experiment
 from decentral.spec.registry import REGISTRIES
 from decentral.spec.tables import (
+    arguments_of,
     build_cluster,
     build_object,
     default_dtype,
@@ -81,9 +81,6 @@ class Spec:
             :func:`decentral.simulate`. None means ``"auto"``.
     """
 
-    survives_divergence: ClassVar[bool] = False
-    """Whether the other algorithms still run after one has become NaN or infinite."""
-
     name: str
     topology: Any
     problem: Any
@@ -107,16 +104,10 @@ class Spec:
     def dtype(self) -> str:
         """The dtype of the model's parameters."""
         table = self.problem
-        while getattr(table, "inner", None) is not None:
-            table = table.inner
         parameter = inspect.signature(REGISTRIES["problem"][table.kind]).parameters.get("dtype")
         if parameter is None:
             return "float32"
         return table.dtype or default_dtype(REGISTRIES["problem"][table.kind]) or parameter.default
-
-    def with_seeds(self, first: int, count: int) -> Spec:
-        """Return a copy that runs ``count`` consecutive seeds."""
-        return dataclasses.replace(self, seed=first, seeds=count)
 
     def algorithm_names(self) -> list[str]:
         """Return each algorithm's name, which defaults to its kind."""
@@ -130,17 +121,58 @@ class Spec:
 
     # -- from tables to objects ----------------------------------------------------------------------------------------
 
-    def drawn_per_seed(self, category: str) -> bool:
-        """Return whether the ``"topology"`` or ``"problem"`` is generated anew for each seed."""
-        return hasattr(getattr(self, category), "seed") and getattr(self, category).seed is None
+    def experiment(self, cache: Cache | None = None) -> Experiment:
+        """Build the objects that the tables describe. Specs with the same ``cache`` share their graphs and problems."""
+        cache = cache or Cache()
 
-    def identity_of(self, category: str) -> Hashable:
-        """Return a value that is equal for two specs if they describe the same ``"topology"`` or ``"problem"``."""
-        return json.dumps(dataclasses.asdict(getattr(self, category)), sort_keys=True, default=str)
+        def shared_table(category: str, table: Any) -> dict[str, Any]:
+            # The cache recognizes a table by its identity, so equal tables must become one object.
+            arguments = arguments_of(category, table)
+            key = category, json.dumps(arguments, sort_keys=True, default=str)
+            return cache.get(key, lambda: arguments)[0]
 
-    def initial_params(self) -> Any:
-        """Return the parameters that replace the problem's initial ones. A TOML file has none."""
-        return None
+        protocols = self.protocols()
+        methods = [
+            Method(
+                name,
+                self.algorithms[name],
+                protocols[name],
+                table.constants or "assumed",
+                has_own_protocol=table.protocol is not None,
+            )
+            for name, table in zip(self.algorithm_names(), self.algorithm, strict=True)
+        ]
+        return Experiment.of(
+            shared_table("problem", self.problem),
+            shared_table("topology", self.topology),
+            name=self.name,
+            methods=tuple(methods),
+            cluster=self._cluster,
+            stop=build_object("stop", self.stop),
+            record=build_object("record", self.record),
+            devices=build_object("devices", self.devices),
+            tune=build_object("tune", self.tune),
+            seeds=self.seed_list,
+            executor=self.executor or "auto",
+            tables=self.as_dict(),
+            cache=cache,
+        )
+
+    @cached_property
+    def algorithms(self) -> dict[str, Algorithm]:
+        """The algorithms by name. Their unset step sizes are derived later."""
+        tables = zip(self.algorithm_names(), self.algorithm, strict=True)
+        return {name: build_object("algorithm", table) for name, table in tables}
+
+    @cached_property
+    def _cluster(self) -> Cluster | None:
+        return build_cluster(self.cluster, self.topology)
+
+    def protocols(self) -> dict[str, Protocol]:
+        """Return each algorithm's protocol: its own, the spec's, or else its default."""
+        return {
+            name: self.protocol_of(name, self.topology.n, self._cluster) for name in self.algorithm_names()
+        }
 
     def topology_of(self, seed: int) -> Topology | DirectedTopology:
         """Build the communication graph for one seed."""
@@ -150,91 +182,15 @@ class Spec:
         """Build the optimization problem for one seed, by default for the workers of the topology."""
         return build_object("problem", self.problem, seed, workers or self.topology.n)
 
-    @cached_property
-    def _built(self) -> dict[str, Any]:
-        """The objects that the tables describe, except those that depend on the workers."""
-        categories = ("stop", "record", "tune", "devices")
-        tables = dict(zip(self.algorithm_names(), self.algorithm, strict=True))
-        built = {category: build_object(category, getattr(self, category)) for category in categories}
-        built["algorithms"] = {name: build_object("algorithm", table) for name, table in tables.items()}
-        return built
-
-    def algorithms(self) -> dict[str, Algorithm]:
-        """Return the algorithms by name. Their unset step sizes are derived later."""
-        return self._built["algorithms"]
-
-    def protocols(self) -> dict[str, Protocol]:
-        """Return each algorithm's protocol: its own, the spec's, or else its default."""
-        return self._protocols
-
-    @cached_property
-    def _protocols(self) -> dict[str, Protocol]:
-        cluster = self.cluster_object()
-        return {name: self.protocol_of(name, self.topology.n, cluster) for name in self.algorithm_names()}
-
     def protocol_of(self, name: str, workers: int, cluster: Cluster | None) -> Protocol:
         """Return the protocol of the algorithm ``name`` for a number of workers and a cluster."""
         table = self.algorithm[self.algorithm_names().index(name)]
         choices = map(self._given_protocol, (self.protocol, table.protocol))
-        return protocol_for(self.algorithms()[name], workers, cluster, *choices)
+        return protocol_for(self.algorithms[name], workers, cluster, *choices)
 
     def _given_protocol(self, table: Any) -> Any:
         """Return the protocol of a validated table, or the table itself if it only changes settings."""
         return table if isinstance(table, Mapping) else build_object("protocol", table)
-
-    def constants_of(self, name: str) -> str:
-        """Return whether default step sizes use the ``"assumed"`` or the ``"realized"`` rates."""
-        return self.algorithm[self.algorithm_names().index(name)].constants or "assumed"
-
-    def cluster_object(self) -> Cluster | None:
-        """Return the cluster that the ``[cluster]`` table describes, or None if there is no such table."""
-        return self._cluster
-
-    @cached_property
-    def _cluster(self) -> Cluster | None:
-        return build_cluster(self.cluster, self.topology)
-
-    def stop_object(self) -> AnyStop:
-        """Return the stopping criterion that the ``[stop]`` table describes."""
-        return self._built["stop"]
-
-    def record_object(self) -> Record:
-        """Return the logging options that the ``[record]`` table describes."""
-        return self._built["record"]
-
-    def tune_object(self) -> Tune | None:
-        """Return the tuning settings that the ``[tune]`` table describes, or None if there is no such table."""
-        return self._built["tune"]
-
-    def devices_object(self) -> Devices | None:
-        """Return the device settings that the ``[devices]`` table describes, or None if there is no such table."""
-        return self._built["devices"]
-
-    def grids(self) -> dict[str, dict[str, list]]:
-        """Return the values to try, as ``{tuned algorithm: {dotted key: values}}``."""
-        tune = self.tune_object()
-        return {} if tune is None else tune.grids(self.algorithm_names())
-
-    def value_of(self, name: str, key: str) -> Any:
-        """Return the setting of the algorithm ``name`` with a dotted key, or None if it is unset."""
-        value = _plain(self.algorithm[self.algorithm_names().index(name)])
-        for part in key.split("."):
-            value = value.get(part) if isinstance(value, Mapping) else None
-        return value
-
-    def at(self, values: Mapping[str, Mapping[str, Any]]) -> Spec:
-        """Return a copy with new hyperparameters, given as ``{algorithm: {dotted key: value}}``."""
-        errors: list[str] = []
-        tables = dict(zip(self.algorithm_names(), self.algorithm, strict=True))
-        for name, changes in values.items():
-            plain = _plain(tables[name])
-            for key, value in changes.items():
-                attempt(partial(set_in, plain, key, value, f"tune.algorithm.{name}.{key}"), errors)
-            tables[name] = read_table(f"algorithm.{name}", plain, "algorithm", errors)
-            errors += misspelled_names({"algorithm": plain}, list(tables))
-        if errors:
-            raise InvalidInputs(self.name, dict.fromkeys(errors))
-        return dataclasses.replace(self, algorithm=tuple(tables.values()))
 
 
 def load_spec(
@@ -334,10 +290,10 @@ def _check_cluster(source: Any, validated: Mapping[str, Any], problems: list[str
 def _conflicts(spec: Spec) -> list[str]:
     """Return the conflicts between tables that are each valid on their own."""
     conflicts = []
-    tune = spec.tune_object()
+    tune = build_object("tune", spec.tune)
     feedbacks = {
         name: algorithm.feedback
-        for name, algorithm in spec.algorithms().items()
+        for name, algorithm in spec.algorithms.items()
         if algorithm.feedback is not None
     }
     # Feedback methods replace backpropagation. These are the names of the algorithms with a random one.
@@ -359,33 +315,23 @@ def _conflicts(spec: Spec) -> list[str]:
         )
         conflicts.append(Conflict("tune.seeds", message, got=tune.seeds))
     errors = list(map(str, conflicts))
-    attempt(spec.protocols, errors)  # Building each algorithm's protocol serves as a check.
-    return errors + grid_errors(spec)
-
-
-def grid_errors(spec: Spec) -> list[str]:
-    """Return an error message for each invalid key or value in the tuning grids of a spec."""
-    errors: list[str] = []
-    tune = spec.tune_object()
-    grids = attempt(spec.grids, errors) or {}
-    for name, grid in grids.items():
-        if tune is None or tune.trials is None:  # Without a limit on trials, the full grid is tried.
-            to_check = points(grid)
-        else:
-            # A Bayesian search tries few of the combinations, so each value is checked in only one of them.
-            base_point = {key: values[0] for key, values in grid.items()}
-            to_check = [base_point | {key: value} for key, values in grid.items() for value in values]
-        for point in to_check:
-            attempt(partial(_check_point, spec, name, point), errors)
+    attempt(spec.experiment, errors)  # Building the objects serves as a check.
+    if tune is not None:
+        attempt(partial(_check_grids, spec, tune, errors), errors)
     return errors
 
 
-def _check_point(spec: Spec, name: str, point: Mapping[str, Any]) -> None:
-    """Check the values of one tuning trial against the algorithm and its protocol."""
-    changed = spec.at({name: point})
-    table = changed.algorithm[spec.algorithm_names().index(name)]
-    if isinstance(table.protocol, Mapping):
-        changed.protocols()
+def _check_grids(spec: Spec, tune: Tune, errors: list[str]) -> None:
+    """Validate each value of the tuning grids as if it stood in its algorithm's table."""
+    tables = dict(zip(spec.algorithm_names(), spec.algorithm, strict=True))
+    for name, point in tune.points_to_check(list(tables)):
+        plain = _plain(tables[name])
+        for key, value in point.items():
+            attempt(partial(set_in, plain, key, value, f"tune.algorithm.{name}.{key}"), errors)
+        table = read_table(f"algorithm.{name}", plain, "algorithm", errors)
+        errors += misspelled_names({"algorithm": plain}, list(tables))
+        if table is not None and isinstance(table.protocol, Mapping):
+            attempt(dataclasses.replace(spec, algorithm=(table,)).protocols, errors)
 
 
 def _plain(value: Any) -> Any:

@@ -132,9 +132,9 @@ def read_table(key: str, table: Any, category: str, problems: list[str], seed: i
         return None
 
     def check_values(validated: Any) -> Any:
-        """Validate the nested tables, and build the object to find its errors if that is cheap."""
-        if category in ("algorithm", "problem"):
-            validated = _read_nested(key, validated, category, problems)
+        """Validate the nested table, and build the object to find its errors if that is cheap."""
+        if category == "algorithm" and validated.protocol is not None:
+            validated = _with_read_protocol(key, validated, problems)
         if validated is not None and _is_cheap(category, validated):
             build_object(category, validated, seed)
         return validated
@@ -149,22 +149,11 @@ def read_table(key: str, table: Any, category: str, problems: list[str], seed: i
     return grammar.read(key, {**table, "kind": kind}, schema, check_values, problems, dotted_key)
 
 
-def _read_nested(key: str, table: Any, category: str, problems: list[str]) -> Any:
-    """Return a table with its ``inner`` and ``protocol`` validated, or None if one is invalid.
-
-    ``inner`` is the table of the algorithm or problem that this one wraps.
-    """
-    for name, nested_category in (("inner", category), ("protocol", "protocol")):
-        nested = getattr(table, name, None)
-        if nested is None:
-            continue
-        if isinstance(nested, str):
-            nested = {"kind": nested}
-        nested = read_table(f"{key}.{name}", nested, nested_category, problems)
-        if nested is None:
-            return None
-        table = dataclasses.replace(table, **{name: nested})
-    return table
+def _with_read_protocol(key: str, table: Any, problems: list[str]) -> Any:
+    """Return an algorithm's table with its ``protocol`` validated, or None if that is invalid."""
+    given = {"kind": table.protocol} if isinstance(table.protocol, str) else table.protocol
+    protocol = read_table(f"{key}.protocol", given, "protocol", problems)
+    return None if protocol is None else dataclasses.replace(table, protocol=protocol)
 
 
 def _is_cheap(category: str, table: Any) -> bool:
@@ -178,7 +167,7 @@ def build_object(category: str, table: Any, seed: int = 0, n: int = 0) -> Any:
     """Build the object of a validated table, if any. Only a problem needs the number of workers ``n``."""
     if table is None:
         return None
-    arguments = _arguments(category, table)
+    arguments = arguments_of(category, table)
     if category == "topology":
         return as_topology(arguments, seed)
     if category == "problem":
@@ -198,11 +187,9 @@ def build_cluster(table: Any, topology: Any) -> Cluster | None:
     return as_cluster(grammar.arguments(table), topology.n, graph_used=topology.kind == "network")
 
 
-def _arguments(category: str, table: Any) -> dict[str, Any]:
+def arguments_of(category: str, table: Any) -> dict[str, Any]:
     """Return the arguments of a table's object, without the keys that configure the run."""
     arguments = grammar.arguments(table)
-    if category in ("algorithm", "problem") and "inner" in arguments:
-        arguments["inner"] = _arguments(category, arguments["inner"])
     if category == "problem":
         dtype = default_dtype(REGISTRIES["problem"][table.kind])
         if dtype:

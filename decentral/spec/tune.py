@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from decentral.config.grid import Point, points
 from decentral.config.overrides import addressed, flat, named_algorithm
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.metrics import DECIDING, require_direction, require_recorded
@@ -85,7 +86,7 @@ class Tune:
             full_key = f"tune.algorithm.{key}"
             self._check_values(full_key, values)
             algorithm_names, setting = addressed(key, names, full_key, values)
-            if setting in ("kind", "name"):
+            if setting in ("kind", "name", "constants"):
                 message = (
                     f"The key {setting!r} cannot be tuned. "
                     "To compare algorithms, add one [[algorithm]] table for each of them."
@@ -101,6 +102,18 @@ class Tune:
         grids = {name: grid for name, grid in grids.items() if grid}
         self._check_sizes(grids)
         return grids
+
+    def points_to_check(self, names: Sequence[str]) -> Iterator[tuple[str, Point]]:
+        """Yield the name of each tuned algorithm with points that together contain all values of its grid."""
+        for name, grid in self.grids(names).items():
+            if self.trials is None:  # Without a limit on trials, the full grid is tried.
+                to_check = points(grid)
+            else:
+                # A Bayesian search tries few of the combinations, so each value is checked in only one of them.
+                base_point = {key: values[0] for key, values in grid.items()}
+                to_check = [base_point | {key: value} for key, values in grid.items() for value in values]
+            for point in to_check:
+                yield name, point
 
     def _check_values(self, full_key: str, values: Any) -> None:
         if not isinstance(values, list | tuple) or not values:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import math
 import re
-import warnings
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -14,7 +13,7 @@ import numpy as np
 import scipy.sparse as sp
 from scipy.sparse.csgraph import connected_components, shortest_path
 
-from decentral.errors import Conflict, DecentralError, InvalidInput, check_integer, check_number
+from decentral.errors import Conflict, DecentralError, InvalidInput, check_integer, check_number, warn
 
 LINK = ("latency_s", "bandwidth_bytes_per_s")
 MOST_LINKED = 4096
@@ -185,11 +184,10 @@ def read_graph(graph: nx.Graph) -> tuple[list, tuple, np.ndarray]:
         return nodes, (), ends
     if set(nodes) == set(indices):
         mismatch = next(k for k in indices if nodes[k] != k)
-        warnings.warn(
+        warn(
             f"The graph has its nodes in the order {', '.join(map(str, nodes[:8]))}{', ...' * (len(nodes) > 8)}. Workers are "
             f"numbered in this order, so worker {mismatch} is node {nodes[mismatch]}. To make worker k "
-            f"node k, pass networkx.compose(networkx.empty_graph({len(nodes)}), graph).",
-            stacklevel=3,
+            f"node k, pass networkx.compose(networkx.empty_graph({len(nodes)}), graph)."
         )
     return nodes, tuple(nodes), ends
 

@@ -20,14 +20,13 @@ The capacities of links and NICs are further linear constraints on the rates, so
 from __future__ import annotations
 
 import math
-import warnings
 from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
 import scipy.sparse as sp
 
-from decentral.errors import Conflict, check_choice
+from decentral.errors import Conflict, check_choice, warn
 from decentral.topology.spectra import is_edge_transitive, nearly_disconnected
 
 RATES = ("uniform", "degree", "optimal")
@@ -61,9 +60,8 @@ def edge_shares(rates: str, n: int, edges: np.ndarray, multiplicities: np.ndarra
     # The edges are passed as bytes because the result is cached, and arrays are not hashable.
     shares, excess = optimal_shares(n, np.ascontiguousarray(edges, np.int64).tobytes())
     if excess > WARN_ABOVE:
-        warnings.warn(
-            f"The search for rates = 'optimal' did not converge fully. sqrt(chi_1 chi_2) may be {excess:.1%} above its minimum.",
-            stacklevel=4,
+        warn(
+            f"The search for rates = 'optimal' did not converge fully. sqrt(chi_1 chi_2) may be {excess:.1%} above its minimum."
         )
     return shares
 
@@ -76,10 +74,9 @@ def optimal_rates_within(
     The rates ``feasible`` are the fallback if the graph is too large or the search finds no better ones.
     """
     if n > MAX_OPTIMAL_N or len(edges) > MAX_OPTIMAL_EDGES:
-        warnings.warn(
+        warn(
             f"rates = 'optimal' can account for link capacities only up to {MAX_OPTIMAL_N} workers and {MAX_OPTIMAL_EDGES:,} "
-            "edges. The rates of overloaded edges were lowered instead, as with rates = 'uniform'.",
-            stacklevel=4,
+            "edges. The rates of overloaded edges were lowered instead, as with rates = 'uniform'."
         )
         return feasible
     total_limit = sp.csr_matrix(np.full((1, len(edges)), 1 / total_rate))

@@ -148,12 +148,12 @@ def bounds_of_run(run: RunFolder, algorithm: str) -> dict[str, np.ndarray]:
         run.path / "spec.toml"
     )  # Unlike the packaged spec, this one has the tuned learning rates.
     time_s, gaps = run.metric(algorithm, "time_s"), run.metric(algorithm, "suboptimality")[:, 0]
-    protocol, method, per_seed = spec.protocols()[algorithm], spec.algorithms()[algorithm], []
+    protocol, method, per_seed = spec.protocols()[algorithm], spec.algorithms[algorithm], []
     with precision(spec):
         for seed, times, gap in zip(spec.seed_list, time_s, gaps, strict=True):
             problem = spec.problem_of(seed)
             environment = environment_of(
-                protocol, spec.topology_of(seed), method, problem, spec.cluster_object()
+                protocol, spec.topology_of(seed), method, problem, spec.experiment().cluster
             )
             per_seed.append(bounds_of(problem, environment, seed).at(times, gap))
     return {"time_s": time_s} | {name: np.stack([one[name] for one in per_seed]) for name in BOUNDS}

@@ -17,7 +17,7 @@ from decentral.analysis.trace_summary import summary_of, trace_table
 from decentral.analysis.traffic import bytes_per_link
 from decentral.plotting.gantt import gantt_figure
 from decentral.plotting.link_load import link_load_figure
-from decentral.simulation.poor_mixing import mixing_warning
+from decentral.simulation.diagnostics.poor_mixing import mixing_warning
 from tests.helpers import golden
 from tests.helpers.cases import mostly_slow
 from tests.helpers.outputs import figure_contents, numbers_in, outcome

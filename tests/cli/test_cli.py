@@ -212,7 +212,7 @@ def test_ctrl_c_is_exit_130_and_explains_how_to_resume(decentral, monkeypatch):
         output = decentral("run", "tiny.toml", "--smoke", "--out", "here")
         assert output.status == 130
         assert output.err.endswith(" decentral resume here\n")
-        patch.setattr(running, "build_setups", lambda spec, **_: interrupted(None))
+        patch.setattr(running, "checked_setups", lambda spec, **_: interrupted(None))
         output = decentral("run", "tiny.toml", "--smoke", "--out", "there")
         assert (output.status, output.err) == (130, "decentral: interrupted\n")
         assert not Path("there").exists()

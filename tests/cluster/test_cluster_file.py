@@ -22,7 +22,7 @@ from decentral.cluster.compute import IndependentTimes
 from decentral.config.overrides import flat, set_in
 from decentral.cost import price
 from decentral.errors import InvalidInputs
-from decentral.spec.build import build_setups
+from decentral.spec.experiment import checked_setups
 from decentral.spec.input_files import input_hashes
 from decentral.spec.spec import load_spec
 from tests.helpers.devices import environment_on, step_on
@@ -144,10 +144,10 @@ def test_a_spec_finds_overrides_and_hashes_its_cluster_file():
     Path("lab/down.csv").write_text("worker,from_s,until_s\nOslo,1,2\n")
     Path("lab/spot.toml").write_text('file = "mine.toml"\nfaults.trace = "down.csv"')
     spec = load_spec(RUN, overrides=["cluster=lab/spot.toml", "cluster.faults.loss=0.1", "topology.n=8"])
-    assert spec.cluster_object().faults == decentral.Faults(loss=0.1, down=((2, 1, 2), (3, 1, 2)))
+    assert spec.experiment().cluster.faults == decentral.Faults(loss=0.1, down=((2, 1, 2), (3, 1, 2)))
     assert set(input_hashes(spec.as_dict())) == {"lab/spot.toml", FILE, "lab/rtt.csv", "lab/down.csv"}
     Path("lab/spec.toml").write_text(tomli_w.dumps(RUN | {"cluster": "mine.toml"}))
-    assert load_spec("lab/spec.toml").cluster_object().links.n_sites == 4
+    assert load_spec("lab/spec.toml").experiment().cluster.links.n_sites == 4
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ def test_a_spec_finds_overrides_and_hashes_its_cluster_file():
 def test_a_run_warns_of_keys_without_an_effect(change):
     spec = load_spec(RUN | {"cluster": {"file": "wan_five", "flops_per_gradient": 1e15} | change})
     with warns_with(UserWarning, f"cluster.{next(iter(change))}"):
-        build_setups(spec)
+        checked_setups(spec.experiment())
 
 
 @pytest.mark.parametrize("name", cluster_names())

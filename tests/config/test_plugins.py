@@ -163,9 +163,9 @@ def test_a_registered_name_counts_only_where_its_kind_of_thing_is_expected():
 def test_a_table_of_a_registered_algorithm_can_be_set_and_tuned(key):
     own = 'algorithm=[{kind="adam"}]'
     spec = load_spec("quickstart", smoke=True, overrides=[own, f"{key}=2"])
-    assert spec.algorithms()["adam"].settings == {"depth": 2}
+    assert spec.algorithms["adam"].settings == {"depth": 2}
     spec = load_spec("quickstart", smoke=True, overrides=[own, f"tune.{key}=[1, 2]"])
-    assert spec.grids() == {"adam": {"settings.depth": [1, 2]}}
+    assert spec.experiment().grids() == {"adam": {"settings.depth": [1, 2]}}
 
 
 def test_advice_on_imports_is_safe_to_paste():

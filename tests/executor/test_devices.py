@@ -1,7 +1,7 @@
 """The choice of devices, and its effect on the choice of the executor."""
 
 from decentral import Devices
-from decentral.spec.build import build_setups
+from decentral.spec.experiment import checked_setups
 from decentral.spec.spec import load_spec
 from tests.helpers.errors import raises_invalid
 
@@ -16,7 +16,7 @@ SPEC = {
 
 
 def test_a_spec_specifies_its_devices():
-    assert load_spec(SPEC | {"devices": {"count": 4}}).devices_object() == Devices(4)
+    assert load_spec(SPEC | {"devices": {"count": 4}}).experiment().devices == Devices(4)
     assert "devices" not in load_spec(SPEC).as_dict()
     for table, rejected in (
         ({"count": 0}, raises_invalid("devices.count", got=0)),
@@ -30,7 +30,7 @@ def test_a_spec_specifies_its_devices():
 
 def test_several_devices_need_the_sequential_executor():
     def executor_for(**tables):
-        (setup,) = build_setups(load_spec(SPEC | tables))
+        (setup,) = checked_setups(load_spec(SPEC | tables).experiment())
         return setup.executor
 
     assert executor_for(devices={"count": 1}) == "batched"

@@ -40,10 +40,10 @@ def test_every_cell_has_its_stated_ratio_and_spread():
     for (partition, ratio, spread), experiment in regime_map.CELLS.items():
         spec = experiment.load_spec()
         assert {*spec.algorithm_names()} == {*regime_map.SYNCHRONOUS, *regime_map.ASYNCHRONOUS}
-        assert {len(*grid.values()) for grid in spec.grids().values()} == {5}
+        assert {len(*grid.values()) for grid in spec.experiment().grids().values()} == {5}
         assert spec.problem.partition == partition
         assert spec.record.target == spec.tune.target == regime_map.TARGET
-        cluster = spec.cluster_object()
+        cluster = spec.experiment().cluster
         speeds = cluster.speed_of(spec.topology.n, seed=3)
         assert speeds.max() / speeds.min() == pytest.approx(spread, rel=1e-6)
         assert cluster.gradient_rate(spec.topology.n) == pytest.approx(1 / regime_map.GRADIENT_S, rel=1e-6)
@@ -57,7 +57,7 @@ def test_every_cell_has_its_stated_ratio_and_spread():
 def test_the_problem_sends_what_the_ratio_assumes_and_leaves_no_worker_without_data():
     spec = regime_map.PLAIN.load_spec()
     problem = spec.problem_of(spec.seed)
-    assert size_of(shapes_of(problem, spec.algorithms()["gossip"]).params) == regime_map.MESSAGE_BYTES
+    assert size_of(shapes_of(problem, spec.algorithms["gossip"]).params) == regime_map.MESSAGE_BYTES
     for seed in range(spec.seed, spec.seed + spec.seeds + spec.tune.seeds):
         spec.problem_of(seed)  # This raises if a worker has no samples.
 

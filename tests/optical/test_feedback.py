@@ -272,7 +272,7 @@ def tables(**feedbacks):
 
 def test_spec_reads_feedback_and_asks_for_the_control():
     spec = load_spec(tables(ours={"kind": "dfa", "snr": 3.0}, shallow={"kind": "shallow"}))
-    assert spec.algorithms()["ours"].feedback == Feedback(snr=3.0)
+    assert spec.algorithms["ours"].feedback == Feedback(snr=3.0)
     with raises_invalid("algorithm", "[[algorithm]]", '"shallow"', '"adpsgd"'):
         load_spec(tables(ours={"kind": "dfa"}))
     with raises_invalid("algorithm.ours.feedback.matrix"):

@@ -349,14 +349,16 @@ def test_a_spec_takes_it_with_overrides_and_a_grid():
         "stop": {"kind": "gradients", "gradients": 8},
         "algorithm": [{"kind": "gossip", "optimizer": dict(TABLE)}],
     }
-    chosen = load_spec(spec, overrides=["algorithm.gossip.optimizer.exponent_multiplier=0.5"]).algorithms()[
+    chosen = load_spec(spec, overrides=["algorithm.gossip.optimizer.exponent_multiplier=0.5"]).algorithms[
         "gossip"
     ]
     table = TABLE | {"exponent_multiplier": 0.5}
     assert chosen.optimizer == as_optimizer(table)
     assert hyperparameters([chosen, chosen])["optimizer"] == table
     grid = {"algorithm": {"gossip": {"optimizer": {"step_multiplier": [0.1, 0.2]}}}}
-    assert load_spec(spec | {"tune": grid}).grids() == {"gossip": {"optimizer.step_multiplier": [0.1, 0.2]}}
+    assert load_spec(spec | {"tune": grid}).experiment().grids() == {
+        "gossip": {"optimizer.step_multiplier": [0.1, 0.2]}
+    }
     with raises_invalid("algorithm.gossip.optimizer.meta_parameters", "'hand_made'"):
         load_spec(spec, overrides=["algorithm.gossip.optimizer.meta_parameters=hand-made"])
 

@@ -192,11 +192,11 @@ def test_a_spec_makes_it_and_gets_it_back():
         "stop": {"kind": "time", "time_s": 1.0},
         "algorithm": [{"kind": "gossip", "optimizer": table}],
     }
-    (algorithm,) = load_spec(tables).algorithms().values()
+    (algorithm,) = load_spec(tables).algorithms.values()
     given = hyperparameters([algorithm])["optimizer"]
     assert given == table
     again = load_spec(tables | {"algorithm": [{"kind": "gossip", "optimizer": given}]})
-    assert again.algorithms()["gossip"] == algorithm
+    assert again.algorithms["gossip"] == algorithm
 
 
 def test_flattening_gives_back_what_was_there():

@@ -47,15 +47,15 @@ def tables(**changes):
 def simulated(spec, **options):
     """Return what ``simulate`` gives for the objects of a spec with one algorithm."""
     spec = load_spec(spec)
-    ((name, algorithm),) = spec.algorithms().items()
+    ((name, algorithm),) = spec.algorithms.items()
     return decentral.simulate(
         list(map(spec.problem_of, spec.seed_list)),
         list(map(spec.topology_of, spec.seed_list)),
         algorithm,
         spec.protocols()[name],
-        cluster=spec.cluster_object(),
-        stop=spec.stop_object(),
-        record=spec.record_object(),
+        cluster=spec.experiment().cluster,
+        stop=spec.experiment().stop,
+        record=spec.experiment().record,
         seeds=spec.seed_list,
         name=name,
         **options,

@@ -483,11 +483,11 @@ def test_run_ids_depend_on_kinds_and_not_on_class_names():
     cluster = {"compute": {"kind": "exponential"}, "faults": {"down": [[1, 1.0, 2.0]]}}
     tables = BASE | {"cluster": cluster, "protocol": {"kind": "rendezvous"}}
     spec = load_spec(tables)
-    before, machines = source_hash(spec), spec.cluster_object()
-    parts = machines, machines.compute, machines.links, machines.faults, spec.stop_object()
+    before, machines = source_hash(spec), spec.experiment().cluster
+    parts = machines, machines.compute, machines.links, machines.faults, spec.experiment().stop
     names = {
         type(part): type(part).__name__
-        for part in (*parts, *spec.algorithms().values(), *spec.protocols().values())
+        for part in (*parts, *spec.algorithms.values(), *spec.protocols().values())
     }
     try:  # monkeypatch cannot restore the name of a class.
         for cls in names:

@@ -68,11 +68,11 @@ def test_a_grid_is_all_combinations():
     grid = {"a2cid2": {"eta": [0.1, 0.2], **rates(0.3, 0.4)}, "gossip": {"alpha": [0.2, 0.3, 0.4, 0.5]}}
     source = tables(grid, "gossip", "a2cid2", "dadao") | {"smoke": {"tune": {"seeds": 1}}}
     spec = load_spec(source, smoke=True, overrides=[f"tune.algorithm.a2cid2.{RATE}=[0.5,0.6]"])
-    assert spec.grids() == {
+    assert spec.experiment().grids() == {
         "gossip": {"alpha": [0.2, 0.3, 0.4, 0.5]},
         "a2cid2": {"eta": [0.1, 0.2], RATE: [0.5, 0.6]},
     }
-    assert spec.tune_object().seeds == 1
+    assert spec.experiment().tune.seeds == 1
 
 
 NUMBERS = [0.001 * k for k in range(1, 40)]
@@ -142,7 +142,7 @@ def test_a_trial_is_the_run_of_that_seed_with_those_values(tmp_path):
     assert [trial["score"] is None for trial in entry["trials"]] == [False, False, True] * 2
     spec = load_spec(source)
     for trial in entry["trials"][:2]:
-        algorithm = spec.at({"gossip": trial["values"]}).algorithms()["gossip"]
+        algorithm = spec.experiment().at({"gossip": trial["values"]}).by_name["gossip"].algorithm
         for seed, final in zip((5, 6), trial["final"], strict=True):
             alone = decentral.simulate(
                 spec.problem_of(seed),
@@ -150,7 +150,7 @@ def test_a_trial_is_the_run_of_that_seed_with_those_values(tmp_path):
                 algorithm,
                 stop=16.0,
                 seeds=[seed],
-                record=spec.record_object(),
+                record=spec.experiment().record,
             )
             assert final == pytest.approx(alone.metrics["suboptimality"][0, -1], rel=1e-9)
     best = min(entry["trials"], key=lambda trial: trial["score"] or np.inf)
@@ -299,7 +299,7 @@ def test_the_best_scores_are_drawn(tmp_path, monkeypatch):
 def test_a_budget_allows_grids_of_different_sizes_but_needs_ordered_lists():
     grid = {"gossip": rates(0.1, 0.2, 0.4), "a2cid2": rates(0.2, 0.1)}
     spec = load_spec(tables(grid, "gossip", "a2cid2", tune={"trials": 2}))
-    assert [len(own[RATE]) for own in spec.grids().values()] == [3, 2]
+    assert [len(own[RATE]) for own in spec.experiment().grids().values()] == [3, 2]
     with raises_invalid(f"tune.algorithm.{RATE}", "tune.trials"):
         load_spec(tables(rates(0.1, 0.4, 0.2), tune={"trials": 2}))
     with raises_invalid("tune.trials", got=0):

@@ -6,8 +6,8 @@ import decentral
 from decentral import Cluster, Faults, Links, StopAtGradients, StopAtTime
 from decentral.cluster import NodeLinks
 from decentral.simulation.api import prepare
+from decentral.simulation.diagnostics.poor_mixing import mixing_warning
 from decentral.simulation.memory import check_memory
-from decentral.simulation.poor_mixing import mixing_warning
 from tests.helpers import golden
 from tests.helpers.outputs import numbers_in, outcome
 

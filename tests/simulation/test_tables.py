@@ -45,7 +45,7 @@ def test_constructors_build_what_the_spec_builds(name):
         arguments = {
             key: value for key, value in table.items() if key not in ("name", "constants", "protocol")
         }
-        assert construct("algorithm", arguments) == spec.algorithms()[own_name]
+        assert construct("algorithm", arguments) == spec.algorithms[own_name]
         protocol = table.get("protocol", tables.get("protocol", {}))
         protocol = {"kind": protocol} if isinstance(protocol, str) else protocol
         protocol = {"kind": "poisson"} | protocol  # Only experiments on asynchronous gossip omit the kind.

@@ -62,7 +62,7 @@ def test_every_topology_protocol_and_stop_is_reachable():
         protocols = load_spec(tables(protocol={"kind": kind} | needs)).protocols()
         assert all(isinstance(protocol, cls) for protocol in protocols.values())
     for kind, needs in {"time": {"time_s": 3}, "gradients": {"gradients": 50}}.items():
-        assert load_spec(tables(stop={"kind": kind} | needs)).stop_object() == STOPS[kind](**needs)
+        assert load_spec(tables(stop={"kind": kind} | needs)).experiment().stop == STOPS[kind](**needs)
 
 
 @pytest.mark.slow
@@ -83,7 +83,7 @@ def test_every_algorithm_is_reachable_with_every_number_it_takes():
         wanted = [{"name": "wanted", "kind": kind, **numbers}]
         if kind == "dfa":
             wanted.append({"name": "control", "kind": kind, "feedback": {"kind": "shallow"}})
-        algorithm = load_spec(tables(algorithm=wanted)).algorithms()["wanted"]
+        algorithm = load_spec(tables(algorithm=wanted)).algorithms["wanted"]
         assert type(algorithm) is cls
         assert {name: getattr(algorithm, name) for name in numbers} == numbers
 
@@ -102,9 +102,9 @@ def test_every_field_of_record_is_reachable_but_states():
         "workers": 2,
         "final": "model",
     }
-    assert load_spec(tables(record=values)).record_object() == Record(**values)
-    assert load_spec(tables(record={"times_s": [1, 2.5]})).record_object() == Record(times_s=(1.0, 2.5))
-    assert load_spec(tables(record={"events": [1, 2]})).record_object() == Record(events=(1, 2))
+    assert load_spec(tables(record=values)).experiment().record == Record(**values)
+    assert load_spec(tables(record={"times_s": [1, 2.5]})).experiment().record == Record(times_s=(1.0, 2.5))
+    assert load_spec(tables(record={"events": [1, 2]})).experiment().record == Record(events=(1, 2))
     named = {field.name for field in dataclasses.fields(Record)}
     assert named - set(values) - {"times_s", "events"} == {"states"}
     assert rejected_keys(tables(record={"states": True})) == ("record.states",)
@@ -112,7 +112,7 @@ def test_every_field_of_record_is_reachable_but_states():
 
 def test_what_may_be_left_out():
     spec = load_spec(tables())
-    assert (spec.seed, spec.seeds, spec.record_object()) == (0, 1, Record())
+    assert (spec.seed, spec.seeds, spec.experiment().record) == (0, 1, Record())
     assert spec.protocols() == {name: PROTOCOLS["poisson"]() for name in ("gossip", "a2cid2")}
     assert set_("protocol.gradients_per_s=2").protocols()["gossip"].gradients_per_s == 2
     assert load_spec(tables(algorithm={"kind": "dadao"})).algorithm_names() == ["dadao"]
@@ -440,7 +440,7 @@ def test_smoke_applies_its_overrides_before_all_others():
         assert load_spec(source, overrides=["topology.n=5"], smoke=True).topology.n == 5
     # a table with a kind of its own replaces the one that is there
     source = tables(smoke={"stop": {"kind": "gradients", "gradients": 9}})
-    assert load_spec(source, smoke=True).stop_object().gradients == 9
+    assert load_spec(source, smoke=True).experiment().stop.gradients == 9
 
 
 def test_what_smoke_rejects():
@@ -467,11 +467,11 @@ def test_the_nic_of_a_server_may_be_unlimited(kind):
 def test_a_table_that_is_set_for_all_algorithms_can_then_be_changed_for_one():
     overrides = ['algorithm.optimizer={kind="sgd", learning_rate=0.1}', "algorithm.gossip.lr=0.5"]
     spec = load_spec(tables(), overrides=overrides)
-    assert spec.value_of("gossip", "optimizer.learning_rate") == 0.5
-    assert spec.value_of("a2cid2", "optimizer.learning_rate") == 0.1
+    assert spec.algorithms["gossip"].optimizer.arguments["learning_rate"] == 0.5
+    assert spec.algorithms["a2cid2"].optimizer.arguments["learning_rate"] == 0.1
 
 
 def test_the_grid_of_a_named_algorithm_takes_precedence_even_if_there_is_no_other():
     tune = {"algorithm": {"gossip": {"lr": [0.1, 0.2]}, "lr": [1.0, 2.0]}}
     spec = load_spec(tables(algorithm=[{"kind": "gossip", "optimizer": {"kind": "sgd"}}], tune=tune))
-    assert spec.grids() == {"gossip": {"optimizer.learning_rate": [0.1, 0.2]}}
+    assert spec.experiment().grids() == {"gossip": {"optimizer.learning_rate": [0.1, 0.2]}}

@@ -34,7 +34,7 @@ from decentral.apps.live.start import at_start, averaging_weights
 from decentral.apps.live.support import check_setup
 from decentral.apps.live.wire import Wire, new_key
 from decentral.cluster import Cluster
-from decentral.errors import Conflict, InvalidInput, MissingExtra, RunFailed, check_number
+from decentral.errors import Conflict, InvalidInput, MissingExtra, RunFailed, check_number, collected_warnings
 from decentral.host_memory import available_bytes
 from decentral.problem import Problem
 from decentral.progress import bar
@@ -51,9 +51,11 @@ from decentral.results.record import Record
 from decentral.results.result import Result
 from decentral.runner.launchers import Launcher, launcher_from, submit
 from decentral.simulation.common_target import with_target
+from decentral.simulation.diagnostics.after_events import no_gradients
+from decentral.simulation.diagnostics.findings import diagnosed
 from decentral.simulation.driver import run_to_end
-from decentral.simulation.events import require_gradients
-from decentral.simulation.setup import Setup, user_setup
+from decentral.simulation.inputs import setup_of
+from decentral.simulation.setup import Setup
 from decentral.simulation.shapes import flows
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.weights import worker_weights
@@ -137,7 +139,7 @@ def live(
     if protocol is None and cluster is None and as_algorithm(algorithm).default_protocol(2) == Poisson():
         # Poisson clocks need the time of a gradient in advance, which only a cluster states.
         protocol = Rendezvous()
-    setup = user_setup(
+    setup = setup_of(
         problem,
         topology,
         algorithm,
@@ -287,23 +289,17 @@ class Processes:
             for setup in setups:
                 began_s = time.perf_counter()
                 run_seed = partial(self._run_seed, launcher, folder)
-                traces, logged_states, environments = _run_seeds(
-                    run_seed, setup, setup.name if progress else ""
-                )
+                with collected_warnings() as noticed:
+                    traces, logged_states, environments = _run_seeds(
+                        run_seed, setup, setup.name if progress else ""
+                    )
                 trace = merge(traces)
                 wall_s = time.perf_counter() - began_s
                 keep(setup.name, trace, dict(zip(setup.seeds, logged_states, strict=True)))
-                # Without environments, a seed that has no gradients causes only a warning.
-                require_gradients(trace, environments=[None] * len(traces))
-                measured_setups.append(
-                    dataclasses.replace(
-                        setup,
-                        events=trace,
-                        environments=tuple(environments),
-                        events_wall_s=wall_s,
-                        is_live=True,
-                    )
+                measured = dataclasses.replace(
+                    setup, events=trace, environments=tuple(environments), events_wall_s=wall_s, is_live=True
                 )
+                measured_setups.append(diagnosed(measured, [no_gradients], noticed))
         return measured_setups
 
     def _run_seed(

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import time
-import warnings
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -21,7 +20,7 @@ from decentral.apps.live.log import GONE, path_of, read_lines, seal
 from decentral.apps.live.process import BEAT_S, SILENT_S, Disconnected, Over, Peer, Process
 from decentral.apps.live.watchdog import Watchdog
 from decentral.apps.live.wire import Wire
-from decentral.errors import RunFailed
+from decentral.errors import RunFailed, warn
 from decentral.protocol import StopAtTime
 from decentral.protocol.context import COORDINATOR
 from decentral.protocol.node import raise_in_node
@@ -167,11 +166,10 @@ class Coordinator(Process):
 
     def _warn_of_frozen_processes(self) -> None:
         for node, silent_s in self._watchdog.frozen().items():
-            warnings.warn(
+            warn(
                 f"live: {self._name(node)} did not respond for {silent_s:.1f} s of a run of "
                 f"{self._watchdog.elapsed_s:.1f} s, so the measured times are not representative. "
-                "Check whether it was suspended, swapping or cut off from the network, and run again.",
-                stacklevel=2,
+                "Check whether it was suspended, swapping or cut off from the network, and run again."
             )
 
     def _name(self, node: int) -> str:
@@ -274,7 +272,7 @@ class Coordinator(Process):
             consequence = "a new process will replace it"
         else:
             consequence = "the run continues without this worker"
-        warnings.warn(f"{message}; {consequence}.", stacklevel=2)
+        warn(f"{message}; {consequence}.")
         if node in self.peers:
             self._remove(node)
 

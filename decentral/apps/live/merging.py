@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -19,6 +18,7 @@ import numpy as np
 from decentral.apps.live.completeness import required_states
 from decentral.apps.live.job import Job, Tensors
 from decentral.apps.live.log import APPLIED, GONE, Kept, Line, in_order, read_lines
+from decentral.errors import warn
 from decentral.protocol import AllReduce, StopAtTime
 from decentral.trace.groups import Groups
 from decentral.trace.ops import COPY, MATCH, MIX, OFFER, OPS, Op
@@ -72,7 +72,7 @@ def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[T
             "live: the log of a process is incomplete, which happens when a machine fails. "
             f"The trace ends at {log.cut_at_ns / 1e9:.3g} s."
         )
-        warnings.warn(message, stacklevel=2)
+        warn(message)
         final = {}
         horizon_s = None
     trace = _trace_of(log, job, ops, horizon_s)
@@ -87,9 +87,8 @@ def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[T
 def _warn_if_stalled(trace: Trace) -> None:
     last_gradient_s = trace.time_s[trace.applied[0]].max(initial=0.0)
     if trace.horizon_s - last_gradient_s > max(last_gradient_s, STUCK_S):
-        warnings.warn(
-            f"live: no gradient was applied after {last_gradient_s:.3g} s, but the run lasted {trace.horizon_s:g} s.",
-            stacklevel=3,
+        warn(
+            f"live: no gradient was applied after {last_gradient_s:.3g} s, but the run lasted {trace.horizon_s:g} s."
         )
 
 

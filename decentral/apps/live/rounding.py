@@ -27,8 +27,8 @@ def summary_differences(
     if isinstance(stored, dict) and isinstance(replayed, dict):
         for key in replayed | stored:
             is_algorithm_summary = len(path) == 2  # The path is ("algorithms", NAME).
-            # These entries depend on the machine that ran the replay.
-            if is_algorithm_summary and key in MACHINE_ENTRIES:
+            # These entries depend on the machine that ran the replay, or on what the processes noticed.
+            if is_algorithm_summary and key in (*MACHINE_ENTRIES, "warnings"):
                 continue
             if key in stored and key in replayed:
                 yield from summary_differences(stored[key], replayed[key], tolerance, (*path, key))

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
-
 import numpy as np
 
 from decentral.apps.live.roles import roles_of
 from decentral.cluster.faults import Partitions
 from decentral.cluster.links import NodeLinks
-from decentral.errors import Conflict, InvalidInput
+from decentral.errors import Conflict, InvalidInput, warn
 from decentral.protocol import (
     Federated,
     StopAtTime,
@@ -32,10 +30,9 @@ def _check_outages(run: Setup) -> None:
     environment = run.environments[0]
     has_outages = environment.cluster_or_default.faults.outage
     if has_outages and isinstance(run.protocol, Federated) and run.protocol.downloads_on_return(environment):
-        warnings.warn(
+        warn(
             f"live: a worker of {run.name} keeps its model after an outage, whereas a simulated one downloads the server's. "
-            "To make the two agree, set cluster.faults.on_return = 'keep'.",
-            stacklevel=3,
+            "To make the two agree, set cluster.faults.on_return = 'keep'."
         )
     rule = model_state_rule(run.problems[0])
     if has_outages and rule is not None and rule.local_parameters is not None:
@@ -110,8 +107,7 @@ def _warn_of_shared_nics(run: Setup) -> None:
     n = run.problems[0].n_workers
     has_nics = isinstance(links, NodeLinks) and links.nic_bytes_per_s < np.inf
     if has_nics and 1 < len(set(links.site_of(np.arange(n)))) < n:
-        warnings.warn(
+        warn(
             "live: the workers of a node do not share its NIC, so each gets the full cluster.links.nic_bytes_per_s. "
-            "Use simulate to include their contention.",
-            stacklevel=5,
+            "Use simulate to include their contention."
         )

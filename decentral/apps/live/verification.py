@@ -13,7 +13,6 @@ import math
 import os
 import shutil
 import uuid
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,7 +35,7 @@ from decentral.apps.live.rounding import (
 )
 from decentral.apps.live.saved_arrays import saved_difference
 from decentral.apps.live.start import at_start, states_of
-from decentral.errors import Conflict, InvalidInput, RunFailed
+from decentral.errors import Conflict, InvalidInput, RunFailed, warn
 from decentral.protocol import AllReduce
 from decentral.results import folder as folders
 from decentral.results.result import Result, RunFolder
@@ -44,12 +43,13 @@ from decentral.results.sweep import is_sweep
 from decentral.results.writer import summary_of
 from decentral.runner.launchers import Launcher, launcher_from, run_tasks
 from decentral.runner.output import manifest_events
+from decentral.runner.tuning import with_choices
 from decentral.simulation.common_target import with_target
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.weights import with_objective_weights, worker_weights
-from decentral.spec.build import build_setups
+from decentral.spec.experiment import checked_setups
 from decentral.spec.hashing import hash_of
 from decentral.spec.spec import Spec, load_spec
 from decentral.trace.trace import Trace
@@ -248,7 +248,7 @@ def _replay_launcher(launcher: str | Launcher, parent: Path) -> Iterator[Launche
 def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) -> None:
     """Append each seed's verdict to ``runs``. Raise ``_Mismatch`` for a fault of the whole folder."""
     spec = _checked_spec(folder)
-    setups = build_setups(spec, check_unused=False)
+    setups = checked_setups(with_choices(spec.experiment(), folder.tuning), check_unused=False)
     trace_hashes = _trace_hashes(folder, spec.algorithm_names())
     metrics = {}
     if folder.finished or (folder.path / "metrics.npz").exists():
@@ -314,9 +314,7 @@ def _check_summary(folder: RunFolder, spec: Spec, setups: list[Setup], results: 
             raise _Mismatch(
                 f"manifest.json has {key} = {folder.manifest.get(key)!r}, but the replay gives {value!r}."
             )
-    replayed_summary = folders.in_json(
-        summary_of(expected_manifest, with_target(results, spec.record_object()))
-    )
+    replayed_summary = folders.in_json(summary_of(expected_manifest, with_target(results, setups[0].record)))
     tolerance = math.sqrt(np.finfo(setups[0].problems[0].dtype).eps)
     difference = next(summary_differences(stored_summary, replayed_summary, tolerance, path=()), None)
     if difference:
@@ -421,10 +419,9 @@ def _check_metrics(
         verdicts[replica] = verdict._replace(difference=difference, rounding=rounding)
         # The negation also catches NaN.
         if not rounding < FAR:
-            warnings.warn(
+            warn(
                 f"{claim.setup.name}, seed {verdict.seed}: the fast replay ends with a relative error of {rounding:.1g}. "
-                "Rounding errors grow in this run, so its metrics only approximate those of the processes.",
-                stacklevel=3,
+                "Rounding errors grow in this run, so its metrics only approximate those of the processes."
             )
     if n_points is not None:
         return verdicts, None

@@ -10,6 +10,7 @@ from typing import Any
 
 import jax
 
+from decentral.algorithm.base import optimizers_of
 from decentral.apps.meta_training.task import Task
 from decentral.apps.meta_training.tasks import ProblemTask, trace_task
 from decentral.apps.meta_training.trainer import PES, MetaTraining
@@ -174,18 +175,20 @@ def _task(table: Mapping[str, Any], seed: int) -> Task:
     """Build the task of a ``[[task]]`` table. ``seed`` is used if the table has none."""
     spec = _run_of(table, seed)
     name = table.get("name", "")
-    ((algorithm_name, algorithm),) = spec.algorithms().items()
+    experiment = spec.experiment()
+    (method,) = experiment.methods
     if table.get("kind", "problem") == "problem":
         problems = [spec.problem_of(seed) for seed in spec.seed_list]
-        return ProblemTask(problems[0], algorithm.optimizer, stack_shards(problems), name)  # type: ignore[attr-defined]
-    graph: Any = spec.topology_of(spec.seed)
+        return ProblemTask(
+            problems[0], optimizers_of(method.algorithm)["optimizer"], stack_shards(problems), name
+        )
     return trace_task(
         spec.problem_of(spec.seed),
-        graph,
-        algorithm,
-        spec.protocols()[algorithm_name],
-        cluster=spec.cluster_object(),
-        stop=spec.stop_object(),
+        spec.topology_of(spec.seed),
+        method.algorithm,
+        method.protocol,
+        cluster=experiment.cluster,
+        stop=experiment.stop,
         steps=table["steps"],
         seeds=spec.seed_list,
         name=name or None,

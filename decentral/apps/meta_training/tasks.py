@@ -21,7 +21,7 @@ from decentral.pytrees import PyTree, pytree, static
 from decentral.random_keys import Draw
 from decentral.results.record import Record
 from decentral.simulation.events import with_events
-from decentral.simulation.setup import user_setup
+from decentral.simulation.inputs import setup_of
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.unroll import Chunk, Moment, Unroll
 from decentral.topology import Topology
@@ -246,7 +246,7 @@ def trace_task(
             "problem", getattr(problem, "name", problem), allowed, "Use a problem such as problem.mlp."
         )
     check_integer("steps", steps)
-    setup = user_setup(
+    setup = setup_of(
         problem,
         topology,
         algorithm,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import string
-import warnings
 from collections.abc import Mapping
 from dataclasses import fields
 from importlib.resources import files
@@ -16,7 +15,7 @@ from decentral.config import schema
 from decentral.config.schema import AtLeastOne, Count, NotNegative, Share
 from decentral.cost.workload.huggingface import Translation, read_config, translate_config
 from decentral.cost.workload.models import LatentAttention, Measured, MoE, ResNet, Transformer, Workload
-from decentral.errors import InvalidInput, InvalidInputs, RunWarning, check_choice, check_number
+from decentral.errors import InvalidInput, InvalidInputs, check_choice, check_number, warn
 
 MODELS: dict[str, Any] = json.loads(files("decentral.cost").joinpath("models.json").read_text("utf-8"))
 """The packaged transformers by name, each with its dimensions and their source."""
@@ -79,7 +78,7 @@ def expand_model(description: object, notes: list[str] | None = None) -> dict[st
     if notes is not None:
         notes.append(f"model {name}: {source}")
     if caveats:
-        warnings.warn(f"model {name}: {' '.join(caveats)}", RunWarning, stacklevel=2)
+        warn(f"model {name}: {' '.join(caveats)}")
     # Nested tables are overridden key by key.
     for part in {"moe", "latent"} & dimensions.keys():
         if isinstance(table.get(part), Mapping):

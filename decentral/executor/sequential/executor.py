@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -12,6 +11,7 @@ import numpy as np
 from decentral import ranks
 from decentral.algorithm import Algorithm
 from decentral.data.prefetch import Prefetcher
+from decentral.errors import warn
 from decentral.executor.base import (
     Executor,
     Piece,
@@ -54,10 +54,9 @@ class SequentialExecutor(Executor):
         self.devices = devices_of_run(layout.devices)
         model = layout.program.problem.model
         if len(self.devices) > ranks.count() and model is not None and not model.is_traceable:
-            warnings.warn(
+            warn(
                 f"The {len(self.devices)} devices take turns, because one process computes one PyTorch gradient at a time. "
-                f"To use them in parallel, start the script with torchrun --nproc-per-node {len(self.devices)}.",
-                stacklevel=2,
+                f"To use them in parallel, start the script with torchrun --nproc-per-node {len(self.devices)}."
             )
 
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:  # noqa: D102

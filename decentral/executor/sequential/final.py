@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -11,6 +10,7 @@ import jax
 import numpy as np
 
 from decentral import host_memory, ranks
+from decentral.errors import warn
 from decentral.executor.base import whole_state
 from decentral.executor.memory import size_of
 from decentral.executor.sequential.gathering import gather, stack
@@ -92,5 +92,5 @@ def _gather_if_possible(store: Store, views: Iterable[View], total_bytes: int, n
             f"{free_bytes / 2**30:,.3g} GiB of free host memory. The result omits them, but has the average model. "
             "Use a machine with more memory to keep them."
         )
-        warnings.warn(message, stacklevel=2)
+        warn(message)
     return []

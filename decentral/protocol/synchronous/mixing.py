@@ -8,7 +8,6 @@ None.
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -19,7 +18,7 @@ from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.random_streams import uniform_runs
 from decentral.cluster.sharing import NO_RESOURCE, FairSharing
 from decentral.cluster.transport import LinkTable, finish_times_ns
-from decentral.errors import Conflict
+from decentral.errors import Conflict, warn
 from decentral.protocol.base import Environment
 from decentral.protocol.synchronous.base import SynchronousRun
 from decentral.protocol.synchronous.collectives import (
@@ -342,11 +341,10 @@ class MixingSteps:
         nics = step.links.table.resources[step.rows, 1:]
         messages = np.bincount(nics[nics != NO_RESOURCE])
         if messages @ messages > max(_MOST_COMPETING_PAIRS, _MOST_COMPETITORS * len(step.rows)):
-            warnings.warn(
+            warn(
                 f"rounds: each mixing step has {len(step.rows):,} messages that share NICs, and {cause} every one of them "
                 "changes the rates of the others when it ends. One step can take seconds or minutes to simulate. "
-                f"For a faster run, {remedy} or use a sparser graph or schedule, such as mixing = 'matchings'.",
-                stacklevel=2,
+                f"For a faster run, {remedy} or use a sparser graph or schedule, such as mixing = 'matchings'."
             )
 
     def _log(

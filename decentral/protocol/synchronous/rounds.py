@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import os
-import warnings
 from collections.abc import Generator
 from dataclasses import dataclass
 from functools import cached_property
@@ -27,6 +26,7 @@ from decentral.errors import (
     check_integer,
     check_number,
     suggest,
+    warn,
 )
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
@@ -540,10 +540,9 @@ class Rounds(ClusterProtocol):
         has_barrier = self.barrier or (computes_evenly and not is_interrupted and mixing.keep_lockstep)
         needs_event_queue = not has_barrier and (is_interrupted or mixing.can_contend)
         if needs_event_queue and environment.costs.service is not None:
-            warnings.warn(
+            warn(
                 "With OPUs, rounds on shared NICs or with outages are simulated with a barrier, which can only "
-                "approximate workers that wait for their neighbors. Set protocol.barrier = true to accept this.",
-                stacklevel=2,
+                "approximate workers that wait for their neighbors. Set protocol.barrier = true to accept this."
             )
             has_barrier = True
             needs_event_queue = False
@@ -609,8 +608,7 @@ def _check_weights(schedule: Schedule, requirements: Requirements, is_from_user:
     if (requirements.exact_rounds or requirements.conserved_sum) and not schedule.column_stochastic:
         raise conflict("needs a mixing matrix whose rows and columns both sum to one", advice)
     if not schedule.column_stochastic:
-        warnings.warn(
+        warn(
             f"protocol.mixing: The rows of {schedule.name!r} sum to one, but its columns do not. The workers therefore have "
-            "unequal weights, and the run converges to the minimum of a weighted mean of their objectives.",
-            stacklevel=3,
+            "unequal weights, and the run converges to the minimum of a weighted mean of their objectives."
         )

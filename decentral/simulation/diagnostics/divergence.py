@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from decentral.algorithm import DADAO, Algorithm
-from decentral.algorithm.base import innermost
+from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.cluster import Cluster, Faults
 from decentral.errors import RunFailed
 from decentral.protocol import Environment
@@ -65,17 +65,17 @@ def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -
 
     ``holder`` says where the models are stored: ``"worker"``, ``"server"`` or ``"stage"``.
     """
-    algorithm = innermost(algorithm)  # A wrapper has no step sizes of its own.
+    settings = settings_of(algorithm)
     changes = [_smaller_steps(algorithm, environment)]
-    if getattr(algorithm, "outer_optimizer", None) is not None:
+    if settings.get("outer_optimizer") is not None:
         changes.append("a smaller outer_optimizer.learning_rate")
-    elif hasattr(algorithm, "outer_learning_rate"):
+    elif "outer_learning_rate" in settings:
         changes.append("a smaller outer_learning_rate")
     elif holder == "stage":
         changes.append("a larger algorithm.accumulate")
     elif environment is not None and _has_exchange_rate(environment):
         changes.append("more frequent exchanges")
-    if getattr(algorithm, "compressor", None) is not None:
+    if settings.get("compressor") is not None:
         changes.append("a more accurate compressor")
     if isinstance(algorithm, DADAO) and not algorithm.warm_start:
         changes.append("warm_start=True")
@@ -96,14 +96,14 @@ def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -
 
 def _smaller_steps(algorithm: Algorithm, environment: Environment | None) -> str:
     """Return a phrase that names the setting which makes an algorithm's steps smaller."""
-    optimizer = getattr(algorithm, "optimizer", None)
-    if getattr(optimizer, "kind", None) == "learned":
+    optimizer = optimizers_of(algorithm).get("optimizer")
+    if optimizer is not None and optimizer.kind == "learned":
         return (
             "a smaller step (optimizer.step_multiplier; an epsilon of 0 also turns zero gradients into NaN)"
         )
     if optimizer is not None:
         return "a smaller step size (optimizer.learning_rate)"
-    if hasattr(algorithm, "time_unit") and environment is not None and environment.exchanges_overlap:
+    if "time_unit" in settings_of(algorithm) and environment is not None and environment.exchanges_overlap:
         return "a larger algorithm.time_unit"
     return f"smaller step sizes (the arguments of {type(algorithm).__name__})"
 

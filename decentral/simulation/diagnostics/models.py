@@ -11,10 +11,9 @@ import optax
 import optax.contrib
 
 from decentral.algorithm import Algorithm, DiLoCo
-from decentral.algorithm.base import innermost
+from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.model.base import Model
 from decentral.model.state import ModelStateRule
-from decentral.optimizer.base import Optimizer
 from decentral.optimizer.iterates import nodes_of
 from decentral.optimizer.torch_groups import TorchGroups
 from decentral.problem import Problem
@@ -69,9 +68,8 @@ def _optimizer_warnings(model: Model, rule: ModelStateRule, algorithm: Algorithm
     parameter groups of a converted torch.optim optimizer.
     """
     messages = []
-    algorithm = innermost(algorithm)
-    optimizer = getattr(algorithm, "optimizer", None)
-    if not isinstance(optimizer, Optimizer):
+    optimizer = optimizers_of(algorithm).get("optimizer")
+    if optimizer is None:
         return messages
     is_optax = isinstance(optimizer.kind, optax.GradientTransformation)
     if rule.local_parameters is not None and is_optax and optimizer.clips:
@@ -148,7 +146,7 @@ def _stepped_without_gradient(groups: TorchGroups, model: Model) -> set[str]:
 def _moved_by_communication(algorithm: Algorithm, shapes: Mapping[str, Any]) -> set[str]:
     """Return the parameters that can change although no worker's optimizer changes them."""
     if not isinstance(algorithm, DiLoCo):
-        return set() if getattr(algorithm, "compressor", None) is None else set(shapes)
+        return set() if settings_of(algorithm).get("compressor") is None else set(shapes)
     # DiLoCo compresses the change of each tensor, and a change of zero stays zero.
     if algorithm.outer_optimizer is None:
         return set()

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from decentral.cluster import Cluster
 from decentral.errors import shown
 from decentral.protocol import Environment
 
@@ -14,24 +14,24 @@ Components = Mapping[str, Any]
 """The components of one algorithm's run, such as its cluster and its protocol, by their dotted keys in a spec."""
 
 
-def warn_of_unused(runs: Iterable[tuple[Components, Environment]]) -> None:
-    """Warn about every changed setting that has no effect in any of the runs.
+def unused_settings(runs: Iterable[tuple[Components, Environment]]) -> Iterator[str]:
+    """Find every changed setting that has no effect in any of the runs.
 
     A component that several runs share must have the same key in all of them.
     """
     messages_by_key: dict[str, list[str | None]] = {}
     for components, environment in runs:
-        for message in _cluster_warnings(components, environment):
+        for message in _cluster_warnings(components["cluster"], environment):
             messages_by_key[message] = [message]
         for key, message in _setting_warnings(components, environment).items():
             messages_by_key.setdefault(key, []).append(message)
     for messages in messages_by_key.values():
         if all(messages):
-            warnings.warn(str(messages[0]), stacklevel=4)
+            yield str(messages[0])
 
 
-def _cluster_warnings(components: Components, environment: Environment) -> list[str]:
-    messages = [*getattr(components.get("cluster"), "warnings", ())]
+def _cluster_warnings(cluster: Cluster | None, environment: Environment) -> list[str]:
+    messages = [] if cluster is None else list(cluster.warnings)
     if environment.worker_step is not None:
         messages += environment.worker_step.warnings
     job = environment.cluster_or_default.workload

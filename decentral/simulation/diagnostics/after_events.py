@@ -1,0 +1,226 @@
+"""The checks of a run whose events are known."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from decentral.algorithm.base import settings_of
+from decentral.problem.evaluation import PASSES_PER_GRADIENT
+from decentral.protocol.recorded import Recorded
+from decentral.simulation.diagnostics.poor_mixing import mixing_warning
+from decentral.simulation.graph_constants import has_graph_constants
+from decentral.simulation.hyperparameters import hyperparameters
+from decentral.simulation.setup import Setup
+from decentral.simulation.shapes import flows
+from decentral.trace import ops
+from decentral.trace.stream import Stream
+from decentral.trace.trace import Trace
+
+COST_RATIO = 3
+"""The ratio of evaluation cost to training cost at which a warning is issued, provided that evaluation is also slow."""
+RATES_WARNING = 0.2
+"""The relative difference between a realized and an assumed graph constant above which a warning is issued."""
+ENOUGH_EXCHANGES = 100
+"""The number of exchanges per edge above which realized graph constants are reliable enough to compare with assumed ones."""
+_DELIVERIES = (
+    *(ops.EXCHANGE, ops.EXCHANGE_COMMIT, ops.RECEIVE, ops.AVERAGE, ops.GATHER, ops.MIX),
+    *(ops.PUSH, ops.STEP, ops.REDUCE, ops.SYNC, ops.ANSWER, ops.RESPOND, ops.DELIVER),
+)
+"""The events in which a model receives the work of another worker."""
+
+
+def no_gradients(setup: Setup) -> Iterator[str]:
+    """Find a seed in which no worker computed a gradient."""
+    events = _events(setup)
+    if setup.protocol is None and len(events) and not _unfinished_gradients(setup.trace):
+        return  # A replayed trace may have only communication.
+    gradients_per_seed = events.gradients_of_workers.reshape(len(setup.seeds), -1).sum(1)
+    environment = setup.environments[0]
+    only_gossips = environment is not None and not environment.gradients_per_s and len(events) > 0
+    if not gradients_per_seed.all() and not only_gossips:
+        horizon_s = events.replicas[int(gradients_per_seed.argmin())].horizon_s
+        yield f"no worker computed a gradient in {horizon_s:.3g} s, so nothing is learned. Try a later stop."
+
+
+def _events(setup: Setup) -> Trace | Stream:
+    assert setup.events is not None
+    return setup.events
+
+
+def _unfinished_gradients(trace: Trace) -> int:
+    return sum(
+        trace.counts[op.name] * (operand.opens - operand.closes)
+        for op in trace.ops
+        for operand in op.operands
+        if operand.bank == "gradient"
+    )
+
+
+def too_little_communication(setup: Setup) -> Iterator[str]:
+    """Find workers that mixed much worse than assumed, or not at all."""
+    events = _events(setup)
+    # Poor mixing takes precedence, because the advice to stop later would not help.
+    poor_mixing = mixing_warning(events, setup.environments, setup.protocol)
+    if poor_mixing:
+        yield poor_mixing
+        return
+    silent_seeds = seeds_without_communication(events)
+    if silent_seeds:
+        where = f" in {silent_seeds} of {len(setup.seeds)} seeds" if len(setup.seeds) > 1 else ""
+        yield (
+            f"the run ended at {events.horizon_s:.6g} s before its first communication had completed{where}, so it shows only "
+            "local training. Use a later stop."
+        )
+
+
+def seeds_without_communication(events: Trace | Stream) -> int:
+    """Count the seeds that trained, but ended before any message was applied."""
+    if events.n_workers == 1 or events.has_stages or not events.gradients_of_workers.any():
+        return 0
+    seeds = len(events.replicas)
+    if isinstance(events, Stream):  # Its counts are totals over all seeds.
+        return 0 if any(events.counts.get(op.name) for op in _DELIVERIES) else seeds
+    is_delivery = np.array([op in _DELIVERIES for op in events.ops])[events.op]
+    deliveries = np.bincount(events.replica_of_event[is_delivery], minlength=seeds)
+    return int(np.count_nonzero(deliveries == 0))
+
+
+def slow_evaluation(setup: Setup) -> Iterator[str]:
+    """Find an evaluation that would take far longer than training.
+
+    It counts samples instead of timing them, so it is the same on every machine.
+    """
+    problem = setup.problems[0]
+    record = setup.record
+    events = _events(setup)
+    if problem.samples_per_evaluation is None or not record.evaluate:
+        return
+    # If any event involves a server, its single model takes the place of the workers' models.
+    has_server_model = any(
+        operand.bank == "server" for op in events.ops if events.counts[op.name] for operand in op.operands
+    )
+    worker_models = min(record.evaluated_workers(problem), 1 if has_server_model else problem.n_workers)
+    models = 1 + worker_models  # The average model is always evaluated.
+    evaluated_samples = len(setup.seeds) * record.number * models * problem.samples_per_evaluation
+    trained_samples = float(events.gradients_of_workers.sum()) * problem.samples_per_gradient
+    # Both costs are counted in forward passes of one sample.
+    if not 0 < COST_RATIO * PASSES_PER_GRADIENT * trained_samples <= evaluated_samples:
+        return
+    if not problem.is_slow_to_evaluate(evaluated_samples):
+        return
+    cost_ratio = evaluated_samples / (PASSES_PER_GRADIENT * trained_samples)
+    yield (
+        f"evaluation will take about {cost_ratio:,.0f} times as long as training, because "
+        f"{record.number} records evaluate {evaluated_samples:,} samples in total and the run trains on "
+        f"{trained_samples:,.0f}. Use fewer records, as in Record(count=10), or give the problem a smaller "
+        "eval_samples."
+    )
+
+
+def other_graph_constants(setup: Setup) -> Iterator[str]:
+    """Find default step sizes that assume other constants than the first seed realized."""
+    events = _events(setup)
+    environment = setup.environments[0]
+    # On a time-varying graph the step sizes assume the worst graph, not the average one.
+    if setup.constants != "assumed" or not has_graph_constants(environment) or environment.worst is not None:
+        return
+    # The realized constants are reliable only with ENOUGH_EXCHANGES per edge. This first test is cheap.
+    if events.realized_rates()["exchange"] * events.horizon_s < ENOUGH_EXCHANGES:
+        return
+    nothing_was_derived = hyperparameters([setup.given]) == hyperparameters(setup.algorithms[:1])
+    if nothing_was_derived:
+        return
+    realized_graph = events.realized_topology(environment.time_unit_s, 0)
+    if realized_graph is None or realized_graph.total_rate * events.horizon_s < ENOUGH_EXCHANGES * len(
+        realized_graph.edges
+    ):
+        return
+    for constant in ("chi_1", "chi_2"):
+        assumed = getattr(environment, constant)
+        realized = getattr(realized_graph, constant)
+        # Step sizes on a cluster already account for the expected losses and waits.
+        expected = getattr(environment.delayed.expected_topology, constant)
+        if min(abs(realized / assumed - 1), abs(realized / expected - 1)) > RATES_WARNING:
+            yield (
+                f"{constant} of the realized exchanges is {realized:.3g} time units, "
+                f"but the step sizes assume {assumed:.3g}. "
+                'To derive them from the realized value, set constants="realized".'
+            )
+
+
+def missing_time_unit(setup: Setup) -> Iterator[str]:
+    """Find a flow that measures time in seconds, although a gradient takes far more or less than a second."""
+    trace = setup.trace
+    rate = trace.realized_rates()["gradient"]
+    if trace.duration_s is None or not rate or 0.5 <= rate <= 2:
+        return
+    if flows(setup.problems[0], setup.algorithms[0]):
+        yield (
+            "this trace stores no time unit, so the algorithm's flow measures time in seconds. The theory's unit is "
+            f"the mean time between two gradients, which is {1 / rate:.3g} s here. To set the unit, pass "
+            "environment=decentral.Environment(topology).with_time_unit(seconds)."
+        )
+
+
+def missing_weights(setup: Setup) -> Iterator[str]:
+    """Find ``step_sizes="cluster"`` on recorded events, which do not store the weights that it needs."""
+    if isinstance(setup.protocol, Recorded):
+        trace = setup.protocol.trace
+    elif setup.protocol is None and not any(
+        environment and environment.cluster for environment in setup.environments
+    ):
+        trace = setup.trace
+    else:
+        return
+    algorithm = setup.algorithms[0]
+    has_own_unit = trace.duration_s is not None and settings_of(algorithm).get("time_unit", 1.0) != 1.0
+    if algorithm.step_sizes == "cluster" and (has_own_unit or _overlaps(trace)):
+        yield (
+            "these events have overlapping exchanges or unequal speeds, but a trace does not store the weights that the step "
+            "sizes need for them. All weights are 1, so the results differ and may diverge. Use decentral.replay with "
+            "environment=result.environments, or simulate on the original cluster."
+        )
+
+
+def _overlaps(trace: Trace) -> bool:
+    """Return whether some worker begins a pairwise exchange before its previous one has been applied or canceled."""
+
+    def events(*wanted: ops.Op) -> np.ndarray:
+        return np.flatnonzero(np.isin(trace.op, [code for code, op in enumerate(trace.ops) if op in wanted]))
+
+    started = events(ops.EXCHANGE_START)
+    # In a live run (real processes), each worker begins its side of an exchange with an offer.
+    offered = events(ops.OFFER)
+    ended = events(ops.EXCHANGE_COMMIT, ops.CANCEL)
+    if not len(ended):
+        return False
+    # An exchange starts at both of its workers at once, and ends at each of them separately.
+    first_worker = trace.operands[:, 0]
+    second_worker = trace.operands[:, 1]
+    event = np.concatenate([started, started, offered, ended])
+    worker = np.concatenate(
+        [first_worker[started], second_worker[started], first_worker[offered], first_worker[ended]]
+    )
+    # Each beginning adds 1 to its worker's exchanges in flight, and each end subtracts 1.
+    n_beginnings = len(event) - len(ended)
+    change = np.repeat([1, -1], [n_beginnings, len(ended)])
+    by_worker_then_event = np.lexsort((event, worker))
+    in_flight = _cumsum_per_worker(change[by_worker_then_event], worker[by_worker_then_event])
+    # In a live run, the next exchange of a rendezvous can overtake the cancellation of the previous one.
+    is_live = len(offered) > 0
+    return bool(in_flight.max() > (2 if is_live else 1))
+
+
+def _cumsum_per_worker(values: np.ndarray, sorted_workers: np.ndarray) -> np.ndarray:
+    """Return a cumulative sum that restarts at each worker's first value."""
+    total = np.cumsum(values)
+    first_of_worker = np.searchsorted(sorted_workers, sorted_workers)
+    return total - (total - values)[first_of_worker]
+
+
+CHECKS = (no_gradients, too_little_communication, slow_evaluation, other_graph_constants, missing_weights)
+"""The checks of events that a protocol has generated."""
+REPLAY_CHECKS = (no_gradients, missing_weights)
+"""The checks of events that the user has passed."""

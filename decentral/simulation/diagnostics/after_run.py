@@ -1,0 +1,150 @@
+"""The checks of a run's metrics and final states."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+
+from decentral.errors import DivergenceWarning
+from decentral.simulation.diagnostics.after_events import seeds_without_communication
+from decentral.simulation.diagnostics.divergence import HUGE, Growth, error_metrics, growth, remedy, worsening
+from decentral.simulation.diagnostics.models import model_warnings
+from decentral.simulation.setup import Setup
+from decentral.simulation.simulation import Simulation
+from decentral.trace.trace import Trace
+
+
+@dataclass(frozen=True)
+class Ending:
+    """How the seeds of one run have ended.
+
+    Attributes:
+        run: The simulation, which may have computed other runs too.
+        setup: The inputs of this run.
+        trace: Its events.
+        seeds: The positions of its seeds in the simulation.
+        times_s: The times of its evaluations, shape ``(seeds, evaluations)``.
+    """
+
+    run: Simulation
+    setup: Setup
+    trace: Trace
+    seeds: slice
+    times_s: np.ndarray
+
+    @property
+    def bad(self) -> np.ndarray:
+        """A boolean mask of shape ``(replicas,)`` of the seeds whose state has become NaN or infinite."""
+        return self.run.bad[self.seeds]
+
+    @property
+    def diverged(self) -> np.ndarray:
+        """A mask of the seeds that are :attr:`bad`, or whose error exploded."""
+        return self.bad | np.array([increase is not None for increase in self.growths])
+
+    @cached_property
+    def error_curves(self) -> dict[str, np.ndarray]:
+        """The error metrics from the start to the end, of shape ``(replicas, points)``. An unfinished run has none."""
+        run = self.run
+        if not run.done or run.has_diverged or not run.recorded:
+            return {}
+        points = [run.unrecorded.get("initial"), *run.recorded, run.unrecorded.get("final")]
+        points = [metrics for metrics in points if metrics]
+        names = [*error_metrics(points[0]), "consensus_distance"]
+        return {name: np.stack([point[name][self.seeds] for point in points], axis=1) for name in names}
+
+    @cached_property
+    def growths(self) -> list[Growth | None]:
+        """Each seed's metric that exploded but stayed finite, or None. It needs a finished run."""
+        run = self.run
+        curves = self.error_curves
+        if not curves:
+            return [None] * len(self.trace.replicas)
+        # The curves include the initial and the final state, even if no record falls there.
+        initial_progress = [0.0] if "initial" in run.unrecorded else []
+        final_progress = [1.0] if "final" in run.unrecorded else []
+        growths = []
+        for index, replica in enumerate(self.trace.replicas):
+            record_progress = self.times_s[index] / (replica.horizon_s or 1.0)
+            progress = np.concatenate([initial_progress, record_progress, final_progress])
+            seed_curves = {name: values[index] for name, values in curves.items()}
+            growths.append(growth(seed_curves, progress, float(np.finfo(run.dtype).eps)))
+        if not error_metrics(curves):
+            # The consensus distance misses a single model that diverges, and workers that diverge together.
+            largest_entries = run.executor.magnitudes().reshape(len(run.bad), -1).max(1)[self.seeds]
+            for index in np.flatnonzero(largest_entries > HUGE):
+                growths[index] = growths[index] or Growth(
+                    "the largest entry of the state", np.nan, float(largest_entries[index])
+                )
+        return [None if bad else increase for increase, bad in zip(growths, self.bad, strict=True)]
+
+    def remedy(self, index: int) -> str:
+        """Return advice against a divergence of the seed at a position."""
+        return remedy(self.setup.algorithms[index], self.setup.environments[index], self.run.holder)
+
+
+def divergence(ending: Ending) -> Iterator[DivergenceWarning]:
+    """Find seeds that became NaN or infinite while the run went on, or whose error grew by orders of magnitude."""
+    replicas = ending.trace.replicas
+    grown = [(index, increase) for index, increase in enumerate(ending.growths) if increase is not None]
+    if ending.run.tolerant and ending.bad.any():
+        index = int(ending.bad.argmax())
+        advice = ending.remedy(index)
+        if not all(np.isfinite(values[index, 0]) for values in ending.error_curves.values()):
+            advice = "It was so at the first evaluation. Check the initial parameters, the loss function and the data."
+        yield DivergenceWarning(
+            f"the run diverged to NaN or infinity in {ending.bad.sum()} of {len(replicas)} seeds. {advice}"
+        )
+    elif grown:
+        index, increase = grown[0]
+        initial = "" if np.isnan(increase.initial) else f" from {increase.initial:.2g}"
+        yield DivergenceWarning(
+            f"the run diverged in {len(grown)} of {len(replicas)} seeds. In seed {replicas[index].seed or 0}, "
+            f"{increase.quantity} grew{initial} to {increase.final:.2g} within {replicas[index].horizon_s:.6g} s. "
+            + ending.remedy(index)
+        )
+
+
+def worse_than_initially(ending: Ending) -> Iterator[str]:
+    """Find seeds whose error ended clearly above its initial value."""
+    if ending.diverged.any():
+        return
+    seeds = ending.setup.seeds
+    increases = {}
+    for index, problem in enumerate(ending.setup.problems):
+        curves = {name: values[index] for name, values in ending.error_curves.items()}
+        increase = worsening(curves, problem.optimum)
+        if increase:
+            increases[index] = increase
+    if increases:
+        index, increase = next(iter(increases.items()))
+        yield (
+            f"the run ended worse than it began in {len(increases)} of {len(seeds)} seeds. In seed {seeds[index]}, "
+            f"{increase.quantity} rose from {increase.initial:.3g} to {increase.final:.3g}. {ending.remedy(index)}"
+        )
+
+
+def idle_server(ending: Ending) -> Iterator[str]:
+    """Find uploads that arrived, but that buffers or regional servers kept from the global model."""
+    names = error_metrics(ending.error_curves)
+    if not ending.run.served or not names or seeds_without_communication(ending.trace):
+        return
+    # An error that is constant but not zero shows that the global model was never updated.
+    errors = ending.error_curves[names[0]]
+    is_solved = np.abs(errors).max() <= np.finfo(ending.run.dtype).eps
+    has_changed = np.ptp(errors, axis=1).any()
+    if not is_solved and not has_changed and ending.trace.gradients_of_workers.any():
+        yield "the run ended before the global server's model had changed. Use a later stop, unless a step size is zero."
+
+
+def unexpected_training(ending: Ending) -> Iterator[str]:
+    """Find ways in which the run treated a model differently than an ordinary training loop would."""
+    if ending.run.done and not ending.diverged.any():
+        setup = ending.setup
+        yield from model_warnings(setup.problems[0], setup.algorithms[0], ending.trace, ending.run.elements)
+
+
+CHECKS = (divergence, worse_than_initially, idle_server, unexpected_training)

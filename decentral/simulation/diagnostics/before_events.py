@@ -1,0 +1,120 @@
+"""The checks of a run's inputs, rates and step sizes."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+
+import jax
+import numpy as np
+
+from decentral.algorithm.a2cid2 import A2CiD2
+from decentral.algorithm.compression import is_coarse
+from decentral.algorithm.gossip import Gossip
+from decentral.errors import Conflict
+from decentral.protocol.mailbox import Mailbox
+from decentral.protocol.pipeline import Pipeline
+from decentral.simulation.setup import Setup
+from decentral.topology import Topology
+
+
+def biased_rescaling(setup: Setup) -> Iterator[str]:
+    """Find a ``rescale`` that may leave a bias toward fast workers, and reject one that is certain to."""
+    environment = setup.environments[0]
+    protocol = setup.protocol
+    if setup.given.rescale == "none" or not environment.cluster_or_default.unequal:
+        return
+    reason = (
+        "rescale = 'realized_rate' corrects the number of steps, but a bias remains if fast workers also send more one-sided "
+        "messages"
+    )
+    if isinstance(protocol, Mailbox) and not protocol.replies(environment.requirements):
+        raise Conflict("algorithm.rescale", f"{reason}. Set protocol.reply = true.", setup.given.rescale)
+    if not environment.rates_are_known:
+        yield f"{reason}. Check that they do not under {type(protocol).__name__}."
+
+
+def separate_pipelines(setup: Setup) -> Iterator[str]:
+    """Find several pipelines that never exchange their parameters."""
+    environment = setup.environments[0]
+    stages = len(environment.costs.stages)
+    n = environment.topology.n
+    if not isinstance(setup.protocol, Pipeline) or stages == n:
+        return
+    ends = environment.undirected.edges % stages
+    if setup.protocol.gossip_every is None or len(set(ends[ends[:, 0] == ends[:, 1], 0])) < stages:
+        yield (
+            f"the {n} workers form {n // stages} pipelines of {stages} stages, which train separate models whose average is "
+            f"evaluated. Set protocol.gossip_every on the topology 'complete' or 'pipelines', or use {stages} workers."
+        )
+
+
+def float64_on_gpu(setup: Setup) -> Iterator[str]:
+    """Find float64 on a GPU, which is easy to overlook because it is the default of a spec's convex problems."""
+    if setup.problems[0].dtype == np.float64 and jax.default_backend() == "gpu":
+        yield (
+            "the run computes in float64, which is slow on most GPUs. Set the problem's dtype to 'float32', or keep float64 and "
+            "use the CPU with JAX_PLATFORMS=cpu."
+        )
+
+
+def unknown_rates(setup: Setup) -> Iterator[str]:
+    """Find default step sizes that need edge rates which the protocol does not declare."""
+    problem = setup.problems[0]
+    environment = setup.environments[0]
+    graph = environment.topology
+    if setup.constants != "assumed" or environment.rates_are_known:
+        return
+    if not isinstance(graph, Topology) or graph.n == 1:
+        return
+    slower = dataclasses.replace(environment, topology=graph.with_total_rate(graph.total_rate / 100))
+    step_sizes = jax.tree.leaves(setup.given.resolve(problem, environment))
+    slower_step_sizes = jax.tree.leaves(setup.given.resolve(problem, slower))
+    if not all(map(np.array_equal, step_sizes, slower_step_sizes)):
+        yield (
+            f"its default step sizes depend on how often each edge is used, which {type(setup.protocol).__name__} does not "
+            "declare, so the run may diverge. Set them explicitly (the learning rate, and for A2CiD2 also eta and "
+            "alpha_tilde), or declare the edge rates in the protocol's environment method."
+        )
+
+
+def coarse_compression(setup: Setup) -> Iterator[str]:
+    """Find a compressor that distorts the models which the workers average."""
+    algorithm = setup.given
+    if not isinstance(algorithm, Gossip | A2CiD2) or setup.problems[0].n_workers == 1:
+        return
+    if is_coarse(algorithm.compressor):
+        yield (
+            f"{algorithm.compressor!r} is applied to whole models, so its error grows with the parameters and does not vanish "
+            "at the optimum. Use the compressor 'int8', 'fp16' or 'bf16', or use CHOCO, which compresses differences."
+        )
+
+
+def ignored_start(setup: Setup) -> Iterator[str]:
+    """Find initial parameters that the user chose for a method that iterates on dual variables."""
+    if setup.given.oracle == "dual" and _has_warm_start(setup):
+        yield (
+            "this method iterates on dual variables, which start at zero, so it ignores the initial parameters. For a warm "
+            "start, use a method that computes gradients, such as DADAO or ADOM."
+        )
+
+
+def _has_warm_start(setup: Setup) -> bool:
+    """Return whether the initial parameters are neither zero nor drawn by the problem."""
+    initial = setup.initial
+    if initial is None:
+        initial = setup.problems[0].initial(jax.random.key(0))
+        other_draw = setup.problems[0].initial(jax.random.key(1))
+        if not jax.tree.all(jax.tree.map(np.array_equal, initial, other_draw)):
+            return False
+    return any(np.any(leaf) for leaf in jax.tree.leaves(initial))
+
+
+CHECKS = (
+    biased_rescaling,
+    separate_pipelines,
+    float64_on_gpu,
+    unknown_rates,
+    coarse_compression,
+    ignored_start,
+)

@@ -1,0 +1,49 @@
+"""The conversion of findings to the warnings of a run."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable
+from typing import TypeVar
+
+from decentral.errors import RunWarning, warn
+from decentral.simulation.setup import Setup
+
+Subject = TypeVar("Subject")
+Finding = str | UserWarning
+"""A message, or a warning of a particular class."""
+
+
+def findings_of(subject: Subject, checks: Iterable[Callable[[Subject], Iterable[Finding]]]) -> list[Finding]:
+    """Run checks, and return their findings."""
+    return [finding for check in checks for finding in check(subject)]
+
+
+def named(name: str, findings: Iterable[Finding]) -> list[UserWarning]:
+    """Return the findings as warnings that start with the name of a run."""
+    warnings = []
+    for finding in findings:
+        category = RunWarning if isinstance(finding, str) else type(finding)
+        warnings.append(category(f"{name}: {finding}"))
+    return warnings
+
+
+def issue(warnings: Iterable[UserWarning]) -> None:
+    """Issue each distinct warning once."""
+    for warning in {str(warning): warning for warning in warnings}.values():
+        warn(warning)
+
+
+def with_warnings(setup: Setup, warnings: Iterable[UserWarning]) -> Setup:
+    """Return a setup that keeps further warnings for its result."""
+    messages = dict.fromkeys([*setup.warnings, *map(str, warnings)])
+    return dataclasses.replace(setup, warnings=tuple(messages))
+
+
+def diagnosed(
+    setup: Setup, checks: Iterable[Callable[[Setup], Iterable[Finding]]], noticed: Iterable[Finding] = ()
+) -> Setup:
+    """Run checks, and issue and keep their findings after those that the run's components have ``noticed``."""
+    warnings = named(setup.name, [*noticed, *findings_of(setup, checks)])
+    issue(warnings)
+    return with_warnings(setup, warnings)
