@@ -244,7 +244,7 @@ clips.plot("suboptimality", title="Effect of the clipping threshold")
 # * To train a neural network, use `problem.mlp(n=8)`, `image_classifier` or `transformer`. The algorithm's code does not change.
 # * For continuous dynamics between events, as in A²CiD², define `flow(state, dt)`. For default step sizes from theory, define
 #   `resolve(problem, environment)`. The guide `docs/write_an_algorithm.md` covers both, and algorithms with a server.
-# * To use the algorithm in specs, sweeps and the command line, or to add an op or a protocol, see `docs/extend.md`.
+# * That guide also shows how to use the algorithm in specs. To add a protocol or an op, see `docs/write_a_protocol.md`.
 # * `docs/add_an_algorithm.py` is a short template that you can copy.
 #
 # Next: [stragglers, in seconds](03_stragglers_in_seconds.py).

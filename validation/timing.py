@@ -232,7 +232,7 @@ predicted / measured - 1, so a positive error means that the simulated run is to
 
 The following effects are not modeled:
 
-* Identical clients of a real server drift out of [lockstep](network.md#lockstep) (`server`, `server_long`).
+* Identical clients of a real server drift out of [lockstep](clusters.md#lockstep) (`server`, `server_long`).
 * BBR's congestion control is slower here than that of CUBIC, which the other scenarios use (`ring_bbr`).
 * DDP starts one all-reduce per bucket, and only once that bucket is ready. This probably explains `ddp_buckets`.
 * The real programs have an overhead of up to 20 ms per step (`control`).

@@ -61,7 +61,7 @@ class AsyncLocalSGD(Buffered):
 
     References:
         Liu et al.: Asynchronous local-SGD training for language modeling, 2024, https://arxiv.org/abs/2401.09135. The update rule
-        is checked against Algorithm 3 of the paper and against recorded runs (:doc:`/reference_implementations`). Our default
+        is checked against Algorithm 3 of the paper and against recorded runs (:doc:`/paper_figures`). Our default
         ``accumulators="local"`` follows the implementation of this method that was released with a later algorithm,
         :class:`HALoS`.
     """

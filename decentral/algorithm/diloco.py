@@ -105,7 +105,7 @@ class DiLoCo(Averaging):
         Thérien et al.: MuLoCo, 2025, https://arxiv.org/abs/2505.23725. MuLoCo is DiLoCo with compression and with the inner
         optimizer ``"muon"``. Our Muon updates every matrix, including embeddings and the last layer. To scale its updates as
         MuLoCo's code does, give the :class:`~decentral.Optimizer` the argument ``shape_scaling="ratio"`` (see
-        :doc:`/reference_implementations`).
+        :doc:`/paper_figures`).
     """
 
     outer_defaults: ClassVar = {"outer_learning_rate": 0.7, "outer_momentum": 0.9}

@@ -64,7 +64,7 @@ def from_loss(
             non-trainable state still use ``dtype``. If ``params`` are bfloat16, the default is ``"bfloat16"``.
         mup_base: A narrower copy of the model's ``params``. It puts the model in the maximal update
             parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
-        stages: The layers, for pipelines and direct feedback alignment (see :doc:`/stages`). They are a list or a dictionary of
+        stages: The layers, for pipelines and direct feedback alignment (see :doc:`/models`). They are a list or a dictionary of
             functions ``stage(params, x)`` from input to output. Each takes its own entry of ``params``, or each takes all of
             ``params``. They must reproduce ``loss``, which is checked on one batch.
         output_loss: The function ``(output of the last stage, batch) -> mean loss``. By default it is derived from ``loss``,

@@ -45,7 +45,7 @@ class StopAtGradients:
       ``gradients``.
     * Asynchronous gossip has no rounds, so the run ends with the last gradient.
     * :class:`~decentral.Pipeline` counts a batch when the last stage has computed its gradient. Earlier stages do not finish
-      the batches that are then in flight (see :doc:`/stages`).
+      the batches that are then in flight (see :doc:`/models`).
 
     The run does not wait for messages that a permanent network partition blocks. Some algorithms, such as Streaming DiLoCo, apply
     an average several local steps after they send their messages. The run does not wait for such a delayed average either.

@@ -32,16 +32,14 @@ from tests.helpers.paths import ROOT
 
 NOT_RUN = {
     "docs/cost_model.md": 1,
-    "docs/experiments.md": 1,
-    "docs/extend.md": 2,
+    "docs/data.md": 1,
     "docs/getting_started.md": 1,
     "docs/gpu.md": 3,
     "docs/leaderboard.md": 1,
     "docs/learned.md": 1,
     "docs/live.md": 1,
-    "docs/models.md": 1,
     "docs/paper_figures.md": 1,
-    "docs/write_a_protocol.md": 2,
+    "docs/write_an_algorithm.md": 2,
 }
 """The number of blocks on each page that are marked as not run, so that none is added by accident."""
 PAGES = pages()
@@ -106,7 +104,7 @@ def test_getting_started_shows_the_output_of_the_demo(tmp_path, monkeypatch, cap
     monkeypatch.chdir(tmp_path)
     assert main(["run", "quickstart"]) == 0
     printed = capsys.readouterr().out
-    (shown,) = (block.text for block in blocks("docs/getting_started.md") if block.language == "text")
+    shown = next(block.text for block in blocks("docs/getting_started.md") if block.language == "text")
     for cell in re.split(r"\s{2,}|\n", shown.strip()):  # The page shows only some of the columns.
         assert cell in printed
 
@@ -206,11 +204,10 @@ def formats_page(output):
         assert set(trace.files) <= described
 
 
-def tutorial_page(output):
-    """Check that the output shown in the tutorial is what its code prints."""
-    assert output.out == "".join(
-        block.text for block in blocks("docs/tutorial.md") if block.language == "text"
-    )
+def getting_started_page(output):
+    """Check that the page shows what its Python code prints. Its first output is that of the demo."""
+    _, *shown = (block.text for block in blocks("docs/getting_started.md") if block.language == "text")
+    assert output.out.endswith("".join(shown))
 
 
 def readme_page(output):
@@ -220,7 +217,7 @@ def readme_page(output):
 
 AFTER = {
     "README.md": readme_page,
-    "docs/tutorial.md": tutorial_page,
+    "docs/getting_started.md": getting_started_page,
     "docs/cost_model.md": cost_page,
     "docs/file_formats.md": formats_page,
     "docs/many_runs.md": runs_page,
