@@ -16,6 +16,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from decentral.errors import Conflict, InvalidInput
 from decentral.host_memory import release_unused_memory, used_mapping_fraction
 
@@ -231,3 +233,7 @@ def _trim_cache(root: Path) -> None:
             break
         Path(path).unlink(missing_ok=True)
         excess_bytes -= size
+
+
+KEPT_PROGRAMS = 16
+"""The number of programs whose compiled functions stay cached in memory, together with the data of their problems."""

@@ -26,6 +26,7 @@ from decentral.executor.start import Start
 from decentral.executor.targets import Targets
 from decentral.jaxpr.kernel import shapes_like
 from decentral.problem import Problem
+from decentral.problem.evaluation import Evaluator
 from decentral.pytrees import PyTree
 from decentral.results.model import FinalModels
 from decentral.results.record import Record
@@ -64,7 +65,8 @@ class RunLayout:
         shapes: The array shapes of an earlier batched run whose compiled code this run may reuse, or None.
         program: The types of events and the problem, which together determine the compiled code.
         context: The arrays that events read, namely the hyperparameters, the random keys and the data.
-        targets: The reference values of the metrics, such as the optimum and the held-out samples.
+        targets: The reference values of the metrics, such as the optimum.
+        evaluator: The object that computes the metrics that need data.
         start: The object that creates the initial states.
         holder: Where the trained models are stored: ``"worker"``, ``"server"`` or ``"stage"`` (for pipelines).
         served: Whether both the workers and the servers have states of their own.
@@ -85,6 +87,7 @@ class RunLayout:
     program: Program
     context: ExecutionContext
     targets: Targets
+    evaluator: Evaluator
     start: Start
     holder: str
     served: bool

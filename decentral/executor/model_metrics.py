@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
 
-from decentral.errors import Conflict
+from decentral.cache import KEPT_PROGRAMS
+from decentral.data.stacked import AT_ONCE
 from decentral.executor.base import RunLayout
-from decentral.executor.evaluation import AT_ONCE
-from decentral.executor.program import KEPT_PROGRAMS
 from decentral.executor.sequential.runner import jit_between_calls
 from decentral.model.state import BatchLog, TrainingState
 from decentral.problem.pipelining import example_batch
@@ -37,18 +36,7 @@ def batch_metrics(layout: RunLayout, logs: BatchLog, members: np.ndarray | None)
     return metrics
 
 
-def gradient_metrics(
-    layout: RunLayout, replica: int, params: PyTree, state: PyTree, device: Any
-) -> dict[str, float]:
-    """Return the metrics of one seed's average model that need gradients."""
-    problem: Any = layout.problems[replica]
-    metrics = {}
-    if layout.record.gradient_norm:
-        metrics["squared_gradient_norm"] = problem.evaluator.squared_gradient_norm(params, state, device)
-    return metrics | _alignments(layout, replica, params, state)
-
-
-def _alignments(layout: RunLayout, replica: int, params: PyTree, state: PyTree) -> dict[str, float]:
+def alignments(layout: RunLayout, replica: int, params: PyTree, state: PyTree) -> dict[str, float]:
     """Return the cosine between each hidden layer's update by random feedback and its gradient.
 
     The result is empty unless the run uses direct feedback alignment with random matrices, outside a
@@ -73,17 +61,3 @@ def _alignments(layout: RunLayout, replica: int, params: PyTree, state: PyTree) 
 @lru_cache(maxsize=KEPT_PROGRAMS)
 def _alignment(feedback: Any, stages: Any) -> Callable:
     return jit_between_calls(partial(feedback.alignment, stages))
-
-
-def stacked_metrics(of_replicas: Sequence[Mapping[str, Any]]) -> dict[str, np.ndarray]:
-    """Convert one dictionary of metrics per seed into a dictionary of float64 arrays of shape ``(seeds,)``."""
-    names = of_replicas[0].keys()
-    for metrics in of_replicas:
-        differing = metrics.keys() ^ names
-        if differing:
-            message = (
-                f"The problems of some seeds have the metric {min(differing)} and others do not, but all need the "
-                "same metrics. Simulate them in separate runs."
-            )
-            raise Conflict("problem", message)
-    return {name: np.array([metrics[name] for metrics in of_replicas], np.float64) for name in names}

@@ -26,9 +26,6 @@ from decentral.pytrees import PyTree
 from decentral.random_keys import Draw
 from decentral.trace.ops import COPY, Op, Operand
 
-KEPT_PROGRAMS = 16
-"""The number of programs whose compiled functions stay cached in memory, together with the data of their problems."""
-
 
 class ExecutionContext(NamedTuple):
     """The read-only inputs of a run's events: the hyperparameters, the data and the random keys.

@@ -12,9 +12,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral.arrays import check_storable, unwrap_keys, wrap_keys
+from decentral.cache import KEPT_PROGRAMS
 from decentral.data.conversion import as_array
 from decentral.errors import Conflict, InvalidInput
-from decentral.executor.program import KEPT_PROGRAMS, ExecutionContext, Program
+from decentral.executor.program import ExecutionContext, Program
 from decentral.optimizer.noise import own_noise
 from decentral.problem import Problem
 from decentral.pytrees import PyTree

@@ -1,29 +1,28 @@
-"""The reference values against which metrics are computed, such as held-out samples and the optimum."""
+"""The reference values against which metrics are computed, such as the optimum."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 
 from decentral.cluster import Purpose, uniforms
 from decentral.problem import Problem
+from decentral.problem.evaluation import over_seeds
 from decentral.pytrees import PyTree
 from decentral.trace.trace import Trace
 
 
 class Targets(NamedTuple):
-    """The held-out samples, the workers to evaluate, and the known optima."""
+    """The workers to evaluate, the known optima, and the masks of the workers whose models and states count."""
 
-    validation: PyTree
     recorded: Any
     optimum: PyTree
-    optimal_value: Any
     weighted_optimum: PyTree
     members: Any = None
+    state_members: Any = None
 
     def among(self, members: np.ndarray | None) -> Targets:
         """Restrict the metrics to the workers in the mask ``members``, of shape ``(seeds, workers)``.
@@ -60,13 +59,6 @@ def targets_of(
         shuffled_models = np.argsort(draws)
         evaluated_models.append(np.sort(shuffled_models[:workers]))
 
-    def stacked(items: Sequence[Any], per_seed: bool = per_problem, dtype: Any = dtype) -> Any:
-        """Stack one pytree per seed, or take the first unless ``per_seed``. Any None gives None."""
-        if any(item is None for item in items):
-            return None
-        cast = [jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), item) for item in items]
-        return jax.tree.map(lambda *leaves: jnp.stack(leaves), *cast) if per_seed else cast[0]
-
     distinct_problems = problems if per_problem else problems[:1]
     weighted_optimum = None
     if rates is not None:
@@ -74,11 +66,9 @@ def targets_of(
         optima = [
             problem.weighted_optimum(seed_rates) for problem, seed_rates in zip(problems, rates, strict=True)
         ]
-        weighted_optimum = stacked(optima, per_seed=True)
+        weighted_optimum = over_seeds(optima, True, dtype)
     return Targets(
-        validation=stacked([problem.device_validation for problem in distinct_problems], dtype=None),
         recorded=jnp.asarray(np.stack(evaluated_models)),
-        optimum=stacked([problem.optimum for problem in distinct_problems]),
-        optimal_value=stacked([problem.optimal_value for problem in distinct_problems]),
+        optimum=over_seeds([problem.optimum for problem in distinct_problems], per_problem, dtype),
         weighted_optimum=weighted_optimum,
     )

@@ -19,7 +19,7 @@ from decentral.data.stacked import pad
 from decentral.errors import Conflict, InvalidInput, check_choice
 from decentral.model.base import ADDRESS, Model, array_digest
 from decentral.model.sharing import LocalArrays
-from decentral.problem.evaluation import Evaluator
+from decentral.problem.evaluation import Evaluator, ObjectiveEvaluator
 from decentral.pytrees import PyTree
 
 # A later JAX that lacks these private names must still be usable.
@@ -112,11 +112,6 @@ class Problem(abc.ABC):
         return ""
 
     @property
-    def has_full_gradient(self) -> bool:
-        """Whether the gradient on all training data is available."""
-        return not self.untraceable_reason
-
-    @property
     def has_costly_gradient(self) -> bool:
         """Whether a gradient takes so long that computing several at once saves no time."""
         return False
@@ -126,15 +121,16 @@ class Problem(abc.ABC):
         """The number of samples on which a model is evaluated, or None if that number cannot be chosen."""
         return None
 
-    @property
-    def evaluator(self) -> Evaluator | None:
-        """The object that evaluates the model on batches, or None if metrics follow from :meth:`loss` and :meth:`evaluate`."""
-        return None
+    def evaluator(self, problems: Sequence[Problem], *, gradient_norm: bool) -> Evaluator:
+        """Return the object with which a run computes the metrics that need data.
 
-    @property
-    def device_validation(self) -> PyTree | None:
-        """The validation samples that a compiled simulation passes to :meth:`evaluate`, or None."""
-        return self.validation
+        The default evaluates :meth:`loss`, :meth:`train_metrics` and :meth:`evaluate`.
+
+        Args:
+            problems: The problem of each seed, of which this is the first.
+            gradient_norm: Whether the squared norm of the objective's gradient is a metric too.
+        """
+        return ObjectiveEvaluator(problems, gradient_norm)
 
     def begin_run(self) -> None:
         """Check that what the problem has cached is still valid, and forget what it observed in earlier runs."""
@@ -207,14 +203,6 @@ class Problem(abc.ABC):
     def samples_per_epoch(self) -> int | None:
         """The number of training samples of all workers together, or None if the problem has no fixed data set."""
         return None
-
-    @property
-    def is_deep(self) -> bool:
-        """Whether the model's activations need more memory than its parameters, as is typical of deep networks.
-
-        To save memory, the simulator evaluates the workers' models of such a problem one at a time instead of all at once.
-        """
-        return False
 
     @property
     def gradient_bytes(self) -> float:

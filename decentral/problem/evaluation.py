@@ -1,367 +1,235 @@
-"""The evaluation of a model on fixed samples, in one compiled call where the model and the data allow it.
+"""The evaluation of parameters on a problem's data.
 
-A *split*, such as the validation set, consists of weighted *sources*, each with samples (*rows*) of one shard.
-A *stack* holds batches of one shape along a leading axis, and a *column* holds one metric of all batches. In a
-job of several processes (*ranks*), each evaluates its *share* of the batches.
+An executor supplies the average model and the models of single workers, and the problem's :class:`Evaluator` computes all metrics
+that need data.
 """
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
-from operator import itemgetter
+import abc
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 import jax
-import jax.core
 import jax.numpy as jnp
 import numpy as np
 
-from decentral import ranks
-from decentral.data.shards import Shard
-from decentral.data.stacked import chunk_rows, signature
-from decentral.jaxpr.kernel import QUICK_COMPILATION
-from decentral.model.base import Model
-from decentral.model.jax_adapter import JaxModel
-from decentral.model.losses import LOG_PERPLEXITY, WeightedMean, share_of
+from decentral.cache import KEPT_PROGRAMS
+from decentral.errors import Conflict
+from decentral.metrics import better_direction
 from decentral.pytrees import PyTree
 
-PASSES_PER_GRADIENT = 3
-"""The approximate cost of one gradient, in forward passes."""
-LONG_FLOPS = 1e13
-LONG_BATCHES = 20_000
-"""The number of FLOPs and the number of batches at which the evaluation of a run's metrics counts as slow.
 
-Either amount takes a minute or more for a typical model on a CPU.
-"""
-ALL_TRAINING = "all_training"
-"""The name of the split that holds every training sample, on which the full gradient is computed."""
-
-
-class Source(NamedTuple):
-    """Evenly spaced samples of one data set. A metric is the weighted mean of its means on several sources."""
-
-    shard: Shard
-    samples: int
-    weight: float
-
-    @property
-    def rows(self) -> np.ndarray:
-        """The positions of the samples in the shard."""
-        return np.arange(self.samples) * len(self.shard) // self.samples
-
-
-class _Split(NamedTuple):
-    """The samples of all sources of one split, as arrays.
+class Models(NamedTuple):
+    """The models to evaluate. All arrays have a leading seed axis.
 
     Attributes:
-        stacks: One pytree of arrays ``(batches, samples, ...)`` for each shape of a batch.
-        source_of: The source of each batch, or of each sample if the model treats its samples independently.
-        weights: The weight of each source.
+        mean: The average of the parameters of the workers that are up.
+        workers: The stacked parameters of the workers that were selected for individual evaluation.
+        is_up: A mask of the selected workers that are up, or None if no worker can fail.
+        mean_state: The non-trainable state that goes with ``mean``, if any.
+        worker_states: The non-trainable states that go with ``workers``, if any.
     """
 
-    stacks: list[PyTree]
-    source_of: jax.Array | np.ndarray
-    weights: jax.Array | np.ndarray
+    mean: PyTree
+    workers: PyTree
+    is_up: Any = None
+    mean_state: PyTree = None
+    worker_states: PyTree = None
 
 
-class _Share(NamedTuple):
-    """One of several equal ranges of batches, each of which another rank evaluates."""
+class Evaluator(abc.ABC):
+    """The computation of losses and scores for the ``problems`` of a run's seeds, and optionally of the gradient's norm."""
 
-    part: int
-    parts: int
+    def __init__(self, problems: Sequence[Any], gradient_norm: bool) -> None:
+        self.problems = problems
+        self.gradient_norm = gradient_norm
 
-    def of(self, batches: int) -> slice:
-        """Return this rank's range among the given number of batches."""
-        return slice(batches * self.part // self.parts, batches * (self.part + 1) // self.parts)
+    @abc.abstractmethod
+    def of_seeds(self, models: Models, shards: PyTree, *, is_traced: bool = False) -> dict[str, Any]:
+        """Return the metrics of all models, each of shape ``(seeds,)``.
 
-    def exchange(self, results: list) -> list[list]:
-        """Return the results of all parts in order."""
-        return [results] if self.parts == 1 else ranks.all_gather(results, "an evaluation")
-
-    def complete(self, columns: PyTree) -> PyTree:
-        """Fill in the rows that other ranks have computed, in arrays with one row per batch."""
-        if self.parts == 1:
-            return columns
-        leaves, structure = jax.tree.flatten(columns)
-        rows_by_rank = self.exchange([leaf[self.of(len(leaf))].tolist() for leaf in leaves])
-        completed = []
-        for leaf, *rows in zip(leaves, *rows_by_rank, strict=True):
-            completed.append(np.array(list(itertools.chain(*rows)), leaf.dtype))
-        return structure.unflatten(completed)
-
-
-class Evaluator:
-    """The computation of a problem's metrics on ``"train"``, ``"validation"`` or ``ALL_TRAINING``.
-
-    With ``is_compiled``, the samples stay on the device and are evaluated in one call. ``derived`` computes
-    further metrics from the means on the validation set.
-    """
-
-    def __init__(
-        self,
-        model: Model,
-        sources: Mapping[str, Sequence[Source]],
-        batch_size: int,
-        *,
-        is_compiled: bool,
-        has_perplexity: bool,
-        derived: Callable | None,
-    ) -> None:
-        self.model = model
-        self.sources = sources
-        self.batch_size = batch_size
-        self.is_compiled = is_compiled
-        self.has_perplexity = has_perplexity
-        self.derived = derived
-        self._on_device: dict[tuple[str, Any], _Split] = {}
-        # The code is stored on the model, so that its problems share it and it is freed together with the model.
-        jitted_means = jax.jit(partial(_means_of_splits, model), static_argnames="is_stacked")
-        jitted_norm = jax.jit(partial(_squared_gradient_norm, model))
-        jitted_batches = jax.jit(partial(_share_of_batches, model))
-        # If the model already has these functions, the new ones are dropped before they compile anything.
-        cache = vars(model) if model.is_traceable else {}
-        self._compiled_means, self._compiled_norm, self._compiled_batches = cache.setdefault(
-            "_evaluation_code", (jitted_means, jitted_norm, jitted_batches)
-        )
-
-    def share_code_of(self, other: Evaluator) -> None:
-        """Reuse the compiled functions of an evaluator whose model computes the same."""
-        self._compiled_means = other._compiled_means
-        self._compiled_norm = other._compiled_norm
-        self._compiled_batches = other._compiled_batches
-
-    def metrics(
-        self, params: PyTree, state: PyTree, splits: Sequence[str], device: Any, *, is_stacked: bool = False
-    ) -> dict[str, Any]:
-        """Return the metrics of one model, or of the models along the first axis, as NumPy values."""
-        if self.is_compiled:
-            data, frozen = self._inputs(splits, device)
-            means = self._compiled_means(params, state, data, frozen, is_stacked=is_stacked)
-            return self._fetched(means)
-        if is_stacked:
-            n_models = len(jax.tree.leaves(params)[0])
-            results = []
-            for index in range(n_models):
-                model_params, model_state = jax.tree.map(itemgetter(index), (params, state))
-                results.append(self.metrics(model_params, model_state, splits, device))
-            return {name: np.array([result[name] for result in results]) for name in results[0]}
-        return self.batchwise_metrics(params, state, splits, device)
-
-    def batchwise_metrics(
-        self, params: PyTree, state: PyTree, splits: Sequence[str], device: Any, *, is_shared: bool = False
-    ) -> dict[str, Any]:
-        """Return the metrics of one model, by computing those of each batch and then combining them.
-
-        With ``is_shared``, all ranks must pass the same model, and each evaluates a share of the batches. The
-        rounding does not depend on their number.
+        ``shards`` has the training data of all seeds. With ``is_traced``, JAX can differentiate the result.
         """
-        share = _Share(ranks.rank(), ranks.count()) if is_shared else _Share(0, 1)
-        evaluate = self._stacked_means if self.is_compiled else self._streamed_means
-        return self._fetched({split: evaluate(params, state, split, device, share) for split in splits})
 
-    def _fetched(self, means: Mapping[str, dict]) -> dict[str, Any]:
-        with np.errstate(over="ignore"):
-            metrics = self._reported(jax.tree.map(lambda mean: np.asarray(mean, np.float64), means), np.exp)
-        return {name: np.asarray(value) for name, value in metrics.items()}
-
-    def traced_metrics(
-        self, params: PyTree, state: PyTree, splits: Sequence[str], *, is_stacked: bool = False
-    ) -> dict[str, jax.Array]:
-        """Return the same metrics as :meth:`metrics`, in a way that JAX can differentiate."""
-        means = self._compiled_means(params, state, *self._inputs(splits, None), is_stacked=is_stacked)
-        return self._reported(means, jnp.exp)
-
-    def squared_gradient_norm(self, params: PyTree, state: PyTree, device: Any) -> float:
-        """Return the squared norm of the gradient of the evaluation loss on all training samples."""
-        return float(self._compiled_norm(params, state, *self._inputs([ALL_TRAINING], device)))
-
-    def _reported(self, means_of_splits: Mapping[str, dict], exp: Callable) -> dict[str, Any]:
-        """Add the metrics that are functions of means, and prefix the names with their split.
-
-        ``exp`` is the exponential function of NumPy or JAX, whichever holds the means.
-        """
-        metrics = {}
-        for split, unordered in means_of_splits.items():
-            means = {"loss": unordered["loss"]} | unordered  # The loss is reported first.
-            log_perplexity = means.pop(LOG_PERPLEXITY, None)
-            if self.has_perplexity and log_perplexity is not None:
-                means.setdefault("perplexity", exp(log_perplexity))
-            if self.derived is not None and split == "validation":
-                means.update(self.derived(means))
-            if split == "train":  # The training loss is the only metric without a prefix.
-                metrics["loss"] = means.pop("loss")
-            metrics |= {f"{split}_{name}": mean for name, mean in means.items()}
-        return metrics
-
-    def _batch_rows(self, split: str) -> Iterator[tuple[int, np.ndarray]]:
-        """Yield the index of the source and the positions of the samples for each batch."""
-        for number, source in enumerate(self.sources[split]):
-            rows = source.rows
-            for first in range(0, len(rows), self.batch_size):
-                yield number, rows[first : first + self.batch_size]
-
-    def _weights(self, split: str) -> np.ndarray:
-        return np.array([source.weight for source in self.sources[split]], self.model.dtype)
-
-    def _stacked_means(
-        self, params: PyTree, state: PyTree, split: str, device: Any, share: _Share
-    ) -> dict[str, jax.Array]:
-        """Evaluate a split whose samples are on the device."""
-        splits, frozen = self._inputs([split], device)
-        data = splits[split]
-        parts = jax.device_get(self._compiled_batches(params, state, data.stacks, frozen, share))
-        parts = share.complete(parts)
-        columns = jax.tree.map(lambda *leaves: np.concatenate(leaves).ravel()[: len(data.source_of)], *parts)
-        return _combined_quickly(columns, data.source_of, data.weights)
-
-    def _streamed_means(
-        self, params: PyTree, state: PyTree, split: str, device: Any, share: _Share
-    ) -> dict[str, jax.Array]:
-        """Return the mean of each metric over a split, while holding only two batches in memory."""
-        params, state = jax.device_put((params, state), device)
-        params, state = self.model.for_evaluation((params, state))
-        batches = list(self._batch_rows(split))
-        source_of_batch = [source for source, _ in batches]
-        batch_means = []
-        for source, rows in batches[share.of(len(batches))]:
-            batch = self.sources[split][source].shard.read(rows)
-            # Wait for the previous batch, if any, so that reading does not run further ahead.
-            jax.block_until_ready(batch_means[-1:])
-            batch_means.append(self.model.evaluate(params, state, batch, device))
-        local_results = [
-            {name: (float(mean.value), float(mean.weight)) for name, mean in result.items()}
-            for result in jax.device_get(batch_means)
-        ]
-        # An all-gather gives every rank the (value, weight) pairs of all batches, in order.
-        all_results = list(itertools.chain(*share.exchange(local_results)))
-        columns = {}
-        for name in {name for result in all_results for name in result}:
-            # A batch that lacks a metric has the weight zero in it.
-            means = [WeightedMean(*result.get(name, (0.0, 0.0))) for result in all_results]
-            columns[name] = jax.tree.map(lambda *values: np.array(values, self.model.dtype), *means)
-        return _combined_quickly(columns, np.array(source_of_batch, np.int32), self._weights(split))
-
-    def _inputs(self, splits: Sequence[str], device: Any) -> tuple[dict[str, _Split], PyTree]:
-        """Return the samples of the splits and the model's frozen parameters on a device."""
-        assert isinstance(self.model, JaxModel)
-        with jax.core.eval_context():
-            for split in splits:
-                if (split, device) not in self._on_device:
-                    self._on_device[split, device] = jax.device_put(self._stacked(self.model, split), device)
-            return {split: self._on_device[split, device] for split in splits}, self.model.frozen_on(device)
-
-    def _stacked(self, model: JaxModel, split: str) -> _Split:
-        """Read all samples of a split into stacks, and note the source of each sample or batch."""
-        sources = self.sources[split]
-        if model.independent_samples:
-            # The shapes then depend only on the total number of samples, so all partitions share the compiled code.
-            samples_by_source = [model.as_input(source.shard.read(source.rows)) for source in sources]
-            source_of = np.repeat(np.arange(len(sources)), [source.samples for source in sources])
-            # Indexing with this array (chunks, chunk size) cuts the samples into equal batches. The last
-            # sample is repeated to fill them.
-            rows = chunk_rows(len(source_of))
-            stacks = [jax.tree.map(lambda *leaves: np.concatenate(leaves)[rows], *samples_by_source)]
-        else:
-            # Samples affect each other, so the batches stay intact. Each is listed with its source's index.
-            by_shape: dict[tuple, list[tuple[int, PyTree]]] = {}
-            for source_index, rows in self._batch_rows(split):
-                batch = sources[source_index].shard.read(rows)
-                by_shape.setdefault(signature(batch), []).append((source_index, model.as_input(batch)))
-            source_of = [source_index for group in by_shape.values() for source_index, _ in group]
-            stacks = [
-                jax.tree.map(lambda *leaves: np.stack(leaves), *(batch for _, batch in group))
-                for group in by_shape.values()
-            ]
-        return _Split(stacks, np.asarray(source_of, np.int32), self._weights(split))
+    @abc.abstractmethod
+    def of_model(
+        self, seed: int, params: PyTree, state: PyTree, device: Any, *, is_worker: bool
+    ) -> dict[str, Any]:
+        """Return the metrics of a worker's model, or of the average model, which all ranks must pass together."""
 
 
-def _means_of_splits(
-    model: Any, params: PyTree, state: PyTree, splits: Mapping[str, _Split], frozen: PyTree, is_stacked: bool
-) -> dict[str, dict[str, jax.Array]]:
-    def of_model(tensors: tuple[PyTree, PyTree]) -> dict[str, dict[str, jax.Array]]:
-        return {name: _means(model, *tensors, split, frozen) for name, split in splits.items()}
+class ObjectiveEvaluator(Evaluator):
+    """The evaluation of ``Problem.loss`` and its scores on all data, for all seeds and workers in one compiled call."""
 
-    return jax.lax.map(of_model, (params, state)) if is_stacked else of_model((params, state))
+    def __init__(self, problems: Sequence[Any], gradient_norm: bool) -> None:
+        super().__init__(problems, gradient_norm)
+        self._per_problem = len(set(map(id, problems))) > 1
+        distinct = problems if self._per_problem else problems[:1]
+        self._validation = over_seeds([problem.validation for problem in distinct], self._per_problem)
+        optimal_values = [problem.optimal_value for problem in distinct]
+        self._optimal_value = over_seeds(optimal_values, self._per_problem, problems[0].dtype)
+
+    def of_seeds(self, models, shards, *, is_traced=False):  # noqa: D102
+        evaluate = _seeds_program(self.problems[0], self._per_problem, self.gradient_norm)
+        metrics = evaluate(models, shards, self._validation, self._optimal_value)
+        return metrics.traced() if is_traced else metrics.as_dict()
+
+    def of_model(self, seed, params, state, device, *, is_worker):  # noqa: D102
+        problem = self.problems[seed]
+        evaluate = _model_program(self.problems[0], self.gradient_norm and not is_worker)
+        optimal_value = None if is_worker else problem.optimal_value
+        return evaluate(problem.device_shards, problem.validation, params, optimal_value).as_dict()
 
 
-def _means(
-    model: JaxModel, params: PyTree, state: PyTree, split: _Split, frozen: PyTree
+def over_seeds(items: Sequence[PyTree], per_seed: bool, dtype: Any = None) -> PyTree:
+    """Stack one pytree per seed on the device, or take the first unless ``per_seed``. Any None gives None."""
+    if any(item is None for item in items):
+        return None
+    cast = [jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), item) for item in items]
+    return jax.tree.map(lambda *leaves: jnp.stack(leaves), *cast) if per_seed else cast[0]
+
+
+def _objective_metrics(
+    problem: Any,
+    has_norm: bool,
+    shards: PyTree,
+    validation: PyTree,
+    params: PyTree,
+    optimal_value: Any = None,
 ) -> dict[str, jax.Array]:
-    # A gradient of the metrics recomputes the activations instead of storing them for all batches.
-    of_batch = jax.checkpoint(partial(_batch_means, model, params, state, frozen))
-    parts = [jax.lax.map(of_batch, stack) for stack in split.stacks]
-    columns = jax.tree.map(lambda *leaves: jnp.concatenate(leaves).ravel()[: len(split.source_of)], *parts)
-    return _combined(columns, split.source_of, split.weights)
+    """Return the loss and the scores of one model."""
 
-
-def _batch_means(
-    model: Any, params: PyTree, state: PyTree, frozen: PyTree, batch: PyTree
-) -> dict[str, WeightedMean]:
-    if not model.independent_samples:
-        return model.traced_metrics(params, state, batch, frozen)
-    singletons = jax.tree.map(lambda leaf: leaf[:, None], batch)
-    return jax.vmap(model.traced_metrics, (None, None, 0, None))(params, state, singletons, frozen)
-
-
-def _share_of_batches(
-    model: Any, params: PyTree, state: PyTree, stacks: list[PyTree], frozen: PyTree, share: _Share
-) -> list[dict[str, WeightedMean]]:
-    """Return the stacked metrics of each stack's batches, with zeros for the batches of other ranks."""
-
-    def stack_metrics(stack: PyTree) -> dict[str, WeightedMean]:
-        def batch_metrics(index: Any) -> dict[str, WeightedMean]:
-            return _batch_means(model, params, state, frozen, jax.tree.map(lambda leaf: leaf[index], stack))
-
-        def fill(index: Any, columns: PyTree) -> PyTree:
-            return jax.tree.map(
-                lambda column, value: column.at[index].set(value), columns, batch_metrics(index)
-            )
-
-        n_batches = len(jax.tree.leaves(stack)[0])
-        shapes = jax.eval_shape(batch_metrics, 0)
-        zeros = jax.tree.map(lambda leaf: jnp.zeros((n_batches, *leaf.shape), leaf.dtype), shapes)
-        # The bounds are traced, so that every rank of every job runs the same program.
-        local_range = share.of(n_batches)
-        return jax.lax.fori_loop(local_range.start, local_range.stop, fill, zeros)
-
-    return [stack_metrics(stack) for stack in stacks]
-
-
-def _combined(
-    columns: Mapping[str, WeightedMean],
-    source_of: jax.Array | np.ndarray,
-    source_weights: jax.Array | np.ndarray,
-) -> dict[str, jax.Array]:
-    """Return the weighted mean of each metric, first over each source's batches and then over the sources.
-
-    A source whose batches have no weight in a metric is left out of that metric.
-    """
-    # Perplexities of batches combine by their geometric mean.
-    values = [jnp.log(mean.value) if name == "perplexity" else mean.value for name, mean in columns.items()]
-    weights = jnp.stack([mean.weight for mean in columns.values()])
-    # The numerators and the denominators, of shape (2, metrics, batches). Weightless values may be NaN.
-    terms = jnp.stack([weights * jnp.where(weights == 0, 0, jnp.stack(values)), weights])
-    if len(source_weights) > 1:
-        # Replace the axis of batches with one of sources. source_of holds the source of each batch.
-        zeros = jnp.zeros((*terms.shape[:2], len(source_weights)), terms.dtype)
-        source_sums, source_totals = zeros.at[..., source_of].add(terms)
-        weights = jnp.where(source_totals == 0, 0, source_weights)
-        terms = jnp.stack([weights * share_of(source_sums, source_totals), weights])
-    sums, total_weights = terms.sum(-1)
-    means = zip(columns, sums / total_weights, strict=True)
-    return {name: jnp.exp(mean) if name == "perplexity" else mean for name, mean in means}
-
-
-_combined_quickly = jax.jit(_combined, compiler_options=QUICK_COMPILATION)
-
-
-def _squared_gradient_norm(
-    model: Any, params: PyTree, state: PyTree, splits: Mapping[str, _Split], frozen: PyTree
-) -> jax.Array:
     def loss(params: PyTree) -> jax.Array:
-        return _means(model, params, state, splits[ALL_TRAINING], frozen)["loss"]
+        return problem.mean(jax.vmap(partial(problem.loss, params))(shards), shards)
 
-    gradient = jax.grad(loss)(params)
-    return jnp.asarray(sum(jnp.sum(leaf**2) for leaf in jax.tree.leaves(gradient)))
+    metrics = {"loss": loss(params)}
+    totals_and_counts = jax.vmap(partial(problem.train_metrics, params))(shards)
+    scores_by_split = {"train": _weighed(totals_and_counts, problem.worker_weights(shards))}
+    if validation is not None:
+        scores_by_split["validation"] = problem.evaluate(params, validation)
+    for split, scores in scores_by_split.items():
+        metrics |= {f"{split}_{name}": score for name, score in scores.items()}
+    if optimal_value is not None:
+        metrics["suboptimality"] = metrics["loss"] - optimal_value
+    if has_norm:
+        metrics["squared_gradient_norm"] = sum(
+            jnp.sum(leaf**2) for leaf in jax.tree.leaves(jax.grad(loss)(params))
+        )
+    return metrics
+
+
+@lru_cache(maxsize=KEPT_PROGRAMS)
+def _model_program(problem: Any, has_norm: bool):
+    return jax.jit(
+        lambda *arguments: packed(_objective_metrics(problem, has_norm, *arguments), problem.dtype)
+    )
+
+
+@lru_cache(maxsize=KEPT_PROGRAMS)
+def _seeds_program(problem: Any, per_problem: bool, has_norm: bool):
+    """Return the compiled evaluation of :class:`Models`, which all algorithms on a problem share."""
+
+    def of_seed(models: Models, shards, validation, optimal_value):
+        # The map over workers encloses the map over shards, so that both fuse into one matrix product for a linear model.
+        # The average model is evaluated separately, because 16 columns fill whole SIMD vectors and 17 cost a third more.
+        of_workers = {}
+        if len(jax.tree.leaves(models.workers)[0]):
+            of_workers = jax.vmap(partial(_objective_metrics, problem, False, shards, validation))(
+                models.workers
+            )
+        of_mean = _objective_metrics(problem, has_norm, shards, validation, models.mean, optimal_value)
+        return with_worker_metrics(of_mean, of_workers, models.is_up)
+
+    @jax.jit
+    def losses(models: Models, shards, validation, optimal_value) -> Metrics:
+        seeds = len(jax.tree.leaves(models)[0])
+        data_axis = 0 if per_problem else None
+        if per_problem:
+            shards = jax.tree.map(lambda leaf: leaf.reshape(seeds, -1, *leaf.shape[1:]), shards)
+        of_seeds = jax.vmap(of_seed, (0, data_axis, data_axis, data_axis))
+        return packed(of_seeds(models, shards, validation, optimal_value), problem.dtype)
+
+    return losses
+
+
+@jax.tree_util.register_dataclass
+@dataclass(frozen=True)
+class Metrics:
+    """Metrics in one array, because transferring a dozen small arrays would take longer than computing some of them.
+
+    Attributes:
+        values: The array, of shape ``(metrics, ...)``.
+        names: The name of each metric.
+    """
+
+    values: jax.Array
+    names: tuple[str, ...] = field(metadata={"static": True})
+
+    def traced(self) -> dict[str, jax.Array]:
+        """Return the metrics by name, on the device."""
+        return dict(zip(self.names, self.values, strict=True))
+
+    def as_dict(self) -> dict[str, np.ndarray]:
+        """Return the metrics by name, as float64 arrays on the host."""
+        return dict(zip(self.names, np.array(self.values, np.float64), strict=True))
+
+
+def packed(metrics: dict[str, jax.Array], dtype) -> Metrics:
+    """Stack metrics of equal shapes."""
+    return Metrics(jnp.stack([values.astype(dtype) for values in metrics.values()]), tuple(metrics))
+
+
+def with_worker_metrics(
+    of_mean: dict[str, Any], of_workers: dict[str, Any], is_up: Any = None
+) -> dict[str, Any]:
+    """Add ``NAME_workers`` and ``NAME_worst``, over the workers that are up, to the mean's metrics."""
+    metrics = {}
+    for name, value in of_mean.items():
+        metrics[name] = value
+        if name not in of_workers:
+            continue
+        values = of_workers[name]
+        metrics[f"{name}_workers"] = values.mean() if is_up is None else values.mean(where=is_up)
+        if better_direction(name):
+            metrics[f"{name}_worst"] = worst(name, values, is_up)
+    return metrics
+
+
+def worst(name: str, values: Any, mask: Any) -> Any:
+    """Return the minimum over the workers if the metric's name says that higher is better, and otherwise the maximum."""
+    if better_direction(name) == "above":
+        return -_largest(-values, mask)
+    return _largest(values, mask)
+
+
+def _largest(values: Any, mask: Any) -> Any:
+    """Return the maximum along the last axis, over the entries in ``mask`` unless it is None."""
+    return values.max(-1) if mask is None else values.max(-1, where=mask, initial=-np.inf)
+
+
+def _weighed(parts, weights):
+    """Average each training metric, given as totals and counts, with the workers' weights."""
+
+    def mean(total, number):
+        # The factor is 1 for equal shards, so that sums of integers stay exact.
+        share = number.max() / number * (1 if weights is None else weights.astype(number.dtype))
+        return (share * total).sum() / (share * number).sum()
+
+    return {name: mean(*part) for name, part in parts.items()}
+
+
+def stacked_metrics(of_seeds: Sequence[Mapping[str, Any]]) -> dict[str, np.ndarray]:
+    """Convert one dictionary of metrics per seed into a dictionary of float64 arrays of shape ``(seeds,)``."""
+    names = of_seeds[0].keys()
+    for metrics in of_seeds:
+        differing = metrics.keys() ^ names
+        if differing:
+            message = (
+                f"The problems of some seeds have the metric {min(differing)} and others do not, but all need the "
+                "same metrics. Simulate them in separate runs."
+            )
+            raise Conflict("problem", message)
+    return {name: np.array([metrics[name] for metrics in of_seeds], np.float64) for name in names}

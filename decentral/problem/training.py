@@ -28,6 +28,15 @@ from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, c
 from decentral.jaxpr.external import external_call
 from decentral.jaxpr.packing import Packed
 from decentral.model.base import Model, array_digest
+from decentral.model.evaluation import (
+    ALL_TRAINING,
+    LONG_BATCHES,
+    LONG_FLOPS,
+    PASSES_PER_GRADIENT,
+    BatchEvaluator,
+    ModelEvaluator,
+    Source,
+)
 from decentral.model.flops import Operations
 from decentral.model.jax_adapter import JaxModel
 from decentral.model.layouts import observed_layouts
@@ -37,14 +46,6 @@ from decentral.model.sharing import local_arrays
 from decentral.model.stages import Stages
 from decentral.model.state import MODEL_ORACLE, ModelTensors
 from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
-from decentral.problem.evaluation import (
-    ALL_TRAINING,
-    LONG_BATCHES,
-    LONG_FLOPS,
-    PASSES_PER_GRADIENT,
-    Evaluator,
-    Source,
-)
 from decentral.problem.pipelining import pipeline_lengths, pipeline_stages
 from decentral.pytrees import PyTree
 from decentral.random_keys import Draw, worker_keys
@@ -130,8 +131,6 @@ class ModelProblem(Problem):
     stages_error: str = ""
     """The reason why the layers of a ``Sequential`` model are not usable as stages."""
     _unpipelined: ModelProblem | None = None
-    device_validation: Any = None
-    is_deep: Any = True
     mu: Any = None
     L: Any = None
     optimum: Any = None
@@ -829,7 +828,7 @@ class ModelProblem(Problem):
             the metrics include the perplexity.
         """
         params, state = jax.device_put((params, state), device)
-        metrics = self.evaluator.metrics(params, state, self.evaluated_splits(), device)
+        metrics = self.batch_evaluator.metrics(params, state, self.evaluated_splits(), device)
         return {name: float(value) for name, value in metrics.items()}
 
     def evaluated_splits(self, *, of_workers: bool = False) -> tuple[str, ...]:
@@ -840,14 +839,17 @@ class ModelProblem(Problem):
             return ("validation",)
         return ("train", "validation")
 
+    def evaluator(self, problems: Sequence[Problem], *, gradient_norm: bool) -> ModelEvaluator:  # noqa: D102
+        return ModelEvaluator(problems, gradient_norm)
+
     @cached_property
-    def evaluator(self) -> Evaluator:
+    def batch_evaluator(self) -> BatchEvaluator:
         """The object that computes the problem's metrics on a fixed selection of samples."""
         batch = self._example_batch
         labels_tokens = (
             isinstance(batch, dict) and "input_ids" in batch and np.ndim(batch.get("labels", 0)) == 2
         )
-        return Evaluator(
+        return BatchEvaluator(
             self.model,
             self._sources,
             self.eval_batch_size,

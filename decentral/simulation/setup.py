@@ -176,7 +176,7 @@ def checked_executor(
 ) -> str:
     """Check that the problems can run together, and return the name of their executor."""
     _check_compatible(problems)
-    if record.gradient_norm and not problems[0].has_full_gradient:
+    if record.gradient_norm and problems[0].untraceable_reason:
         message = (
             f"The problem has no full gradient, because {problems[0].untraceable_reason}. "
             "Set record.gradient_norm to false. The norm of the "

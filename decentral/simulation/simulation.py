@@ -142,6 +142,7 @@ class Simulation:
             program=self.program,
             context=self.context,
             targets=self.targets,
+            evaluator=self.problems[0].evaluator(self.problems, gradient_norm=self.record.gradient_norm),
             start=self.start,
             holder=self.holder,
             served=self.served,

@@ -25,9 +25,8 @@ from decentral.errors import Conflict
 from decentral.executor.batched.executor import BatchedExecutor
 from decentral.executor.batched.rows import Banks, group_step, row_step, scan_rows
 from decentral.executor.batched.schedule import BatchPlan
-from decentral.executor.evaluation import held, measures, state_recorder, with_worker_metrics
+from decentral.executor.evaluation import held
 from decentral.executor.program import ExecutionContext
-from decentral.executor.targets import Targets
 from decentral.metrics import require_recorded
 from decentral.pytrees import PyTree
 from decentral.simulation.simulation import Simulation
@@ -209,17 +208,13 @@ class Unroll:
         """Execute the run from its start, and return a metric of shape ``(evaluations, seeds)``."""
         simulation = self.simulation
         context = self._context(algorithm, moment)
-        if simulation.problems[0].evaluator is None:
-            compute_metrics = measures(
-                self.program, simulation.holder, simulation.per_problem, simulation.record.evaluate
-            )
-        else:
-            compute_metrics = self._model_metrics
 
         @jax.checkpoint
         def measured(banks: Banks, chunk: Chunk) -> jax.Array:
-            targets = simulation.targets._replace(members=chunk.members, recorded=chunk.recorded)
-            metrics = compute_metrics(banks, chunk.elapsed, context, targets)
+            targets = simulation.targets._replace(
+                members=chunk.members, state_members=chunk.members, recorded=chunk.recorded
+            )
+            metrics = self._executor.traced_metrics(banks, chunk.elapsed, context, targets)
             return metrics[require_recorded("metric", metric, metrics)]
 
         def run_chunk(moment: Moment, chunk: Chunk) -> tuple[Moment, jax.Array]:
@@ -229,71 +224,8 @@ class Unroll:
         _, metric_per_chunk = lax.scan(run_chunk, moment, self.chunks)
         return metric_per_chunk
 
-    def _model_metrics(
-        self, banks: Banks, elapsed: jax.Array, context: ExecutionContext, targets: Targets
-    ) -> dict[str, jax.Array]:
-        """Compute the metrics of a run that trains a model, with one value per seed."""
-        layout = self._executor.layout
-        measure_states = state_recorder(
-            self.program, layout.holder, layout.per_problem, self.simulation.record.evaluate
-        )
-        # These metrics need no data. `models` has the parameters to evaluate, or is None if that is turned
-        # off.
-        state_metrics, models = measure_states(banks, elapsed, context, targets)
-        metrics = dict(zip(state_metrics.names, jnp.concatenate(state_metrics.values), strict=True))
-        if models is None:
-            return metrics
-        non_trainable_states = self._model_states(banks)
-
-        def evaluate_seed(problem: Any, seed: int) -> dict[str, jax.Array]:
-            """Evaluate a seed's average model, and the models of the workers in ``targets.recorded``."""
-            seed_models, state, members = jax.tree.map(
-                lambda leaf: leaf[seed], (models, non_trainable_states, targets.members)
-            )
-            evaluate = problem.evaluator.traced_metrics
-            mean_model_metrics = evaluate(
-                seed_models.mean, _mean_state(state, members), problem.evaluated_splits()
-            )
-            if not targets.recorded.size:
-                return mean_model_metrics
-            if layout.holder == "worker":
-                state = jax.tree.map(lambda leaf: leaf[targets.recorded[seed]], state)
-            else:
-                # The models do not belong to single workers, so each gets the mean non-trainable state.
-                count = targets.recorded.shape[1]
-                state = jax.tree.map(lambda leaf: jnp.stack([leaf] * count), _mean_state(state, members))
-            worker_metrics = evaluate(
-                seed_models.recorded, state, problem.evaluated_splits(of_workers=True), is_stacked=True
-            )
-            return with_worker_metrics(mean_model_metrics, worker_metrics, seed_models.is_up)
-
-        metrics_per_seed = [evaluate_seed(problem, seed) for seed, problem in enumerate(layout.problems)]
-        return metrics | jax.tree.map(lambda *values: jnp.stack(values), *metrics_per_seed)
-
-    def _model_states(self, banks: Banks) -> Any:
-        """Return the non-trainable states, with the leading axes ``(seeds, holders)``."""
-        layout = self._executor.layout
-        if layout.model_state_holder == "worker":
-            states = banks["worker"].model_state
-        else:
-            states = held(
-                layout.program, layout.context, banks, layout.holder, layout.models * layout.replicas
-            ).model_state
-        return jax.tree.map(lambda leaf: leaf.reshape(layout.replicas, -1, *leaf.shape[1:]), states)
-
     def _context(self, algorithm: Any, moment: Moment) -> ExecutionContext:
         return self.simulation.context._replace(algorithm=algorithm, keys=moment.keys, start=moment.start)
-
-
-def _mean_state(states: PyTree, members: jax.Array | None) -> Any:
-    """Average the floating-point arrays of the members' non-trainable states, and take the others from the first."""
-
-    def mean(leaf: jax.Array) -> jax.Array:
-        if jnp.issubdtype(leaf.dtype, jnp.floating):
-            return jnp.average(leaf, 0, members).astype(leaf.dtype)
-        return leaf[0 if members is None else members.argmax()]
-
-    return jax.tree.map(mean, states)
 
 
 def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

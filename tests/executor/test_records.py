@@ -1,6 +1,5 @@
 """The sequential executor's records and final models, in one process and on several ranks."""
 
-import contextlib
 import dataclasses
 from unittest import mock
 
@@ -12,7 +11,6 @@ import pytest
 import decentral
 from decentral import Record, ranks
 from decentral.errors import NotHeld
-from decentral.executor import evaluation
 from decentral.simulation.api import prepare
 from decentral.topology import named
 from tests.helpers import models
@@ -58,45 +56,22 @@ def test_large_models_are_averaged_on_their_devices_and_fetched_only_on_request(
             loaded.select(1, 2)
 
 
-def squared_drift(params, mean):
-    return optax.tree.norm(optax.tree.sub(params, mean), squared=True)
-
-
-@contextlib.contextmanager
-def with_drift_metric():
-    """Add a metric as ``CONTRIBUTING.md`` describes, without sharing compiled recorders with other tests."""
-
-    def forget_recorders():
-        evaluation.state_recorder.cache_clear()
-        evaluation.recorder.cache_clear()
-
-    forget_recorders()
-    with mock.patch.dict(evaluation.WORKER_METRICS, drift=squared_drift):
-        try:
-            yield
-        finally:
-            forget_recorders()
+@decentral.pytree
+class Reporting(decentral.Gossip):
+    def metrics(self, state):
+        norm = optax.tree.norm(state.x)
+        return {"norm": norm, "norm_accuracy": -norm}
 
 
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
-def test_a_contributed_metric_is_recorded_over_the_workers_that_are_up(executor):
+def test_an_algorithms_metric_has_the_mean_and_the_worst_of_the_workers_that_are_up(executor):
     cluster = decentral.Cluster(faults=decentral.Faults(down=((0, 3.0, 100.0),)))
-    with with_drift_metric():
-        result = simulate(decentral.problem.quadratic(n=N, d=3), executor=executor, cluster=cluster)
-    assert_close(result.metrics["drift"], result.metrics["consensus_distance"])
-    drifts = [squared_drift(result.model(worker, seed=1), result.model(seed=1)) for worker in range(1, N)]
-    assert_close(result.metrics["drift_worst"][1, -1], max(drifts))
-
-
-@pytest.mark.parametrize("executor", ["batched", "sequential"])
-def test_the_worst_worker_has_the_lowest_value_if_higher_is_better(executor):
-    def accuracy(params, mean):
-        return -squared_drift(params, mean)
-
-    with with_drift_metric(), mock.patch.dict(evaluation.WORKER_METRICS, drift_accuracy=accuracy):
-        metrics = simulate(decentral.problem.quadratic(n=N, d=3), executor=executor).metrics
-    assert metrics["drift_worst"][0, -1] > metrics["drift"][0, -1]
-    assert_close(metrics["drift_accuracy_worst"], -metrics["drift_worst"])
+    problem = decentral.problem.quadratic(n=N, d=3)
+    result = decentral.simulate(problem, "ring", Reporting(), cluster=cluster, stop=9.0, executor=executor)
+    norms = [np.linalg.norm(result.model(worker)) for worker in range(1, N)]
+    assert_close(result.metrics["norm"][0, -1], np.mean(norms))
+    assert_close(result.metrics["norm_worst"][0, -1], max(norms))
+    assert_close(result.metrics["norm_accuracy_worst"], -result.metrics["norm_worst"])
 
 
 @pytest.mark.slow
@@ -110,7 +85,7 @@ def check_shared_evaluation(problem, result):
     variances = jax.tree.map(lambda *leaves: np.var(leaves, axis=0).sum(), *own_models)
     assert_close(result.metrics["consensus_distance"][1, -1], sum(jax.tree.leaves(variances)))
     arguments = (result.model(seed=1), result.model_state(seed=1), ["validation"], jax.local_devices()[0])
-    evaluator = problem.evaluator
+    evaluator = problem.batch_evaluator
     assert_close(result.metrics["validation_loss"][1, -1], evaluator.metrics(*arguments)["validation_loss"])
     assert evaluator.batchwise_metrics(*arguments, is_shared=True) == evaluator.batchwise_metrics(*arguments)
     with (
@@ -170,9 +145,7 @@ def check_common_errors(problem, result):
 if __name__ == "__main__":
     ranks.initialize()
     network = models.network(N, dtype="float32")
-    with with_drift_metric():
-        reference = simulate(network)
-    assert_close(reference.metrics["drift"], reference.metrics["consensus_distance"])
+    reference = simulate(network)
     check_shared_evaluation(network, reference)
     check_large_results(network, reference)
     check_common_errors(network, reference)

@@ -644,12 +644,16 @@ def reported_values(result: Result) -> dict[str, Any]:
         del facts["protocol"]  # It has the path of the checkout.
     if isinstance(result.algorithm, Faulty | Monitored):
         del facts["hyper_parameters"]  # The package does not describe the objects inside a user's algorithm.
+    # The cells give every setting a value, also where a protocol has no use for it.
+    warnings = [message for message in result.warnings if " is not used: " not in message]
+    if "warnings" in facts:
+        facts["warnings"] = warnings
     has_float32_draws = isinstance(result.algorithm, PETRA | DFA | Monitored)
     names = ["gradients", "updates", "messages", "bytes"] if has_float32_draws else sorted(result.metrics)
     return {
         "metrics": [result.metrics.get(name) for name in names],
         "facts": [numbers for _, numbers in outputs.leaves(facts)],
-        "warnings": list(map(outputs.numbers_in, result.warnings)),
+        "warnings": list(map(outputs.numbers_in, warnings)),
     }
 
 

@@ -35,7 +35,7 @@ from decentral.results import folder as folders
 from decentral.runner.checkpoints import Checkpoints
 from decentral.runner.output import manifest_events
 from decentral.runner.resume import resume
-from decentral.runner.run import checked_setups, run
+from decentral.runner.run import run, runnable_setups
 from decentral.simulation.simulation import Simulation
 from decentral.spec.input_files import input_hashes
 from decentral.spec.spec import load_spec
@@ -255,7 +255,9 @@ def test_a_trace_is_shared_where_the_clocks_agree():
         ),
         ([GOSSIP], {}, None, {"gossip": "gossip"}),
     ):
-        pairing = manifest_events(checked_setups(load_spec(tables(algorithm=algorithms, **changes))))
+        pairing = manifest_events(
+            runnable_setups(load_spec(tables(algorithm=algorithms, **changes)).experiment())
+        )
         assert (pairing["paired"], pairing["trace"]) == (paired, traces)
         assert set(pairing["trace_hash"]) == set(traces.values())
 

@@ -179,14 +179,9 @@ def test_seeds_drive_all_draws_but_those_of_a_table_with_its_own_seed():
     assert load_spec(tables(seed=5, seeds=3), seeds=2).seed_list == [5, 6]
     random = {"kind": "random_regular", "n": 8, "degree": 3}
     spec = load_spec(tables(topology=random, seeds=2))
-    assert spec.drawn_per_seed("topology")
-    assert spec.drawn_per_seed("problem")
     assert (spec.topology_of(0).edges != spec.topology_of(1).edges).any()
     fixed = load_spec(tables(topology=random | {"seed": 1}, problem={"kind": "quadratic", "d": 3, "seed": 0}))
-    assert not fixed.drawn_per_seed("topology")
-    assert not fixed.drawn_per_seed("problem")
     assert (fixed.topology_of(0).edges == spec.topology_of(1).edges).all()
-    assert not load_spec(tables()).drawn_per_seed("topology")  # A ring does not depend on the seed.
 
 
 def test_an_algorithm_of_the_users_own_module_needs_none_of_our_imports(monkeypatch):

@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cached_property, partial
+from functools import partial
 from operator import itemgetter
 from typing import Any, cast
 
@@ -40,16 +40,18 @@ from decentral.executor.batched.schedule import (
     make_plan,
 )
 from decentral.executor.devices import fetched
-from decentral.executor.evaluation import Models, held, recorder, state_recorder, with_worker_metrics
+from decentral.executor.evaluation import held, state_recorder
 from decentral.executor.memory import check_banks
-from decentral.executor.model_metrics import batch_metrics, gradient_metrics, log_of, stacked_metrics
+from decentral.executor.model_metrics import alignments, batch_metrics, log_of
 from decentral.executor.program import stack_algorithms
 from decentral.executor.start import checked_states
+from decentral.executor.targets import Targets
 from decentral.jaxpr.kernel import shapes_like
 from decentral.model.pipeline import for_problem, stage_banks
 from decentral.model.state import WithModelState
+from decentral.problem.evaluation import Metrics, Models, stacked_metrics
 from decentral.pytrees import PyTree
-from decentral.results.model import FinalModels, average
+from decentral.results.model import FinalModels
 from decentral.trace.ops import RESET, Op
 from decentral.trace.stream import Stream, Window
 from decentral.trace.trace import Trace
@@ -84,10 +86,6 @@ class BatchedExecutor(Executor):
         self.program = layout.program
         self.context = layout.context
         self._stream = layout.trace if isinstance(layout.trace, Stream) else None
-        # The problems of a batched run differ only in their data and initial parameters.
-        evaluators = [problem.evaluator for problem in layout.problems if problem.evaluator is not None]
-        for evaluator in evaluators[1:]:
-            evaluator.share_code_of(evaluators[0])
 
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:
         """Schedule a window's events into rows, and divide these into pieces for :meth:`advance`.
@@ -261,80 +259,49 @@ class BatchedExecutor(Executor):
     def last_write_s(self, record: int | None) -> np.ndarray:  # noqa: D102
         return self.plan.final_write_s if record is None else self.plan.last_write_s[record]
 
-    @cached_property
-    def recorder(self) -> Callable:
-        """The compiled recorder, which leaves the losses of a ``ModelProblem`` to :meth:`measure`."""
+    def _measured_states(
+        self, banks: Banks, elapsed: Any, context: Any, targets: Targets
+    ) -> tuple[Metrics, Models | None]:
         layout = self.layout
-        record = self.layout.record
-        arguments = self.program, layout.holder, layout.per_problem, record.evaluate
-        is_model = self.program.model_state is not None
-        return state_recorder(*arguments) if is_model else recorder(*arguments, record.gradient_norm)
-
-    def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:
-        """Return the metrics by name, with one value per seed.
-
-        ``elapsed`` is the time since each model's last update, and ``members`` is a mask of the workers that are up.
-        """
-        layout = self.layout
-        # The targets are the reference values, and the models to evaluate individually (`recorded`).
-        targets = layout.targets.among(layout.among_models(members))
-        recorder_output = self.recorder(self.banks, elapsed, self.context, targets)
-        if self.program.model_state is None:  # The problem is not a ModelProblem.
-            return recorder_output.as_dict()
-        # For a ModelProblem, the compiled recorder returns the models instead of their losses.
-        distances, models = recorder_output
-        metrics = distances.as_dict()
-        if layout.record.evaluate:
-            inputs_by_seed = fetched(
-                (models, self.model_states(), targets.recorded, layout.among_model_states(members))
-            )
-            losses_by_seed = [
-                self._model_losses(replica, *jax.tree.map(itemgetter(replica), inputs_by_seed))
-                for replica in range(layout.replicas)
-            ]
-            metrics |= stacked_metrics(losses_by_seed)
-        # Each state also logs the loss and the gradient norm of its latest mini-batch.
-        return metrics | batch_metrics(layout, self.states(log_of, layout.log_bank), members)
-
-    def _model_losses(
-        self,
-        replica: int,
-        models: Models,
-        model_states: PyTree,
-        recorded_workers: np.ndarray,
-        members: np.ndarray | None,
-    ) -> dict[str, Any]:
-        """Evaluate one seed's average model and its ``recorded_workers``, for a ``ModelProblem``.
-
-        ``model_states`` stacks the non-trainable states. The average model gets the mean of those in the mask ``members``.
-        """
-        layout = self.layout
-        problem: Any = layout.problems[replica]
-        device = jax.local_devices()[0]
-        state_shapes = layout.state_shapes.model_state
-        mean_state = jax.tree.map(partial(average, members=members), model_states)
-        # On the host, random keys are raw data, which wrap_keys turns back into JAX keys.
-        state = wrap_keys(mean_state, state_shapes)
-        mean_metrics = problem.evaluator.metrics(models.mean, state, problem.evaluated_splits(), device)
-        mean_metrics |= gradient_metrics(layout, replica, models.mean, state, device)
-        if not len(recorded_workers):
-            return mean_metrics
-        if layout.holder == "server":
-            # The global model is the only one to record, and it uses the mean state.
-            model_states = jax.tree.map(lambda leaf: leaf[None], mean_state)
-        state = wrap_keys(jax.tree.map(itemgetter(recorded_workers), model_states), state_shapes)
-        splits = problem.evaluated_splits(of_workers=True)
-        worker_metrics = problem.evaluator.metrics(models.recorded, state, splits, device, is_stacked=True)
-        # Workers that are down do not count. There is no mask if no worker can fail.
-        is_up = slice(None) if models.is_up is None else models.is_up
-        return with_worker_metrics(
-            mean_metrics, {name: values[is_up] for name, values in worker_metrics.items()}
+        recorder = state_recorder(
+            self.program, layout.holder, layout.model_state_bank, layout.per_problem, layout.record.evaluate
         )
+        return recorder(banks, elapsed, context, targets)
+
+    def traced_metrics(
+        self, banks: Banks, elapsed: Any, context: Any, targets: Targets
+    ) -> dict[str, jax.Array]:
+        """Return the metrics that JAX can differentiate, with one value per seed."""
+        of_states, models = self._measured_states(banks, elapsed, context, targets)
+        if models is None:
+            return of_states.traced()
+        return of_states.traced() | self.layout.evaluator.of_seeds(models, context.shards, is_traced=True)
+
+    def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:  # noqa: D102
+        layout = self.layout
+        targets = layout.targets.among(layout.among_models(members))
+        targets = targets._replace(state_members=layout.among_model_states(members))
+        of_states, models = self._measured_states(self.banks, elapsed, self.context, targets)
+        # The losses are started before the host waits for the other metrics.
+        losses = {} if models is None else layout.evaluator.of_seeds(models, self.context.shards)
+        metrics = of_states.as_dict() | losses
+        if models is not None and self.context.feedback_keys is not None:
+            means = models.mean, models.mean_state
+            metrics |= stacked_metrics(
+                [
+                    alignments(layout, seed, *jax.tree.map(itemgetter(seed), means))
+                    for seed in range(layout.replicas)
+                ]
+            )
+        if self.program.model_state is not None:
+            # Each state also logs the loss and the gradient norm of its latest mini-batch.
+            metrics |= batch_metrics(layout, self.states(log_of, layout.log_bank), members)
+        return metrics
 
     def metric_names(self, elapsed: np.ndarray) -> Iterable[str]:  # noqa: D102
         if self.program.model_state is not None:
             return super().metric_names(elapsed)
-        return jax.eval_shape(self.recorder, self.banks, elapsed, self.context, self.layout.targets).names
+        return jax.eval_shape(self.traced_metrics, self.banks, elapsed, self.context, self.layout.targets)
 
     def _held(self) -> Any:
         return held(

@@ -11,7 +11,7 @@ A *rank* is one process of a job, and a *replica* is the workers of one seed. ``
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -19,19 +19,12 @@ import numpy as np
 
 from decentral import ranks
 from decentral.executor.base import model_state_of
-from decentral.executor.evaluation import (
-    WORKER_METRICS,
-    Models,
-    distance_metrics,
-    loss_recorder,
-    over_workers,
-    with_worker_metrics,
-    worker_metrics,
-)
-from decentral.executor.model_metrics import batch_metrics, gradient_metrics, log_of, stacked_metrics
-from decentral.executor.sequential.gathering import gather, gather_numbers, stack
+from decentral.executor.evaluation import distance_metrics, over_workers
+from decentral.executor.model_metrics import alignments, batch_metrics, log_of
+from decentral.executor.sequential.gathering import gather_numbers, stack
 from decentral.executor.sequential.statistics import Moments, magnitudes
 from decentral.executor.sequential.views import StateReader, View
+from decentral.problem.evaluation import stacked_metrics, with_worker_metrics
 from decentral.pytrees import PyTree
 
 
@@ -75,18 +68,13 @@ class Measurement:
         is_finite = np.isfinite(model_magnitudes(self._reader)).reshape(layout.replicas, -1).all(1)
         distances = []
         reported = []
-        of_workers = []
-
-        def means() -> Iterator[View]:
-            """Reduce the next seed only after the caller has released the mean of the previous one."""
-            for replica in range(layout.replicas):
-                reduction = self.reduce(replica)
-                distances.append(reduction.distances)
-                reported.extend(reduction.reported)
-                of_workers.append(self._worker_metrics(replica, reduction.mean))
-                yield reduction.mean
-
-        losses = self._losses(means())  # This also fills the three lists.
+        losses = []
+        # Each seed's average model is released before the next one is computed.
+        for replica in range(layout.replicas):
+            reduction = self.reduce(replica)
+            distances.append(reduction.distances)
+            reported += reduction.reported
+            losses.append(self._losses(replica, reduction.mean))
         metrics = _distances_on_all_ranks(distances)
         # The algorithm's reports and the logs of the training batches are gathered together.
         gathered = gather_numbers(self._store, reported + self._logs())
@@ -95,10 +83,9 @@ class Measurement:
         algorithm_values = jax.tree.map(
             lambda *values: np.array(values, np.float64).reshape(layout.replicas, -1), *reports
         )
-        worker_values = stacked_metrics(of_workers) | algorithm_values
-        metrics |= over_workers(worker_values, self._targets.members)
+        metrics |= over_workers(algorithm_values, self._targets.members)
         metrics["finite"] = np.asarray(is_finite, np.float64)
-        metrics |= losses
+        metrics |= stacked_metrics(losses)
         if logs:
             metrics |= batch_metrics(layout, stack(logs), self._members)
         return metrics
@@ -134,73 +121,38 @@ class Measurement:
         optimum = _row(targets.optimum, replica) if self._layout.per_problem else targets.optimum
         return distance_metrics(stored, flowed, optimum, _row(targets.weighted_optimum, replica))
 
-    def _worker_metrics(self, replica: int, mean: View) -> dict[str, np.ndarray]:
-        """Evaluate ``WORKER_METRICS`` in a second pass over one seed's models, with one value per model."""
-        if not WORKER_METRICS:
-            return {}
-        reader = self._reader
-        mean_params = self._copy_on_all_ranks(mean)
-        of_this_rank = []
-        for index in reader.of_replica(replica, members=None):
-            params = reader.parameters(index, self._elapsed[index])
-            if self._store.is_local(params.device):
-                of_this_rank.append((index, _as_json(worker_metrics(self._tensors(params), mean_params))))
-            self._store.release(params.buffers)
-        by_worker = dict(itertools.chain(*ranks.all_gather(of_this_rank, "the workers' metrics")))
-        return stacked_metrics([by_worker[index] for index in sorted(by_worker)])
-
     def _logs(self) -> list[View]:
         if self._layout.program.model_state is None:
             return []
         bank = self._layout.log_bank
         return [self._reader.part(log_of, index, bank) for index in range(self._reader.count(bank))]
 
-    def _losses(self, means: Iterator[View]) -> dict[str, np.ndarray]:
-        """Compute the metrics that need data, and release the average model of each seed."""
-        if not self._layout.record.evaluate:
-            self._store.release(buffer for mean in means for buffer in mean.buffers)
-            return {}
-        if self._layout.program.model_state is None:
-            return self._objective_losses(means)
-        return stacked_metrics([self._model_losses(replica, mean) for replica, mean in enumerate(means)])
-
-    def _objective_losses(self, means: Iterator[View]) -> dict[str, np.ndarray]:
-        """Evaluate a problem without a model, which rank 0 does in one call for all seeds and selected workers."""
+    def _losses(self, replica: int, mean: View) -> dict[str, Any]:
+        """Compute one seed's metrics that need data, and release its average model."""
         layout = self._layout
-        targets = self._targets
-        # The indices count over all seeds, and have the shape (seeds, selected workers).
-        indices = self._recorded + layout.models * np.arange(layout.replicas)[:, None]
-        selected = (
-            self._reader.parameters(index, self._elapsed[index]) for index in indices.ravel().tolist()
+        if not layout.record.evaluate:
+            self._store.release(mean.buffers)
+            return {}
+        state = (
+            None
+            if layout.program.model_state is None
+            else self._on_all_ranks(self._mean_model_state(replica))
         )
-        trees = gather(self._store, itertools.chain(means, selected), to_all=False)
-        metrics = {}
-        if ranks.is_first():
-            # The stack has each seed's mean, followed by the selected workers of all seeds.
-            stacked = stack(trees)
-            models = Models(
-                mean=_row(stacked, slice(layout.replicas)),
-                recorded=jax.tree.map(
-                    lambda leaf: leaf[layout.replicas :].reshape(indices.shape + leaf.shape[1:]), stacked
-                ),
-                is_up=None if targets.members is None else targets.members.ravel()[indices],
-            )
-            evaluate = loss_recorder(layout.program.problem, layout.per_problem, layout.record.gradient_norm)
-            metrics = evaluate(
-                models, layout.context.shards, targets.validation, targets.optimal_value
-            ).as_dict()
-        shared = ranks.broadcast(_as_json(metrics), "the losses")
-        return {name: np.array(values, np.float64) for name, values in shared.items()}
-
-    def _model_losses(self, replica: int, mean: View) -> dict[str, Any]:
-        """Evaluate one seed of a ``ModelProblem``."""
-        state = self._on_all_ranks(self._mean_model_state(replica))
         of_this_rank = (self._evaluate_mean(replica, mean, state), self._evaluate_own_workers(replica, state))
         of_ranks = ranks.all_gather(of_this_rank, "the losses")
         of_mean, _ = of_ranks[0]
         by_worker = dict(entry for _, entries in of_ranks for entry in entries)
         of_workers = stack([by_worker[index] for index in sorted(by_worker)]) if by_worker else {}
         return with_worker_metrics(of_mean, of_workers)
+
+    def _evaluate_mean(self, replica: int, mean: View, state: PyTree) -> dict[str, Any]:
+        """Evaluate the average model together with the other ranks. Only rank 0 gets all of its metrics."""
+        params = self._on_all_ranks(mean)
+        device = self._store.devices[self._device]
+        metrics = self._layout.evaluator.of_model(replica, params, state, device, is_worker=False)
+        if ranks.is_first():
+            metrics |= alignments(self._layout, replica, params, state)
+        return _as_json(metrics)
 
     def _mean_model_state(self, replica: int) -> View:
         reader = self._reader
@@ -210,24 +162,11 @@ class Measurement:
             moments.add(reader.part(model_state_of, index, bank))
         return moments.finish()
 
-    def _evaluate_mean(self, replica: int, mean: View, state: PyTree) -> dict[str, Any]:
-        """Evaluate the average model together with the other ranks. Only rank 0 gets all of its metrics."""
-        problem: Any = self._layout.problems[replica]
-        device = self._store.devices[self._device]
-        params = self._on_all_ranks(mean)
-        splits = problem.evaluated_splits()
-        metrics = problem.evaluator.batchwise_metrics(params, state, splits, device, is_shared=True)
-        if ranks.is_first():
-            metrics |= gradient_metrics(self._layout, replica, params, state, device)
-        return _as_json(metrics)
-
     def _evaluate_own_workers(self, replica: int, mean_state: PyTree) -> list[tuple[int, dict[str, Any]]]:
         """Evaluate the selected models that are on this rank, and return the index and the metrics of each."""
         layout = self._layout
         reader = self._reader
-        problem: Any = layout.problems[replica]
         device = self._store.devices[self._device]
-        splits = problem.evaluated_splits(of_workers=True)
         selected = set(self._recorded[replica].tolist())
         results = []
         for index in reader.of_replica(replica, self._targets.members):
@@ -235,24 +174,24 @@ class Measurement:
                 continue
             # All ranks must make the same reads, even of models that they do not evaluate.
             params = reader.parameters(index, self._elapsed[index])
-            own_state = reader.part(model_state_of, index)
+            has_own_state = layout.program.model_state is not None and layout.holder != "server"
+            own_state = reader.part(model_state_of, index) if has_own_state else None
             if self._store.is_local(params.device):
-                state = mean_state if layout.holder == "server" else self._tensors(own_state)
-                metrics = problem.evaluator.batchwise_metrics(self._tensors(params), state, splits, device)
+                state = mean_state if own_state is None else self._tensors(own_state)
+                metrics = layout.evaluator.of_model(
+                    replica, self._tensors(params), state, device, is_worker=True
+                )
                 results.append((index, _as_json(metrics)))
-            self._store.release(params.buffers + own_state.buffers)
+            self._store.release(params.buffers)
+            if own_state is not None:
+                self._store.release(own_state.buffers)
         return results
 
     def _on_all_ranks(self, view: View) -> PyTree:
         """Give every rank the tensors of a view, and release it."""
-        tensors = self._copy_on_all_ranks(view)
-        self._store.release(view.buffers)
-        return tensors
-
-    def _copy_on_all_ranks(self, view: View) -> PyTree:
         copies = self._store.broadcast(view.buffers, [view.device, *range(ranks.count())])
         tensors = self._tensors(view._replace(buffers=copies[self._device]))
-        self._store.release(itertools.chain(*copies.values()))
+        self._store.release(itertools.chain(*copies.values(), view.buffers))
         return tensors
 
     def _tensors(self, view: View) -> PyTree:

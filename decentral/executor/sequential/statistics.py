@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral import ranks
-from decentral.executor.program import KEPT_PROGRAMS
+from decentral.cache import KEPT_PROGRAMS
 from decentral.executor.sequential.runner import Routine, Runner
 from decentral.executor.sequential.store import HOST, Buffer, Element, Place, Store
 from decentral.executor.sequential.views import View

@@ -17,7 +17,8 @@ import jax
 import numpy as np
 
 from decentral.arrays import host_device
-from decentral.executor.program import KEPT_PROGRAMS, ExecutionContext, Program
+from decentral.cache import KEPT_PROGRAMS
+from decentral.executor.program import ExecutionContext, Program
 from decentral.executor.sequential.clock import EventClock, GroupEvent
 from decentral.executor.sequential.placement import Placement
 from decentral.executor.sequential.runner import Routine, Runner, supplied_gradient

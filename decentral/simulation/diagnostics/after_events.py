@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from decentral.algorithm.base import settings_of
-from decentral.problem.evaluation import PASSES_PER_GRADIENT
+from decentral.model.evaluation import PASSES_PER_GRADIENT
 from decentral.protocol.recorded import Recorded
 from decentral.simulation.diagnostics.poor_mixing import mixing_warning
 from decentral.simulation.graph_constants import has_graph_constants

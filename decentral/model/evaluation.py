@@ -1,0 +1,411 @@
+"""The evaluation of a model on fixed samples, in one compiled call where the model and the data allow it.
+
+A *split*, such as the validation set, consists of weighted *sources*, each with samples (*rows*) of one shard.
+A *stack* holds batches of one shape along a leading axis, and a *column* holds one metric of all batches. In a
+job of several processes (*ranks*), each evaluates its *share* of the batches.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+import jax
+import jax.core
+import jax.numpy as jnp
+import numpy as np
+
+from decentral import ranks
+from decentral.arrays import unwrap_keys, wrap_keys
+from decentral.data.shards import Shard
+from decentral.data.stacked import chunk_rows, signature
+from decentral.jaxpr.kernel import QUICK_COMPILATION
+from decentral.model.base import Model
+from decentral.model.jax_adapter import JaxModel
+from decentral.model.losses import LOG_PERPLEXITY, WeightedMean, share_of
+from decentral.problem.evaluation import Evaluator, Models, stacked_metrics, with_worker_metrics
+from decentral.pytrees import PyTree
+
+PASSES_PER_GRADIENT = 3
+"""The approximate cost of one gradient, in forward passes."""
+LONG_FLOPS = 1e13
+LONG_BATCHES = 20_000
+"""The number of FLOPs and the number of batches at which the evaluation of a run's metrics counts as slow.
+
+Either amount takes a minute or more for a typical model on a CPU.
+"""
+ALL_TRAINING = "all_training"
+"""The name of the split that holds every training sample, on which the full gradient is computed."""
+
+
+class Source(NamedTuple):
+    """Evenly spaced samples of one data set. A metric is the weighted mean of its means on several sources."""
+
+    shard: Shard
+    samples: int
+    weight: float
+
+    @property
+    def rows(self) -> np.ndarray:
+        """The positions of the samples in the shard."""
+        return np.arange(self.samples) * len(self.shard) // self.samples
+
+
+class _Split(NamedTuple):
+    """The samples of all sources of one split, as arrays.
+
+    Attributes:
+        stacks: One pytree of arrays ``(batches, samples, ...)`` for each shape of a batch.
+        source_of: The source of each batch, or of each sample if the model treats its samples independently.
+        weights: The weight of each source.
+    """
+
+    stacks: list[PyTree]
+    source_of: jax.Array | np.ndarray
+    weights: jax.Array | np.ndarray
+
+
+class _Share(NamedTuple):
+    """One of several equal ranges of batches, each of which another rank evaluates."""
+
+    part: int
+    parts: int
+
+    def of(self, batches: int) -> slice:
+        """Return this rank's range among the given number of batches."""
+        return slice(batches * self.part // self.parts, batches * (self.part + 1) // self.parts)
+
+    def exchange(self, results: list) -> list[list]:
+        """Return the results of all parts in order."""
+        return [results] if self.parts == 1 else ranks.all_gather(results, "an evaluation")
+
+    def complete(self, columns: PyTree) -> PyTree:
+        """Fill in the rows that other ranks have computed, in arrays with one row per batch."""
+        if self.parts == 1:
+            return columns
+        leaves, structure = jax.tree.flatten(columns)
+        rows_by_rank = self.exchange([leaf[self.of(len(leaf))].tolist() for leaf in leaves])
+        completed = []
+        for leaf, *rows in zip(leaves, *rows_by_rank, strict=True):
+            completed.append(np.array(list(itertools.chain(*rows)), leaf.dtype))
+        return structure.unflatten(completed)
+
+
+class ModelEvaluator(Evaluator):
+    """The evaluation of neural networks, one seed after another."""
+
+    def of_seeds(self, models, shards, *, is_traced=False):  # noqa: D102
+        if not is_traced:
+            # Selecting a seed on the device would take one call per tensor.
+            models = wrap_keys(jax.device_get(unwrap_keys(models)), models)
+        of_seeds = [
+            self._of_seed(problem, jax.tree.map(itemgetter(seed), models), is_traced)
+            for seed, problem in enumerate(self.problems)
+        ]
+        if is_traced:
+            return jax.tree.map(lambda *values: jnp.stack(values), *of_seeds)
+        return stacked_metrics(of_seeds)
+
+    def _of_seed(self, problem: Any, models: Models, is_traced: bool) -> dict[str, Any]:
+        evaluator = problem.batch_evaluator
+        # Seeds that are computed together differ only in their data and initial parameters.
+        evaluator.share_code_of(self.problems[0].batch_evaluator)
+        device = jax.local_devices()[0]
+        evaluate = evaluator.traced_metrics if is_traced else partial(evaluator.metrics, device=device)
+        of_mean = evaluate(models.mean, models.mean_state, problem.evaluated_splits())
+        if self.gradient_norm and not is_traced:
+            of_mean["squared_gradient_norm"] = evaluator.squared_gradient_norm(
+                models.mean, models.mean_state, device
+            )
+        if not len(jax.tree.leaves(models.workers)[0]):
+            return of_mean
+        splits = problem.evaluated_splits(of_workers=True)
+        of_workers = evaluate(models.workers, models.worker_states, splits, is_stacked=True)
+        return with_worker_metrics(of_mean, of_workers, models.is_up)
+
+    def of_model(self, seed, params, state, device, *, is_worker):  # noqa: D102
+        problem = self.problems[seed]
+        evaluator = problem.batch_evaluator
+        splits = problem.evaluated_splits(of_workers=is_worker)
+        metrics = evaluator.batchwise_metrics(params, state, splits, device, is_shared=not is_worker)
+        if self.gradient_norm and not is_worker and ranks.is_first():
+            metrics["squared_gradient_norm"] = evaluator.squared_gradient_norm(params, state, device)
+        return metrics
+
+
+class BatchEvaluator:
+    """The computation of a problem's metrics on ``"train"``, ``"validation"`` or ``ALL_TRAINING``.
+
+    With ``is_compiled``, the samples stay on the device and are evaluated in one call. ``derived`` computes
+    further metrics from the means on the validation set.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        sources: Mapping[str, Sequence[Source]],
+        batch_size: int,
+        *,
+        is_compiled: bool,
+        has_perplexity: bool,
+        derived: Callable | None,
+    ) -> None:
+        self.model = model
+        self.sources = sources
+        self.batch_size = batch_size
+        self.is_compiled = is_compiled
+        self.has_perplexity = has_perplexity
+        self.derived = derived
+        self._on_device: dict[tuple[str, Any], _Split] = {}
+        # The code is stored on the model, so that its problems share it and it is freed together with the model.
+        jitted_means = jax.jit(partial(_means_of_splits, model), static_argnames="is_stacked")
+        jitted_norm = jax.jit(partial(_squared_gradient_norm, model))
+        jitted_batches = jax.jit(partial(_share_of_batches, model))
+        # If the model already has these functions, the new ones are dropped before they compile anything.
+        cache = vars(model) if model.is_traceable else {}
+        self._compiled_means, self._compiled_norm, self._compiled_batches = cache.setdefault(
+            "_evaluation_code", (jitted_means, jitted_norm, jitted_batches)
+        )
+
+    def share_code_of(self, other: BatchEvaluator) -> None:
+        """Reuse the compiled functions of an evaluator whose model computes the same."""
+        self._compiled_means = other._compiled_means
+        self._compiled_norm = other._compiled_norm
+        self._compiled_batches = other._compiled_batches
+
+    def metrics(
+        self, params: PyTree, state: PyTree, splits: Sequence[str], device: Any, *, is_stacked: bool = False
+    ) -> dict[str, Any]:
+        """Return the metrics of one model, or of the models along the first axis, as NumPy values."""
+        if self.is_compiled:
+            data, frozen = self._inputs(splits, device)
+            means = self._compiled_means(params, state, data, frozen, is_stacked=is_stacked)
+            return self._fetched(means)
+        if is_stacked:
+            n_models = len(jax.tree.leaves(params)[0])
+            results = []
+            for index in range(n_models):
+                model_params, model_state = jax.tree.map(itemgetter(index), (params, state))
+                results.append(self.metrics(model_params, model_state, splits, device))
+            return {name: np.array([result[name] for result in results]) for name in results[0]}
+        return self.batchwise_metrics(params, state, splits, device)
+
+    def batchwise_metrics(
+        self, params: PyTree, state: PyTree, splits: Sequence[str], device: Any, *, is_shared: bool = False
+    ) -> dict[str, Any]:
+        """Return the metrics of one model, by computing those of each batch and then combining them.
+
+        With ``is_shared``, all ranks must pass the same model, and each evaluates a share of the batches. The
+        rounding does not depend on their number.
+        """
+        share = _Share(ranks.rank(), ranks.count()) if is_shared else _Share(0, 1)
+        evaluate = self._stacked_means if self.is_compiled else self._streamed_means
+        return self._fetched({split: evaluate(params, state, split, device, share) for split in splits})
+
+    def _fetched(self, means: Mapping[str, dict]) -> dict[str, Any]:
+        with np.errstate(over="ignore"):
+            metrics = self._reported(jax.tree.map(lambda mean: np.asarray(mean, np.float64), means), np.exp)
+        return {name: np.asarray(value) for name, value in metrics.items()}
+
+    def traced_metrics(
+        self, params: PyTree, state: PyTree, splits: Sequence[str], *, is_stacked: bool = False
+    ) -> dict[str, jax.Array]:
+        """Return the same metrics as :meth:`metrics`, in a way that JAX can differentiate."""
+        means = self._compiled_means(params, state, *self._inputs(splits, None), is_stacked=is_stacked)
+        return self._reported(means, jnp.exp)
+
+    def squared_gradient_norm(self, params: PyTree, state: PyTree, device: Any) -> float:
+        """Return the squared norm of the gradient of the evaluation loss on all training samples."""
+        return float(self._compiled_norm(params, state, *self._inputs([ALL_TRAINING], device)))
+
+    def _reported(self, means_of_splits: Mapping[str, dict], exp: Callable) -> dict[str, Any]:
+        """Add the metrics that are functions of means, and prefix the names with their split.
+
+        ``exp`` is the exponential function of NumPy or JAX, whichever holds the means.
+        """
+        metrics = {}
+        for split, unordered in means_of_splits.items():
+            means = {"loss": unordered["loss"]} | unordered  # The loss is reported first.
+            log_perplexity = means.pop(LOG_PERPLEXITY, None)
+            if self.has_perplexity and log_perplexity is not None:
+                means.setdefault("perplexity", exp(log_perplexity))
+            if self.derived is not None and split == "validation":
+                means.update(self.derived(means))
+            if split == "train":  # The training loss is the only metric without a prefix.
+                metrics["loss"] = means.pop("loss")
+            metrics |= {f"{split}_{name}": mean for name, mean in means.items()}
+        return metrics
+
+    def _batch_rows(self, split: str) -> Iterator[tuple[int, np.ndarray]]:
+        """Yield the index of the source and the positions of the samples for each batch."""
+        for number, source in enumerate(self.sources[split]):
+            rows = source.rows
+            for first in range(0, len(rows), self.batch_size):
+                yield number, rows[first : first + self.batch_size]
+
+    def _weights(self, split: str) -> np.ndarray:
+        return np.array([source.weight for source in self.sources[split]], self.model.dtype)
+
+    def _stacked_means(
+        self, params: PyTree, state: PyTree, split: str, device: Any, share: _Share
+    ) -> dict[str, jax.Array]:
+        """Evaluate a split whose samples are on the device."""
+        splits, frozen = self._inputs([split], device)
+        data = splits[split]
+        parts = jax.device_get(self._compiled_batches(params, state, data.stacks, frozen, share))
+        parts = share.complete(parts)
+        columns = jax.tree.map(lambda *leaves: np.concatenate(leaves).ravel()[: len(data.source_of)], *parts)
+        return _combined_quickly(columns, data.source_of, data.weights)
+
+    def _streamed_means(
+        self, params: PyTree, state: PyTree, split: str, device: Any, share: _Share
+    ) -> dict[str, jax.Array]:
+        """Return the mean of each metric over a split, while holding only two batches in memory."""
+        params, state = jax.device_put((params, state), device)
+        params, state = self.model.for_evaluation((params, state))
+        batches = list(self._batch_rows(split))
+        source_of_batch = [source for source, _ in batches]
+        batch_means = []
+        for source, rows in batches[share.of(len(batches))]:
+            batch = self.sources[split][source].shard.read(rows)
+            # Wait for the previous batch, if any, so that reading does not run further ahead.
+            jax.block_until_ready(batch_means[-1:])
+            batch_means.append(self.model.evaluate(params, state, batch, device))
+        local_results = [
+            {name: (float(mean.value), float(mean.weight)) for name, mean in result.items()}
+            for result in jax.device_get(batch_means)
+        ]
+        # An all-gather gives every rank the (value, weight) pairs of all batches, in order.
+        all_results = list(itertools.chain(*share.exchange(local_results)))
+        columns = {}
+        for name in {name for result in all_results for name in result}:
+            # A batch that lacks a metric has the weight zero in it.
+            means = [WeightedMean(*result.get(name, (0.0, 0.0))) for result in all_results]
+            columns[name] = jax.tree.map(lambda *values: np.array(values, self.model.dtype), *means)
+        return _combined_quickly(columns, np.array(source_of_batch, np.int32), self._weights(split))
+
+    def _inputs(self, splits: Sequence[str], device: Any) -> tuple[dict[str, _Split], PyTree]:
+        """Return the samples of the splits and the model's frozen parameters on a device."""
+        assert isinstance(self.model, JaxModel)
+        with jax.core.eval_context():
+            for split in splits:
+                if (split, device) not in self._on_device:
+                    self._on_device[split, device] = jax.device_put(self._stacked(self.model, split), device)
+            return {split: self._on_device[split, device] for split in splits}, self.model.frozen_on(device)
+
+    def _stacked(self, model: JaxModel, split: str) -> _Split:
+        """Read all samples of a split into stacks, and note the source of each sample or batch."""
+        sources = self.sources[split]
+        if model.independent_samples:
+            # The shapes then depend only on the total number of samples, so all partitions share the compiled code.
+            samples_by_source = [model.as_input(source.shard.read(source.rows)) for source in sources]
+            source_of = np.repeat(np.arange(len(sources)), [source.samples for source in sources])
+            # Indexing with this array (chunks, chunk size) cuts the samples into equal batches. The last
+            # sample is repeated to fill them.
+            rows = chunk_rows(len(source_of))
+            stacks = [jax.tree.map(lambda *leaves: np.concatenate(leaves)[rows], *samples_by_source)]
+        else:
+            # Samples affect each other, so the batches stay intact. Each is listed with its source's index.
+            by_shape: dict[tuple, list[tuple[int, PyTree]]] = {}
+            for source_index, rows in self._batch_rows(split):
+                batch = sources[source_index].shard.read(rows)
+                by_shape.setdefault(signature(batch), []).append((source_index, model.as_input(batch)))
+            source_of = [source_index for group in by_shape.values() for source_index, _ in group]
+            stacks = [
+                jax.tree.map(lambda *leaves: np.stack(leaves), *(batch for _, batch in group))
+                for group in by_shape.values()
+            ]
+        return _Split(stacks, np.asarray(source_of, np.int32), self._weights(split))
+
+
+def _means_of_splits(
+    model: Any, params: PyTree, state: PyTree, splits: Mapping[str, _Split], frozen: PyTree, is_stacked: bool
+) -> dict[str, dict[str, jax.Array]]:
+    def of_model(tensors: tuple[PyTree, PyTree]) -> dict[str, dict[str, jax.Array]]:
+        return {name: _means(model, *tensors, split, frozen) for name, split in splits.items()}
+
+    return jax.lax.map(of_model, (params, state)) if is_stacked else of_model((params, state))
+
+
+def _means(
+    model: JaxModel, params: PyTree, state: PyTree, split: _Split, frozen: PyTree
+) -> dict[str, jax.Array]:
+    # A gradient of the metrics recomputes the activations instead of storing them for all batches.
+    of_batch = jax.checkpoint(partial(_batch_means, model, params, state, frozen))
+    parts = [jax.lax.map(of_batch, stack) for stack in split.stacks]
+    columns = jax.tree.map(lambda *leaves: jnp.concatenate(leaves).ravel()[: len(split.source_of)], *parts)
+    return _combined(columns, split.source_of, split.weights)
+
+
+def _batch_means(
+    model: Any, params: PyTree, state: PyTree, frozen: PyTree, batch: PyTree
+) -> dict[str, WeightedMean]:
+    if not model.independent_samples:
+        return model.traced_metrics(params, state, batch, frozen)
+    singletons = jax.tree.map(lambda leaf: leaf[:, None], batch)
+    return jax.vmap(model.traced_metrics, (None, None, 0, None))(params, state, singletons, frozen)
+
+
+def _share_of_batches(
+    model: Any, params: PyTree, state: PyTree, stacks: list[PyTree], frozen: PyTree, share: _Share
+) -> list[dict[str, WeightedMean]]:
+    """Return the stacked metrics of each stack's batches, with zeros for the batches of other ranks."""
+
+    def stack_metrics(stack: PyTree) -> dict[str, WeightedMean]:
+        def batch_metrics(index: Any) -> dict[str, WeightedMean]:
+            return _batch_means(model, params, state, frozen, jax.tree.map(lambda leaf: leaf[index], stack))
+
+        def fill(index: Any, columns: PyTree) -> PyTree:
+            return jax.tree.map(
+                lambda column, value: column.at[index].set(value), columns, batch_metrics(index)
+            )
+
+        n_batches = len(jax.tree.leaves(stack)[0])
+        shapes = jax.eval_shape(batch_metrics, 0)
+        zeros = jax.tree.map(lambda leaf: jnp.zeros((n_batches, *leaf.shape), leaf.dtype), shapes)
+        # The bounds are traced, so that every rank of every job runs the same program.
+        local_range = share.of(n_batches)
+        return jax.lax.fori_loop(local_range.start, local_range.stop, fill, zeros)
+
+    return [stack_metrics(stack) for stack in stacks]
+
+
+def _combined(
+    columns: Mapping[str, WeightedMean],
+    source_of: jax.Array | np.ndarray,
+    source_weights: jax.Array | np.ndarray,
+) -> dict[str, jax.Array]:
+    """Return the weighted mean of each metric, first over each source's batches and then over the sources.
+
+    A source whose batches have no weight in a metric is left out of that metric.
+    """
+    # Perplexities of batches combine by their geometric mean.
+    values = [jnp.log(mean.value) if name == "perplexity" else mean.value for name, mean in columns.items()]
+    weights = jnp.stack([mean.weight for mean in columns.values()])
+    # The numerators and the denominators, of shape (2, metrics, batches). Weightless values may be NaN.
+    terms = jnp.stack([weights * jnp.where(weights == 0, 0, jnp.stack(values)), weights])
+    if len(source_weights) > 1:
+        # Replace the axis of batches with one of sources. source_of holds the source of each batch.
+        zeros = jnp.zeros((*terms.shape[:2], len(source_weights)), terms.dtype)
+        source_sums, source_totals = zeros.at[..., source_of].add(terms)
+        weights = jnp.where(source_totals == 0, 0, source_weights)
+        terms = jnp.stack([weights * share_of(source_sums, source_totals), weights])
+    sums, total_weights = terms.sum(-1)
+    means = zip(columns, sums / total_weights, strict=True)
+    return {name: jnp.exp(mean) if name == "perplexity" else mean for name, mean in means}
+
+
+_combined_quickly = jax.jit(_combined, compiler_options=QUICK_COMPILATION)
+
+
+def _squared_gradient_norm(
+    model: Any, params: PyTree, state: PyTree, splits: Mapping[str, _Split], frozen: PyTree
+) -> jax.Array:
+    def loss(params: PyTree) -> jax.Array:
+        return _means(model, params, state, splits[ALL_TRAINING], frozen)["loss"]
+
+    gradient = jax.grad(loss)(params)
+    return jnp.asarray(sum(jnp.sum(leaf**2) for leaf in jax.tree.leaves(gradient)))
