@@ -46,7 +46,7 @@ class Measurement:
 
 def measure(run: Callable) -> Measurement:
     from decentral import ranks
-    from decentral.host_memory import release_unused_memory
+    from decentral._internal.host_memory import release_unused_memory
 
     release_unused_memory()
     Path("/proc/self/clear_refs").write_text("5")  # This resets VmHWM.

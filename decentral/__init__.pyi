@@ -11,6 +11,7 @@ from . import protocol as protocol
 from . import ranks as ranks
 from . import testing as testing
 from . import topology as topology
+from ._internal.cache import enable_compilation_cache as enable_compilation_cache
 from .algorithm import ACCO as ACCO
 from .algorithm import ADOM as ADOM
 from .algorithm import ADPSGD as ADPSGD
@@ -47,7 +48,6 @@ from .algorithm import SparseLoCo as SparseLoCo
 from .algorithm import StreamingDiLoCo as StreamingDiLoCo
 from .algorithm import pytree as pytree
 from .algorithm import static as static
-from .cache import enable_compilation_cache as enable_compilation_cache
 from .cluster import Cluster as Cluster
 from .cluster import Faults as Faults
 from .cluster import Links as Links
@@ -58,6 +58,11 @@ from .errors import ProtocolError as ProtocolError
 from .errors import RunFailed as RunFailed
 from .errors import RunWarning as RunWarning
 from .executor.devices import Devices as Devices
+from .experiment.compare import compare as compare
+from .experiment.registry import register as register
+from .experiment.resume import resume as resume
+from .experiment.run import run as run
+from .experiment.sweep import sweep as sweep
 from .problem import Problem as Problem
 from .protocol import AllReduce as AllReduce
 from .protocol import Environment as Environment
@@ -85,14 +90,9 @@ from .results.record import Record as Record
 from .results.result import Evaluation as Evaluation
 from .results.result import Result as Result
 from .results.sweep import Sweep as Sweep
-from .runner.compare import compare as compare
-from .runner.resume import resume as resume
-from .runner.run import run as run
-from .runner.sweep import sweep as sweep
 from .simulation.api import replay as replay
 from .simulation.api import simulate as simulate
 from .simulation.diagnostics.divergence import Diverged as Diverged
-from .spec.registry import register as register
 from .topology import DirectedTopology as DirectedTopology
 from .topology import Topology as Topology
 from .trace.trace import Trace as Trace

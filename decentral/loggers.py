@@ -28,7 +28,8 @@ from typing import Any, Self
 
 import numpy as np
 
-from decentral import files, ranks, untrusted
+from decentral import ranks
+from decentral._internal import files, untrusted
 from decentral.errors import InvalidInput, MissingExtra, check_choice, warn
 from decentral.results.folder import LOGS, claim, no_link
 from decentral.results.result import Evaluation

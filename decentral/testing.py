@@ -18,14 +18,14 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral import ranks
+from decentral._internal.arrays import unwrap_keys
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
 from decentral.algorithm.pipeline import StageAlgorithm
-from decentral.arrays import unwrap_keys
 from decentral.errors import Conflict, DecentralError, InvalidInput
 from decentral.executor.instructions import INSTRUCTIONS, Actor, Local, communicate
 from decentral.problem import Problem, from_sample_loss
 from decentral.protocol import Environment, Poisson
-from decentral.pytrees import PyTree
 from decentral.topology import Topology, named
 
 __all__ = ["AlgorithmCheckFailed", "check_algorithm"]

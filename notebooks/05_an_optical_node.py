@@ -35,7 +35,9 @@ from sklearn.pipeline import make_pipeline
 import decentral
 from decentral import plotting, problem, topology
 from decentral.cost import of_device
-from decentral.cost.step.optical import (
+from decentral.optical import Camera, OpticalUnit
+from decentral.optical.features import FourierFeatures, OpticalRandomFeatures
+from decentral.workload.step.optical import (
     ProjectionHardware,
     RandomProjection,
     crossover,
@@ -43,8 +45,6 @@ from decentral.cost.step.optical import (
     hadamard_cost,
     optical_cost,
 )
-from decentral.optical import Camera, OpticalUnit
-from decentral.optical.features import FourierFeatures, OpticalRandomFeatures
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # The tests run a smaller version.
 plt.rcParams.update(plotting.STYLE)

@@ -26,8 +26,8 @@ import matplotlib.pyplot as plt
 import decentral
 from decentral import plotting, problem, topology
 from decentral.analysis.fit_cluster import write_cluster
-from decentral.apps.live import live, verify
 from decentral.cluster import Gamma
+from decentral.live import live, verify
 
 workers, seconds = (2, 2.0) if "DECENTRAL_SMOKE" in os.environ else (8, 15.0)  # Tests use the small size.
 plt.rcParams.update(plotting.STYLE)

@@ -155,7 +155,7 @@ def train(problem: Problem, method: str, stop_s: float = STOP_S) -> decentral.Re
     record = decentral.Record(count=1)
     if method != "live":
         return decentral.simulate(problem, "complete", METHODS[method], stop=stop_s, record=record)
-    from decentral.apps.live import live
+    from decentral.live import live
 
     stop = decentral.StopAtGradients(round(stop_s) * WORKERS)
     return live(problem, "complete", METHODS[method], stop=stop, record=record)

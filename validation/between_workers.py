@@ -26,10 +26,10 @@ from published import FIT_SCALE, Measurement, MissingField, device_of, read
 from decentral.cluster import Cluster, Constant, LinkModel, Links, NodeLinks
 from decentral.cluster.transport import LinkTable
 from decentral.cost import price
-from decentral.cost.step.layout import Layout
-from decentral.cost.step.machine import CEILING_FRACTION, WIRE_FRACTION, of_device
-from decentral.cost.step.model import step
-from decentral.cost.workload.models import ResNet
+from decentral.workload.models import ResNet
+from decentral.workload.step.layout import Layout
+from decentral.workload.step.machine import CEILING_FRACTION, WIRE_FRACTION, of_device
+from decentral.workload.step.model import step
 
 Row = Mapping[str, Any]
 GBIT = 1e9 / 8

@@ -18,13 +18,13 @@ import decentral as d
 from decentral import load_cluster
 from decentral.analysis.fit_cluster import write_cluster
 from decentral.analysis.trace_summary import summary_of
-from decentral.apps.live import Processes, live, verify
-from decentral.apps.live.wire import Wire, new_key
 from decentral.cluster.compute import Gamma
 from decentral.cluster.links import TableLinks
+from decentral.experiment.launchers import launcher_from
+from decentral.live import Processes, live, verify
+from decentral.live.wire import Wire, new_key
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import INK, SKY, save_figure
-from decentral.runner.launchers import launcher_from
 
 ROOT = Path(__file__).parents[1]
 N, SECONDS = 8, 25.0

@@ -20,8 +20,8 @@ import numpy as np
 import psutil
 
 import decentral
-from decentral.apps.live import Processes, live, verify
 from decentral.cluster.compute import Gamma
+from decentral.live import Processes, live, verify
 
 N_WORKERS = 3
 HEAD = "10.77.0.100"

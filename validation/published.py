@@ -32,16 +32,16 @@ from typing import Any
 import published_memory
 
 from decentral.cluster import DEVICES, Device
-from decentral.cost.step import network
-from decentral.cost.step.estimate import estimate
-from decentral.cost.step.kernels import Constants
-from decentral.cost.step.layout import Layout
-from decentral.cost.step.machine import Machine, of_device
-from decentral.cost.step.mfu import flops_per_token
-from decentral.cost.step.model import CONSTANTS, step
-from decentral.cost.step.moe import all_to_all_bytes
-from decentral.cost.workload.models import LatentAttention, MoE, Transformer
 from decentral.errors import InvalidInput, suggest
+from decentral.workload.models import LatentAttention, MoE, Transformer
+from decentral.workload.step import network
+from decentral.workload.step.estimate import estimate
+from decentral.workload.step.kernels import Constants
+from decentral.workload.step.layout import Layout
+from decentral.workload.step.machine import Machine, of_device
+from decentral.workload.step.mfu import flops_per_token
+from decentral.workload.step.model import CONSTANTS, step
+from decentral.workload.step.moe import all_to_all_bytes
 
 FIT_SCALE = 0.08
 """The log error beyond which a row pulls less on a fit (soft L1 loss)."""

@@ -23,12 +23,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from decentral.cost.step.kernels import Constants
-from decentral.cost.step.layout import Layout
-from decentral.cost.step.memory import LOGIT_BYTES, Memory, memory
-from decentral.cost.step.method import OPTIMIZER_BYTES, MethodCosts
-from decentral.cost.step.model import CONSTANTS
-from decentral.cost.workload.models import Transformer
+from decentral.workload.models import Transformer
+from decentral.workload.step.kernels import Constants
+from decentral.workload.step.layout import Layout
+from decentral.workload.step.memory import LOGIT_BYTES, Memory, memory
+from decentral.workload.step.method import OPTIMIZER_BYTES, MethodCosts
+from decentral.workload.step.model import CONSTANTS
 
 if TYPE_CHECKING:
     from published import Measurement

@@ -18,8 +18,8 @@ import jax
 import numpy as np
 
 import decentral
-from decentral.cache import enable_compilation_cache
-from decentral.files import TEMPORARY
+from decentral._internal.cache import enable_compilation_cache
+from decentral._internal.files import TEMPORARY
 from tests.helpers.ranks import Job, run_ranks, start_ranks
 
 METHODS = {

@@ -11,7 +11,7 @@ import warnings
 
 import decentral
 from decentral import cost
-from decentral.config.overrides import packaged
+from decentral._internal.config.overrides import packaged
 
 METHODS = ("a2cid2", "dadao", "acco", "petra", "diloco", "all_reduce", "mulo", "optical_dfa")
 TOLERANCE = 0.05

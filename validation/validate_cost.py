@@ -22,10 +22,10 @@ from between_workers import Simulated, WideArea, fit_wide_area, measured_rows, r
 from published import FIT_SCALE, REGIMES, Measurement, measurements, read
 from published_memory import estimate_memory, implementation
 
-from decentral.cost.step.kernels import PRIORS, Constants
-from decentral.cost.step.memory import Memory
-from decentral.cost.step.model import CONSTANTS, step
 from decentral.cost.trust import MEASURED_BY, gossip, known_errors, trust
+from decentral.workload.step.kernels import PRIORS, Constants
+from decentral.workload.step.memory import Memory
+from decentral.workload.step.model import CONSTANTS, step
 
 FITTED = {
     "dense, 16 bit": ("sustained", "sharding"),
@@ -342,7 +342,7 @@ def _constants_section(found: Sequence[tuple[str, Measurement]]) -> list[str]:
         "`sharding` are fitted to dense 16-bit training on A100, H100, H200 and H800. `routed_launch_s`, the host's time",
         "to launch a kernel when it must wait for the experts' token counts, is fitted to mixtures of experts.",
         "The allocator's `fragmentation` is",
-        "fitted to peak memory. The sources of all other constants are given in `decentral/cost/step/kernels.py`,",
+        "fitted to peak memory. The sources of all other constants are given in `decentral/workload/step/kernels.py`,",
         "`cluster.py` and `network.py`. The *initial sources* are those that were available when the model was first written.",
         "",
         "Between workers, the simulator makes the predictions (`validation/between_workers.py`). It predicts only communication:",

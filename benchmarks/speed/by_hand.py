@@ -14,9 +14,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from decentral.model.pipeline import in_order
+from decentral._internal.random_keys import Draw
 from decentral.optimizer.learned import TIMES, factored_axes
-from decentral.random_keys import Draw
+from decentral.problem.stage_pass import in_order
 
 
 def petra_scan(problem, key, ticks: int, learning_rate: float, momentum: float) -> Callable[[Any], Any]:

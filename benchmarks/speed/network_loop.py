@@ -12,10 +12,10 @@ import numpy as np
 import optax
 
 from decentral import A2CiD2, Trace
-from decentral.data.sampling import batch_rows
-from decentral.problem.training import ModelProblem
-from decentral.pytrees import PyTree
-from decentral.random_keys import Draw
+from decentral._internal.pytrees import PyTree
+from decentral._internal.random_keys import Draw
+from decentral.model.training import ModelProblem
+from decentral.problem.sampling import batch_rows
 
 
 class NetworkLoop:

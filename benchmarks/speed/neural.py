@@ -7,7 +7,7 @@ import numpy as np
 
 import decentral
 from decentral import A2CiD2, Record, StopAtTime, topology
-from decentral.random_keys import Draw
+from decentral._internal.random_keys import Draw
 from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation

@@ -9,9 +9,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from decentral._internal.pytrees import PyTree
 from decentral.optimizer.learned import learned as learned_transformation
 from decentral.optimizer.meta_parameters import initial_meta_parameters
-from decentral.pytrees import PyTree
 from speed.by_hand import learned_optimizer
 from speed.measuring import Stopwatch, best_times, check_same_state
 from speed.table import Table

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import optax
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.averaging import RESCALES, theory_learning_rate
 from decentral.algorithm.base import STEP_SIZES, WithOptimizer, fill, known, leafwise, nearer, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress, is_coarse
@@ -15,7 +16,6 @@ from decentral.errors import Conflict, check_choice
 from decentral.optimizer.base import as_optimizer
 from decentral.protocol.base import Environment
 from decentral.protocol.delays import DelayedGossip
-from decentral.pytrees import PyTree
 
 ORDERS = ("sde", "released")
 

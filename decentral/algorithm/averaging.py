@@ -14,11 +14,11 @@ from typing import Any, ClassVar, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import State, WithOptimizer, choose, known, pytree, static
 from decentral.errors import Needs, check_choice
 from decentral.optimizer.base import Optimizer, as_optimizer
 from decentral.optimizer.support import check_accumulators
-from decentral.pytrees import PyTree
 
 ACCUMULATORS = ("local", "average", "reset")
 RESCALES = ("none", "realized_rate")

@@ -14,8 +14,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.config.kinds import function_of, made, split_table
+from decentral._internal.pytrees import PyTree
+from decentral._internal.pytrees import pytree as pytree
+from decentral._internal.pytrees import static as static
 from decentral.cluster import Cluster
-from decentral.config.kinds import function_of, made, split_table
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice
 from decentral.optical.feedback import as_feedback
 from decentral.optimizer.base import Optimizer, as_optimizer, given_optimizer, with_scaled_steps
@@ -24,9 +27,6 @@ from decentral.optimizer.support import check_no_own_iterate
 from decentral.optimizer.torch_groups import is_from_torch
 from decentral.protocol.base import Environment, Protocol, Requirements
 from decentral.protocol.defaults import USUAL_PROTOCOLS
-from decentral.pytrees import PyTree
-from decentral.pytrees import pytree as pytree
-from decentral.pytrees import static as static
 from decentral.topology import named
 
 Own = TypeVar("Own", bound="Algorithm")

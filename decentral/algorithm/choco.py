@@ -10,12 +10,12 @@ import jax.numpy as jnp
 import numpy as np
 import scipy.sparse as sp
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import WithOptimizer, known, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, contraction, decompress
 from decentral.algorithm.compressor import Compressor
 from decentral.errors import InvalidInput, check_choice, check_flag
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 from decentral.topology import Topology, spectra
 
 ORDERS = ("send_first", "mix_first")

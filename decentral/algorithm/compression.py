@@ -9,13 +9,13 @@ from typing import Any
 
 import jax
 
+from decentral._internal.config.kinds import made
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.compressor import Compressor, Encoded, Ordered
 from decentral.algorithm.quantizers import E3M0, BFloat16, Float16, Sign, StochasticInt4, StochasticInt8
-from decentral.algorithm.sketch import Sketch
 from decentral.algorithm.sparsifiers import BlockTopK, RandomK, TopK
-from decentral.config.kinds import made
 from decentral.model.layouts import Labels
-from decentral.pytrees import PyTree
+from decentral.optical.sketch import Sketch
 
 COMPRESSORS: dict[str, type[Compressor]] = {
     "top_k": TopK,

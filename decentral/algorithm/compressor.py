@@ -13,13 +13,13 @@ from typing import Any
 import jax
 import numpy as np
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import pytree, static
 from decentral.errors import (
     InvalidInput,
     check_number,
 )
 from decentral.model.layouts import Labels, Layout, layouts_like
-from decentral.pytrees import PyTree
 
 
 class Compressor:

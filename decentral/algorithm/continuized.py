@@ -9,12 +9,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.config.kinds import as_tuples
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.accelerated import Accelerated
 from decentral.algorithm.base import leafwise, nearer, pytree
-from decentral.config.kinds import as_tuples
 from decentral.errors import InvalidInput
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 class ContinuizedState(NamedTuple):

@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import pytree
 from decentral.algorithm.corrected import Corrected, with_rate
 from decentral.algorithm.extra import EXTRA
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 class D2State(NamedTuple):

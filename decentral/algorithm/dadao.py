@@ -10,11 +10,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.accelerated import Accelerated, check_order
 from decentral.algorithm.base import STEP_SIZES, fill, known, leafwise, pytree, static
 from decentral.errors import Conflict, check_choice, check_flag, check_number, warn
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 class DADAOState(NamedTuple):

@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import choose, pytree, static
 from decentral.algorithm.compression import compress
 from decentral.algorithm.fragments import Fragments, check_fragments, check_unpadded
@@ -23,7 +24,6 @@ from decentral.cluster import Cluster
 from decentral.errors import check_choice
 from decentral.protocol import Federated
 from decentral.protocol.base import Environment, Protocol, Requirements
-from decentral.pytrees import PyTree
 
 
 class LearnerState(NamedTuple):

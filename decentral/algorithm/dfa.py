@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import pytree, static
 from decentral.algorithm.pipeline import StageAlgorithm, StageState, Stash
 from decentral.errors import Conflict, check_flag
 from decentral.optical.feedback import Feedback
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 @pytree

@@ -9,6 +9,7 @@ from typing import Any, ClassVar, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.averaging import Averaging
 from decentral.algorithm.base import fill, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
@@ -17,7 +18,6 @@ from decentral.optimizer.base import Optimizer, given_optimizer
 from decentral.optimizer.iterates import is_evaluated_elsewhere
 from decentral.optimizer.support import check_no_noise
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 class DiLoCoState(NamedTuple):

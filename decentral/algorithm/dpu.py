@@ -7,10 +7,10 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import pytree, static
 from decentral.algorithm.overlapping import Overlapping, together
 from decentral.errors import check_flag
-from decentral.pytrees import PyTree
 
 
 class DPUState(NamedTuple):

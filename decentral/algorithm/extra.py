@@ -7,11 +7,11 @@ from typing import Any, ClassVar, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import leafwise, pytree
 from decentral.algorithm.corrected import Corrected, with_rate
 from decentral.errors import Needs
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 class EXTRAState(NamedTuple):

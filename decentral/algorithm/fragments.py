@@ -10,8 +10,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
-from decentral.pytrees import PyTree
 
 FRAGMENT_BY = ("size", "tensors")
 """The ways to divide a model into fragments (``fragment_by``): equal slices of the parameters, or groups of whole tensors."""

@@ -7,10 +7,10 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import leafwise, pytree
 from decentral.algorithm.corrected import Corrected
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 class GradientTrackingState(NamedTuple):

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.accelerated import TRACED, Accelerated
 from decentral.algorithm.base import leafwise, pytree
 from decentral.errors import check_integer
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 class MSDAState(NamedTuple):

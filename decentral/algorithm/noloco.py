@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.averaging import LocalOptimizers, Sent
 from decentral.algorithm.base import fill, leafwise, pytree, static
 from decentral.errors import check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 class NoLoCoState(NamedTuple):

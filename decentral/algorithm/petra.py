@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import pytree, static
 from decentral.algorithm.pipeline import StageAlgorithm, StageState, Stash
 from decentral.errors import check_choice
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 class StashPolicy(NamedTuple):

@@ -13,13 +13,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.averaging import LocalOptimizers
 from decentral.algorithm.base import fill, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.errors import check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 _SENT = -1
 """A special version number for the field ``start`` of a worker's state.

@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import WithOptimizer, choose, fill, pytree, static
 from decentral.algorithm.server import ServerAlgorithm
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 class PulledState(NamedTuple):

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import Algorithm, pytree
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 @pytree

@@ -9,12 +9,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import WithOptimizer, pytree
 from decentral.cluster import Cluster
 from decentral.errors import InvalidInput, check_number
 from decentral.protocol import Rounds
 from decentral.protocol.base import Environment, Protocol, Requirements
-from decentral.pytrees import PyTree
 
 SMALL_WEIGHT = 0.25
 """The push-sum weight below which a worker's gradient step is scaled down in proportion to that weight."""

@@ -11,8 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 import scipy  # loads its parts when they are first used
 
+from decentral._internal.arrays import precise_matmul
 from decentral.algorithm.compressor import Fractional, Ordered
-from decentral.arrays import precise_matmul
 from decentral.errors import (
     Conflict,
     check_choice,

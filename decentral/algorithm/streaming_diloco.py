@@ -8,13 +8,13 @@ from typing import Any, ClassVar, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.averaging import LocalOptimizers
 from decentral.algorithm.base import pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.fragments import Fragments, check_fragments, check_unpadded
 from decentral.errors import InvalidInput, check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
-from decentral.pytrees import PyTree
 
 
 class StreamingState(NamedTuple):

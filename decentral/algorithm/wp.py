@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import pytree
 from decentral.algorithm.overlapping import Overlapping
-from decentral.pytrees import PyTree
 
 
 class WPState(NamedTuple):

@@ -20,6 +20,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
+from decentral._internal.compiling import njit
 from decentral.analysis.events import (
     Slots,
     events_of,
@@ -31,7 +32,6 @@ from decentral.analysis.events import (
     spans_s,
     where,
 )
-from decentral.compiling import njit
 from decentral.errors import Conflict, check_integer
 from decentral.trace.ops import GRADIENT_START, MIX, REQUEST, SERVE, UNKNOWN
 from decentral.trace.trace import Trace

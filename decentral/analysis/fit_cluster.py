@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral import files
+from decentral._internal import files
 from decentral.analysis.activity import Activity, Intervals, Outcome, activity
 from decentral.analysis.events import members, slots_of, where
 from decentral.cluster.cluster import NANOSECOND_S

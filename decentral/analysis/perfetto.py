@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral import files
+from decentral._internal import files
 from decentral.analysis.activity import activity, served
 from decentral.analysis.events import where
 from decentral.topology.nodes import worker_name

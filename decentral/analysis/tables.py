@@ -15,8 +15,8 @@ from collections.abc import Mapping, Sequence
 from html import escape
 from typing import NamedTuple
 
+from decentral._internal.units import unit_for
 from decentral.errors import InvalidInput, printable, suggest
-from decentral.units import unit_for
 
 Value = str | float | None | Mapping[str, float | None]
 """The content of a cell: text, a number, ``None`` if it is unknown, or ``{"mean": ..., "half_width": ...}``.

@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Callable
 from typing import Any
 
-from decentral import compat
+from decentral._internal import compat
 from decentral.errors import InvalidInput
 
 Commands = compat.Subparsers

@@ -139,8 +139,8 @@ def _graph_arguments(name: str, overrides: list[str]) -> dict[str, Any]:
 
     A *network* is a packaged cluster file, which also defines a graph and its number of workers.
     """
+    from decentral._internal.config.overrides import packaged, parse_override, read_tables
     from decentral.cluster.file import cluster_names, read_cluster
-    from decentral.config.overrides import packaged, parse_override, read_tables
     from decentral.topology import DIRECTED, TOPOLOGIES
 
     graph_builders = TOPOLOGIES | DIRECTED

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 
-from decentral import gpus
+from decentral._internal import gpus
 from decentral.cli.arguments import Commands, add_command
 
 FAULTY = {

@@ -44,7 +44,7 @@ def list_names(options: argparse.Namespace) -> None:
 def _entries(category: str) -> dict[str, str]:
     """Return a one-line description of each name in a category."""
     if category in ("experiments", "cost_specs", "meta_trainings"):
-        from decentral.config.overrides import packaged
+        from decentral._internal.config.overrides import packaged
 
         texts = {name: path.read_text() for name, path in packaged(category).items()}
         # The first line of a packaged spec is a comment that describes it.
@@ -85,7 +85,7 @@ def _entries(category: str) -> dict[str, str]:
 
         registry = optimizers()
     else:
-        from decentral.spec.registry import REGISTRIES
+        from decentral.experiment.registry import REGISTRIES
 
         registry = REGISTRIES[category.removesuffix("s")]
     descriptions = {

@@ -20,12 +20,12 @@ from threading import Event
 from typing import Any, TextIO
 
 from decentral import ranks
-from decentral.cache import enable_compilation_cache
+from decentral._internal.cache import enable_compilation_cache
+from decentral._internal.untrusted import ignore_local_configuration, safe_path
 from decentral.cli import clusters, doctor, listing, meta_training, results, runs, sweeps
 from decentral.errors import DecentralError, Interrupted, InvalidInput, RunFailed, printable
+from decentral.experiment import interrupt as interruption
 from decentral.ranks import watchdog
-from decentral.runner import interrupt as interruption
-from decentral.untrusted import ignore_local_configuration, safe_path
 
 # On a machine with few cores, the threads of NumPy's BLAS compete with those of XLA (a 65 x 65 eigvalsh then takes a second).
 # These variables are read when NumPy is first imported, which happens inside the commands.
@@ -138,7 +138,7 @@ def _prepare_process(options: argparse.Namespace) -> None:
         with contextlib.suppress(InvalidInput):  # A command can do without the cache.
             enable_compilation_cache()
     if getattr(options, "imports", None):
-        from decentral.config.plugins import import_module
+        from decentral._internal.config.plugins import import_module
 
         for module in options.imports:
             import_module(module)

@@ -35,7 +35,7 @@ def add_commands(commands: Commands) -> None:
 
 def meta_train(options: argparse.Namespace) -> None:
     """Run ``decentral meta-train``, which trains a learned optimizer."""
-    from decentral.apps.meta_training.run import run_meta_training
+    from decentral.meta_training.run import run_meta_training
 
     finished = run_meta_training(
         options.spec,

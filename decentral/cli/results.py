@@ -113,7 +113,7 @@ def compare(options: argparse.Namespace) -> None:
 
 def report(options: argparse.Namespace) -> None:
     """Run ``decentral report``, which writes the HTML report of a run or a sweep."""
-    from decentral.apps.report.document import report as write
+    from decentral.plotting.report.document import report as write
 
     path = write(options.dir)
     print(path)
@@ -126,9 +126,9 @@ def report(options: argparse.Namespace) -> None:
 
 def trace(options: argparse.Namespace) -> None:
     """Run ``decentral trace``, which summarizes, exports or draws the events of a run."""
+    from decentral._internal.files import blaming
     from decentral.analysis.perfetto import write_perfetto
     from decentral.analysis.trace_summary import trace_table
-    from decentral.files import blaming
 
     # Algorithms that ran on the same events share one stored trace.
     traces, trace_name_of_algorithm = _load_traces(options.dir)

@@ -14,9 +14,9 @@ from decentral.cli.meta_training import print_meta_training
 from decentral.errors import Conflict, quoted
 
 if TYPE_CHECKING:
+    from decentral.experiment.run import EventSource
     from decentral.results.comparison import Comparison
     from decentral.results.result import Result
-    from decentral.runner.run import EventSource
 
 
 def add_commands(commands: Commands) -> None:
@@ -127,8 +127,8 @@ def _add_log(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace, processes: EventSource | None = None) -> None:
     """Run ``decentral run``, on real ``processes`` if given, and print the results."""
-    from decentral.runner.run import run as run_spec
-    from decentral.spec.spec import load_spec
+    from decentral.experiment.run import run as run_spec
+    from decentral.experiment.spec import load_spec
 
     name = options.cluster
     if name and os.path.isfile(name):  # The run can then be resumed from any folder.
@@ -156,7 +156,7 @@ def run(options: argparse.Namespace, processes: EventSource | None = None) -> No
 
 def live(options: argparse.Namespace) -> None:
     """Run ``decentral live``, which starts one real process per worker."""
-    from decentral.apps.live.api import Processes
+    from decentral.live.api import Processes
 
     settings = {
         "launcher": options.launcher,
@@ -169,7 +169,7 @@ def live(options: argparse.Namespace) -> None:
 
 def verify(options: argparse.Namespace) -> int:
     """Run ``decentral verify``, and return 1 if the replay of a live run does not match it."""
-    from decentral.apps.live.verification import verify as verify_run
+    from decentral.live.verification import verify as verify_run
 
     verification = verify_run(options.dir, launcher=options.launcher)
     print(verification)
@@ -189,7 +189,7 @@ def resume(options: argparse.Namespace) -> None:
 
     folder = None if is_sweep(options.dir) else RunFolder(options.dir)
     if folder and folder.manifest.get("kind") == META_TRAINING and options.stop is None:
-        from decentral.apps.meta_training.run import resume_meta_training
+        from decentral.meta_training.run import resume_meta_training
 
         if options.log:
             raise Conflict(
@@ -200,8 +200,8 @@ def resume(options: argparse.Namespace) -> None:
             )
         print_meta_training(resume_meta_training(options.dir, progress=sys.stderr.isatty()))
         return
+    from decentral.experiment.resume import resume as resume_run
     from decentral.protocol import STOPS
-    from decentral.runner.resume import resume as resume_run
 
     stop = options.stop
     if stop is not None and folder:
@@ -216,7 +216,7 @@ def resume(options: argparse.Namespace) -> None:
 @ranks.first_only
 def _print_results(finished: Comparison) -> None:
     """Print the results of a finished run, and then save its figures and print their paths."""
-    from decentral.runner.output import write_figures
+    from decentral.experiment.output import write_figures
 
     print(finished.table(), end="")
     for name, result in finished.results.items():

@@ -101,10 +101,10 @@ def sweep(options: argparse.Namespace) -> int:
     from pathlib import Path
     from tempfile import TemporaryDirectory
 
-    from decentral.config.grid import parse_axes, read_points
-    from decentral.runner.launchers import launcher_from
-    from decentral.runner.sweep import run_plan
-    from decentral.runner.sweep_plan import plan_sweep
+    from decentral._internal.config.grid import parse_axes, read_points
+    from decentral.experiment.launchers import launcher_from
+    from decentral.experiment.sweep import run_plan
+    from decentral.experiment.sweep_plan import plan_sweep
 
     plan = plan_sweep(
         options.spec,
@@ -132,7 +132,7 @@ def figures(options: argparse.Namespace) -> int:
     from pathlib import Path
 
     import decentral
-    from decentral.config.plugins import make_importable
+    from decentral._internal.config.plugins import make_importable
 
     if options.jobs is not None:
         check_integer("--jobs", options.jobs)

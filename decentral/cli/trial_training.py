@@ -14,11 +14,11 @@ import jax
 import numpy as np
 import optax
 
+from decentral._internal.arrays import host_device
 from decentral.algorithm import Gossip
-from decentral.arrays import host_device
 from decentral.errors import described
-from decentral.problem.adapters import from_equinox, from_flax, from_loss, from_torch
-from decentral.problem.training import ModelProblem
+from decentral.model.adapters import from_equinox, from_flax, from_loss, from_torch
+from decentral.model.training import ModelProblem
 from decentral.results.record import Record
 from decentral.simulation.api import simulate
 

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from decentral._internal.config.kinds import as_tuples, made
 from decentral.cluster.compute import COMPUTE, WIDEST_SIGMA, ComputeModel, Constant, log_normal
 from decentral.cluster.faults import Faults
 from decentral.cluster.hardware import Hardware
@@ -20,7 +21,6 @@ from decentral.cluster.links import LINKS, GraphLinks, LinkModel, Links
 from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.cluster.prices import Prices
 from decentral.cluster.random_streams import Purpose, uniform_runs
-from decentral.config.kinds import as_tuples, made
 from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number, warn
 from decentral.topology import DirectedTopology, Topology, neighbors
 

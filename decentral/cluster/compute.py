@@ -19,11 +19,11 @@ from typing import ClassVar
 import numpy as np
 from scipy.special import gammaincinv, ndtri
 
-from decentral import files
+from decentral._internal import files
+from decentral._internal.config.kinds import as_tuples
 from decentral.cluster.devices import device
 from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.random_streams import Purpose, uniform_runs
-from decentral.config.kinds import as_tuples
 from decentral.errors import Conflict, InvalidInput, check_number
 
 MOST_SURPRISING = 4_000_000

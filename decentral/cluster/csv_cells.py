@@ -7,7 +7,7 @@ import math
 import os
 import re
 
-from decentral import files
+from decentral._internal import files
 from decentral.errors import InvalidInput
 
 _MISSING = ("", "-", "na", "n/a", "nan", "null", "none")

@@ -12,9 +12,9 @@ from typing import ClassVar
 
 import numpy as np
 
+from decentral._internal.config.kinds import as_tuples
 from decentral.cluster.limits import LONGEST_NS, check_draws, to_ns
 from decentral.cluster.random_streams import Purpose, uniforms
-from decentral.config.kinds import as_tuples
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
 
 ON_RETURN = ("keep", "reset", "copy")

@@ -19,6 +19,8 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
+from decentral._internal.config.kinds import function_of, made
+from decentral._internal.config.overrides import overridden, packaged, read_tables
 from decentral.cluster.cluster import CLUSTERS, Cluster, links_from
 from decentral.cluster.compute import (
     ComputeModel,
@@ -39,8 +41,6 @@ from decentral.cluster.measurements import PLAUSIBLE_BYTES_PER_S, PLAUSIBLE_LATE
 from decentral.cluster.prices import Prices
 from decentral.cluster.sites import edge_indices, sites_and_links
 from decentral.cluster.spec import MOST_WORKERS, ClusterSpec, Site
-from decentral.config.kinds import function_of, made
-from decentral.config.overrides import overridden, packaged, read_tables
 from decentral.errors import (
     Conflict,
     InvalidInput,
@@ -362,7 +362,7 @@ def _job(tables: Table, problems: list[str]) -> Job:
     settings = subtable(tables, "batch", "global_batch", "message_bits", "optimizer_bytes", "tokens")
     notes: list[str] = []
     if "model" in tables:
-        from decentral.cost.workload.config import read_model  # This imports pydantic.
+        from decentral.workload.config import read_model  # This imports pydantic.
 
         settings["model"] = read_model("cluster.model", tables["model"], problems, notes)
     for key, kind in (("failures", Failures), ("data", Data)):

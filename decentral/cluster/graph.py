@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import networkx as nx
 
-from decentral.config.kinds import function_of
+from decentral._internal.config.kinds import function_of
 from decentral.errors import Conflict, InvalidInput
 from decentral.topology.graphs import TOPOLOGIES, check_edge_count
 

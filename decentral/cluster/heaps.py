@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from decentral.compiling import record_type, subroutine
+from decentral._internal.compiling import record_type, subroutine
 
 INT_ENTRY = record_type(key=int, order=int, owner=int)
 FLOAT_ENTRY = record_type(key=float, order=int, owner=int)

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from decentral import files
+from decentral._internal import files
+from decentral._internal.config.overrides import packaged
 from decentral.cluster.devices import HARDWARE, WIRE_FRACTION
 from decentral.cluster.topohub import topohub_tables
-from decentral.config.overrides import packaged
 from decentral.errors import Conflict, InvalidInput, suggest
 
 Table = dict[str, Any]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 import math
 
-from decentral.cost.workload.models import Workload
 from decentral.errors import Conflict, InvalidInput
+from decentral.workload.models import Workload
 
 TOKENS_PER_DEVICE = 16384
 """The default number of tokens that one device contributes to a gradient."""

@@ -7,11 +7,11 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
+from decentral._internal.config import schema
+from decentral._internal.config.schema import AtLeastOne, Count, Int32, MaybeInfinite, NotNegative, Positive
 from decentral.cluster.measurements import MOST_SITES
 from decentral.cluster.spec import MOST_WORKERS
-from decentral.config import schema
-from decentral.config.schema import AtLeastOne, Count, Int32, MaybeInfinite, NotNegative, Positive
-from decentral.cost.step.layout import Layout
+from decentral.workload.step.layout import Layout
 
 Workers = Annotated[int, Field(ge=1, le=MOST_WORKERS)]
 Table = dict[str, Any]

@@ -34,9 +34,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral._internal.compiling import NONE, record_type, subroutine
 from decentral.cluster import heaps
 from decentral.cluster.limits import LONGEST_NS
-from decentral.compiling import NONE, record_type, subroutine
 
 NEVER = 2**63 - 1
 """A time in nanoseconds that is later than the end of any transmission."""

@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 
+from decentral._internal.config.kinds import function_of
 from decentral.cluster.devices import OpticalDevice, optical_unit
 from decentral.cluster.links import check_rate
-from decentral.config.kinds import function_of
 from decentral.errors import Conflict, InvalidInput, check_integer, check_number
 
 MOST_UNITS = 2**20

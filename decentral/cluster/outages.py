@@ -8,7 +8,7 @@ from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from decentral import files
+from decentral._internal import files
 from decentral.cluster.csv_cells import header_words, number_in, read_rows
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number, warn
 

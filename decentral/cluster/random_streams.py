@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral.compiling import njit
+from decentral._internal.compiling import njit
 from decentral.errors import Conflict, InvalidInput
 
 LONGEST_S = 9.2e9

@@ -13,9 +13,9 @@ from typing import Any
 
 import numpy as np
 
+from decentral._internal.compiling import NONE, enlarged, kernel
 from decentral.cluster import max_min
 from decentral.cluster.max_min import NEVER, TOLERANCE, Network
-from decentral.compiling import NONE, enlarged, kernel
 
 NO_RESOURCE = -1
 """The resource number of a link or NIC whose capacity is unlimited."""

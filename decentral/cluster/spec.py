@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import networkx as nx
 import numpy as np
 
+from decentral._internal.config.kinds import as_tuples
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.compute import Constant
 from decentral.cluster.faults import Faults
@@ -21,7 +22,6 @@ from decentral.cluster.links import LinkModel, Links, NodeLinks, TableLinks
 from decentral.cluster.optical_units import optical_units_from
 from decentral.cluster.outages import read_outages
 from decentral.cluster.prices import Prices
-from decentral.config.kinds import as_tuples
 from decentral.errors import Conflict, InvalidInput, check_integer, collected_warnings
 from decentral.topology import Topology
 

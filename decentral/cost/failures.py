@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.cluster.cluster import Cluster
-from decentral.cost.step.checks import check_numbers
+from decentral.workload.step.checks import check_numbers
 
 CHECKPOINT_BYTES = 14
 """The size of a checkpoint in bytes per parameter: 2 for the parameter and 12 for Adam's state."""

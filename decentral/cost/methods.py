@@ -13,17 +13,23 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from decentral._internal.config.overrides import (
+    algorithm_names,
+    algorithm_tables,
+    changed,
+    packaged,
+    read_tables,
+)
 from decentral.algorithm import StageAlgorithm
 from decentral.cluster import ClusterSpec, Faults, Links, read_cluster
-from decentral.config.overrides import algorithm_names, algorithm_tables, changed, packaged, read_tables
 from decentral.cost.pricing import Price, price
-from decentral.cost.step.search import TooLarge
-from decentral.cost.step.worker import Performance, WorkerStep
 from decentral.errors import Conflict, InvalidInput, check_integer, warn
-from decentral.problem.workload import workload_of
+from decentral.experiment.spec import Spec, precision, validate
 from decentral.protocol import AllReduce
 from decentral.simulation.tables import uses_cluster_graph
-from decentral.spec.spec import Spec, precision, validate
+from decentral.workload.of_problem import workload_of
+from decentral.workload.step.search import TooLarge
+from decentral.workload.step.worker import Performance, WorkerStep
 
 Source = str | os.PathLike | Mapping[str, Any]
 DEFAULT_METHODS = ("all_reduce", "a2cid2", "acco", "diloco")

@@ -9,9 +9,7 @@ from decentral.algorithm import Algorithm
 from decentral.algorithm.base import as_algorithm
 from decentral.cluster import Cluster, Faults, Job
 from decentral.cost.failures import restart_goodput
-from decentral.cost.step.worker import Performance, performance
 from decentral.cost.throughput import measure, with_faults
-from decentral.cost.workload.models import Measured
 from decentral.errors import Conflict, InvalidInput, check_integer, check_number, collected_warnings
 from decentral.problem import Problem
 from decentral.protocol import Environment, Pipeline, Protocol, Recorded
@@ -19,6 +17,8 @@ from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.simulation.environment import environment_of, with_learning_rates
 from decentral.simulation.tables import Table, as_cluster, as_topology, protocol_for, uses_cluster_graph
 from decentral.topology import DirectedTopology, Topology, named
+from decentral.workload.models import Measured
+from decentral.workload.step.worker import Performance, performance
 
 MOST_COMPLETE = 256
 """The largest number of workers for which asynchronous gossip defaults to the complete graph."""

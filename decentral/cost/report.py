@@ -10,18 +10,18 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
+from decentral._internal.units import format_number
 from decentral.analysis.tables import comparison_table
 from decentral.cluster import Job
 from decentral.cost.methods import Methods, Source, on_devices, spec_tables
 from decentral.cost.pricing import Price
 from decentral.cost.scaling import LAWS
-from decentral.cost.step.memory import MARGINAL
-from decentral.cost.step.search import TooLarge
-from decentral.cost.step.worker import worker_step
 from decentral.cost.trust import trust_of
 from decentral.protocol.optical_balance import optical_balance
 from decentral.protocol.synchronous.collectives import all_reduce_caveat
-from decentral.units import format_number
+from decentral.workload.step.memory import MARGINAL
+from decentral.workload.step.search import TooLarge
+from decentral.workload.step.worker import worker_step
 
 WIDTH = 110
 DOES_NOT_FIT = "does not fit"

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.cost.step.checks import check_numbers
+from decentral.workload.step.checks import check_numbers
 
 __all__ = ["LAWS", "AdditiveLaw", "JointLaw"]
 

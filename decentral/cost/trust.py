@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral.cost.step.estimate import Estimate
-from decentral.cost.workload.models import Transformer
+from decentral.workload.models import Transformer
+from decentral.workload.step.estimate import Estimate
 
 SHARE = 0.8
 """The intended coverage of a cost estimate's prediction interval, for measurements from sources that were not fitted."""

@@ -10,8 +10,8 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
+from decentral._internal.pytrees import PyTree
 from decentral.data.shards import Shard
-from decentral.pytrees import PyTree
 
 SURVEYED_BATCHES = 128
 """The number of random micro-batches from which the distribution of their sizes is estimated."""

@@ -13,12 +13,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.arrays import host_device
+from decentral._internal.arrays import host_device
+from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
+from decentral._internal.pytrees import PyTree
 from decentral.data.prefetch import BatchRequest, Prefetcher
-from decentral.data.sampling import batch_rows
 from decentral.data.shards import Shard
-from decentral.jaxpr.kernel import QUICK_COMPILATION
-from decentral.pytrees import PyTree
+from decentral.problem.sampling import batch_rows
 
 # These tags are larger than any step that batch_rows folds into a stream.
 _MODEL_STREAM = 2**32 - 1

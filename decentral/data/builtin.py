@@ -19,11 +19,11 @@ from typing import Any
 
 import numpy as np
 
-from decentral import files
-from decentral.data.checks import random_generator, scikit_datasets, scikit_table
+from decentral._internal import files
 from decentral.data.markov_language import MarkovLanguage
 from decentral.data.partitions import partition
 from decentral.errors import Conflict, InvalidInput, MissingExtra, check_choice, check_integer, check_number
+from decentral.problem.checks import random_generator, scikit_datasets, scikit_table
 
 Pair = tuple[np.ndarray, np.ndarray]
 """A tuple ``(features, labels)`` of NumPy arrays."""

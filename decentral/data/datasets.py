@@ -16,7 +16,9 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral.data.conversion import (
+from decentral._internal.pytrees import PyTree
+from decentral.errors import Conflict, InvalidInput
+from decentral.problem.conversion import (
     as_array,
     as_columns,
     is_a,
@@ -26,8 +28,6 @@ from decentral.data.conversion import (
     map_columns,
     stack_records,
 )
-from decentral.errors import Conflict, InvalidInput
-from decentral.pytrees import PyTree
 
 SCANNED_BYTES = 2**28
 """The size in bytes up to which arrays are checked and hashed completely. Other data sets are only sampled."""

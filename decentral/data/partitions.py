@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from decentral.data.checks import check_workers
 from decentral.errors import Conflict, check_choice, check_integer, check_number, warn
+from decentral.problem.checks import check_workers
 
 PARTITIONS = ("iid", "label", "dirichlet")
 DRAWS = 5_000

@@ -11,8 +11,8 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
+from decentral._internal.pytrees import PyTree
 from decentral.data.datasets import Dataset
-from decentral.pytrees import PyTree
 
 CAPACITY_BYTES = 2**29
 """The limit on the host memory of one problem's prefetched batches."""

@@ -13,9 +13,13 @@ import jax
 import jax.core
 import numpy as np
 
-from decentral.arrays import host_device
-from decentral.data.checks import check_workers
-from decentral.data.conversion import (
+from decentral._internal.arrays import host_device
+from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
+from decentral._internal.pytrees import PyTree
+from decentral.data.datasets import Arrays, Dataset, as_column, as_dataset, holds_columns
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
+from decentral.problem.checks import check_workers
+from decentral.problem.conversion import (
     as_array,
     as_columns,
     is_columns,
@@ -26,11 +30,7 @@ from decentral.data.conversion import (
     map_columns,
     with_common_dtypes,
 )
-from decentral.data.datasets import Arrays, Dataset, as_column, as_dataset, holds_columns
-from decentral.data.sampling import shuffled
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
-from decentral.jaxpr.kernel import QUICK_COMPILATION
-from decentral.pytrees import PyTree
+from decentral.problem.sampling import shuffled
 
 PARTITIONS = ("iid", "contiguous")
 MOST_SAMPLES = 2**31 - 1

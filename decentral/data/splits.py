@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from decentral._internal.pytrees import PyTree
 from decentral.data.datasets import Dataset
 from decentral.data.shards import Shard
 from decentral.errors import Conflict, check_number
-from decentral.pytrees import PyTree
 
 
 class Subset(Dataset):

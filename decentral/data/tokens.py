@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
-from decentral import files
-from decentral.data.conversion import as_array
+from decentral._internal import files
 from decentral.data.datasets import PREFETCHED_BYTES, Dataset
 from decentral.errors import Conflict, InvalidInput, check_integer
+from decentral.problem.conversion import as_array
 
 DTYPES = ("uint8", "uint16", "uint32", "int16", "int32", "int64")
 _CHUNK_TOKENS = 2**22

@@ -17,6 +17,8 @@ from typing import Any, ClassVar, NamedTuple
 import jax
 import numpy as np
 
+from decentral._internal.jaxpr.kernel import shapes_like
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
 from decentral.errors import Conflict, InvalidInput
 from decentral.executor.batched.schedule import BatchShapes
@@ -24,10 +26,8 @@ from decentral.executor.devices import Devices
 from decentral.executor.program import ExecutionContext, Program
 from decentral.executor.start import Start
 from decentral.executor.targets import Targets
-from decentral.jaxpr.kernel import shapes_like
 from decentral.problem import Problem
 from decentral.problem.evaluation import Evaluator
-from decentral.pytrees import PyTree
 from decentral.results.model import FinalModels
 from decentral.results.record import Record
 from decentral.trace.stream import Window

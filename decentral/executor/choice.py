@@ -8,7 +8,7 @@ from decentral import ranks
 from decentral.errors import Conflict, check_choice
 from decentral.executor.devices import Devices
 from decentral.problem import Problem
-from decentral.problem.workload import parameters_of
+from decentral.workload.of_problem import parameters_of
 
 EXECUTORS = ("auto", "batched", "sequential")
 LARGE_PARAMETERS = 2**20

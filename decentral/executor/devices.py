@@ -12,8 +12,8 @@ import jax
 import numpy as np
 
 from decentral import ranks
-from decentral.arrays import default_device, unwrap_keys
-from decentral.config.kinds import made
+from decentral._internal.arrays import default_device, unwrap_keys
+from decentral._internal.config.kinds import made
 from decentral.errors import InvalidInput, check_integer, check_number
 
 FORCE = "To split a CPU into N devices, set XLA_FLAGS=--xla_force_host_platform_device_count=N."

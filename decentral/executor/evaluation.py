@@ -1,7 +1,7 @@
 """The metrics of the workers' states that need no data, and the models that an executor hands to the problem's evaluator.
 
 ``docs/metrics.md`` defines the metrics. To add a distance for both executors, put it into :func:`distance_metrics`, and give it
-a direction and a title in :mod:`decentral.metrics`.
+a direction and a title in :mod:`decentral._internal.metrics`.
 
 ``members`` is a mask of the workers that are up, and ``recorded`` selects those that are evaluated individually. The *stored*
 parameters are those after the last update, and the *flowed* ones have been advanced to the time of the evaluation.
@@ -15,12 +15,12 @@ from typing import Any, Protocol
 import jax
 import jax.numpy as jnp
 
-from decentral.cache import KEPT_PROGRAMS
+from decentral._internal.cache import KEPT_PROGRAMS
+from decentral._internal.pytrees import PyTree
 from decentral.executor.program import ExecutionContext, Program
 from decentral.executor.targets import Targets
-from decentral.model.pipeline import pipeline_state
 from decentral.problem.evaluation import Metrics, Models, packed, worst
-from decentral.pytrees import PyTree
+from decentral.problem.stage_pass import pipeline_state
 
 
 class ModelStatistics(Protocol):

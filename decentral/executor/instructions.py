@@ -13,7 +13,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from decentral.arrays import as_inexact
+from decentral._internal.arrays import as_inexact
+from decentral._internal.pytrees import PyTree
+from decentral._internal.random_keys import Draw
 from decentral.model.state import (
     ModelTensors,
     as_summand,
@@ -23,8 +25,6 @@ from decentral.model.state import (
     with_start,
     without_start,
 )
-from decentral.pytrees import PyTree
-from decentral.random_keys import Draw
 
 __all__ = ["INSTRUCTIONS"]
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import jax
 
-from decentral.arrays import default_device
+from decentral._internal.arrays import default_device
+from decentral._internal.host_memory import require_memory
 from decentral.errors import Conflict
 from decentral.executor.devices import free_device_bytes
-from decentral.host_memory import require_memory
-from decentral.model.pipeline import WithLoss
+from decentral.problem.stage_pass import WithLoss
 
 COPIES = 3
 """The number of copies to allow for each stored array: the array itself, a temporary of a step or record, and a checkpoint."""

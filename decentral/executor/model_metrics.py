@@ -8,13 +8,13 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cache import KEPT_PROGRAMS
-from decentral.data.stacked import AT_ONCE
+from decentral._internal.cache import KEPT_PROGRAMS
+from decentral._internal.pytrees import PyTree
 from decentral.executor.base import RunLayout
 from decentral.executor.sequential.runner import jit_between_calls
 from decentral.model.state import BatchLog, TrainingState
 from decentral.problem.pipelining import example_batch
-from decentral.pytrees import PyTree
+from decentral.problem.stacked import AT_ONCE
 
 
 def log_of(state: TrainingState) -> BatchLog:

@@ -11,19 +11,19 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.arrays import as_stored
+from decentral._internal.pytrees import PyTree
+from decentral._internal.random_keys import Draw
 from decentral.algorithm import Algorithm
-from decentral.arrays import as_stored
 from decentral.errors import Conflict
 from decentral.executor.edge_weights import EdgeWeights
 from decentral.executor.instructions import INSTRUCTIONS, STAGE_INSTRUCTIONS, Actor
-from decentral.model.pipeline import StagePass, for_problem, read_batches
 from decentral.model.state import (
     ModelStateRule,
     WithModelState,
     scaled,
 )
-from decentral.pytrees import PyTree
-from decentral.random_keys import Draw
+from decentral.problem.stage_pass import StagePass, for_problem, read_batches
 from decentral.trace.ops import COPY, Op, Operand
 
 

@@ -11,15 +11,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.arrays import check_storable, unwrap_keys, wrap_keys
-from decentral.cache import KEPT_PROGRAMS
-from decentral.data.conversion import as_array
+from decentral._internal.arrays import check_storable, unwrap_keys, wrap_keys
+from decentral._internal.cache import KEPT_PROGRAMS
+from decentral._internal.pytrees import PyTree
+from decentral._internal.random_keys import Draw, worker_keys
 from decentral.errors import Conflict, InvalidInput
 from decentral.executor.program import ExecutionContext, Program
 from decentral.optimizer.noise import own_noise
 from decentral.problem import Problem
-from decentral.pytrees import PyTree
-from decentral.random_keys import Draw, worker_keys
+from decentral.problem.conversion import as_array
 from decentral.trace.trace import Trace
 
 

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.pytrees import PyTree
 from decentral.cluster import Purpose, uniforms
 from decentral.problem import Problem
 from decentral.problem.evaluation import over_seeds
-from decentral.pytrees import PyTree
 from decentral.trace.trace import Trace
 
 

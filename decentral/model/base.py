@@ -12,13 +12,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.arrays import unwrap_keys
+from decentral._internal.arrays import unwrap_keys
+from decentral._internal.jaxpr.packing import Packed
+from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput
-from decentral.jaxpr.packing import Packed
 from decentral.model.flops import Operations
 from decentral.model.layouts import Layout, Observation, leaf_names
 from decentral.model.stages import Stages
-from decentral.pytrees import PyTree
 
 ADDRESS = re.compile(r"0x[0-9a-f]+")
 

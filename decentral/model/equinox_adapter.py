@@ -1,4 +1,4 @@
-"""The adapter for Equinox models. Only :mod:`decentral.problem.adapters` imports it, on first use."""
+"""The adapter for Equinox models. Only :mod:`decentral.model.adapters` imports it, on first use."""
 
 from __future__ import annotations
 

@@ -19,15 +19,15 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral import ranks
-from decentral.arrays import unwrap_keys, wrap_keys
+from decentral._internal.arrays import unwrap_keys, wrap_keys
+from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
+from decentral._internal.pytrees import PyTree
 from decentral.data.shards import Shard
-from decentral.data.stacked import chunk_rows, signature
-from decentral.jaxpr.kernel import QUICK_COMPILATION
 from decentral.model.base import Model
 from decentral.model.jax_adapter import JaxModel
 from decentral.model.losses import LOG_PERPLEXITY, WeightedMean, share_of
 from decentral.problem.evaluation import Evaluator, Models, stacked_metrics, with_worker_metrics
-from decentral.pytrees import PyTree
+from decentral.problem.stacked import chunk_rows, signature
 
 PASSES_PER_GRADIENT = 3
 """The approximate cost of one gradient, in forward passes."""

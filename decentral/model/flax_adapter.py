@@ -1,4 +1,4 @@
-"""The adapter for Flax NNX and Linen modules. Only :mod:`decentral.problem.adapters` imports it, on first use.
+"""The adapter for Flax NNX and Linen modules. Only :mod:`decentral.model.adapters` imports it, on first use.
 
 ``output(module, batch, key, train)`` returns the training loss or the evaluation metrics of a module.
 ``run(params, state, batch, key, train)`` is its pure form, which takes arrays by name and also returns the new

@@ -10,7 +10,7 @@ from typing import Any
 from jax.extend.core import Var, jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 
-from decentral.cost.workload.models import Product
+from decentral.workload.models import Product
 
 UNKNOWN_FLOPS_PER_VALUE = 2
 """The FLOPs that an operation of unknown cost is charged for each value that it reads or writes."""

@@ -13,19 +13,19 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import make_single_device_sharding
 
-from decentral.arrays import is_key
-from decentral.data.checks import check_dtype
-from decentral.data.stacked import in_chunks
+from decentral._internal.arrays import is_key
+from decentral._internal.jaxpr.kernel import Kernel, shapes_like
+from decentral._internal.jaxpr.packing import Packed
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, warn
-from decentral.jaxpr.kernel import Kernel, shapes_like
-from decentral.jaxpr.packing import Packed
 from decentral.model import jax_observation, losses
 from decentral.model.base import ADDRESS, Model, array_digest, check_compute_dtype, micro_batch_key, scaled
 from decentral.model.flops import Operations, gradient_operations
 from decentral.model.layouts import Observation
 from decentral.model.losses import WeightedMean, share_of, zero_if_weightless
 from decentral.model.stages import Stages
-from decentral.pytrees import PyTree
+from decentral.problem.checks import check_dtype
+from decentral.problem.stacked import in_chunks
 
 _key_data = jax.jit(jax.random.key_data)
 

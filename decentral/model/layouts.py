@@ -14,7 +14,7 @@ from typing import Any, Literal
 import jax
 import numpy as np
 
-from decentral.pytrees import PyTree, pytree, static
+from decentral._internal.pytrees import PyTree, pytree, static
 
 
 @dataclasses.dataclass(frozen=True)

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from decentral.pytrees import PyTree
+from decentral._internal.pytrees import PyTree
 
 
 class LocalState(NamedTuple):

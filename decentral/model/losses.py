@@ -10,8 +10,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import warn
-from decentral.pytrees import PyTree
 
 IGNORED_LABEL = -100
 """The label that the default loss and the accuracy ignore, as in PyTorch and Hugging Face."""

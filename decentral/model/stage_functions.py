@@ -11,11 +11,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput
 from decentral.model.jax_adapter import JaxModel
 from decentral.model.jax_stages import JaxStage, first_success, traced_stages
 from decentral.model.stages import StageOutput, Stages
-from decentral.pytrees import PyTree
 
 _OPTIONAL_ARGUMENTS = ("state", "key", "rng", "frozen", "train")
 

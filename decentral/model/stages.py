@@ -15,11 +15,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.arrays import unwrap_keys
+from decentral._internal.arrays import unwrap_keys
+from decentral._internal.jaxpr.kernel import shapes_like
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, warn
-from decentral.jaxpr.kernel import shapes_like
 from decentral.model.flops import Operations
-from decentral.pytrees import PyTree
 from decentral.trace.ops import StageShape
 
 

@@ -16,10 +16,10 @@ import jax.numpy as jnp
 import optax
 from jax.extend.core import get_opaque_trace_state
 
-from decentral.arrays import unwrap_keys, wrap_keys
+from decentral._internal.arrays import unwrap_keys, wrap_keys
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, warn
 from decentral.model.local_parameters import LocalParameters, LocalState, join
-from decentral.pytrees import PyTree
 
 MODEL_ORACLE = "model"
 """The name of the gradient oracle whose input and output are :class:`ModelTensors`, which include non-trainable state."""

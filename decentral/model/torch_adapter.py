@@ -1,4 +1,4 @@
-"""The adapter for PyTorch modules. Only :mod:`decentral.problem.adapters` imports it, on first use.
+"""The adapter for PyTorch modules. Only :mod:`decentral.model.adapters` imports it, on first use.
 
 The adapter owns one copy of the module, whose trainable parameters are empty between calls. During a call they point at the
 memory of a worker's JAX arrays. Unlike ``torch.func.functional_call``, this also covers the backward pass, which activation
@@ -17,11 +17,11 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
-from decentral import compat
-from decentral.arrays import default_device
-from decentral.data.checks import check_dtype
+from decentral._internal import compat
+from decentral._internal.arrays import default_device
+from decentral._internal.jaxpr.packing import Packed, Packing
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, warn
-from decentral.jaxpr.packing import Packed, Packing
 from decentral.model import conventions, torch_devices, torch_losses, torch_observation, torch_profile
 from decentral.model.base import Model, array_digest, check_compute_dtype, scaled
 from decentral.model.flops import Operations
@@ -38,7 +38,6 @@ from decentral.model.torch_arrays import (
     to_torch,
 )
 from decentral.model.torch_default_loss import check_causal, default_metrics, default_output
-from decentral.model.torch_identity import identifier_of
 from decentral.model.torch_modules import (
     backbone_of,
     check_graph,
@@ -47,7 +46,8 @@ from decentral.model.torch_modules import (
     is_hugging_face,
     private_copy,
 )
-from decentral.pytrees import PyTree
+from decentral.optimizer.torch_identity import identifier_of
+from decentral.problem.checks import check_dtype
 
 PROBE_SAMPLES = 2
 """The size of the batch on which a module is examined. BatchNorm needs at least two samples."""

@@ -13,8 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
+from decentral._internal.jaxpr.packing import Packed, Packing, Segment
 from decentral.data.datasets import seeded_globally
-from decentral.jaxpr.packing import Packed, Packing, Segment
 
 _XLA_ALIGNMENT = 64
 

@@ -8,11 +8,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 from decentral.model import conventions
 from decentral.model.losses import IGNORED_LABEL, WeightedMean
 from decentral.model.torch_modules import is_hugging_face
-from decentral.pytrees import PyTree
 
 
 def default_output(module: Any, batch: Any) -> tuple[Any, Any, Any]:

@@ -13,8 +13,8 @@ import jax.core
 import numpy as np
 import torch
 
-from decentral import gpus
-from decentral.arrays import default_device
+from decentral._internal import gpus
+from decentral._internal.arrays import default_device
 from decentral.errors import Conflict, InvalidInput, warn
 
 # When JAX starts, it would otherwise reserve 75% of each GPU and leave too little for PyTorch's activations.

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from decentral import compat
+from decentral._internal import compat
 from decentral.model.layer_lists import coupled
 
 

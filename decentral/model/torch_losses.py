@@ -16,7 +16,8 @@ import torch
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from decentral import compat
+from decentral._internal import compat
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput
 from decentral.model.losses import (
     LOG_PERPLEXITY,
@@ -26,7 +27,6 @@ from decentral.model.losses import (
     weighted,
     weighted_metrics,
 )
-from decentral.pytrees import PyTree
 
 _SIGNATURES = {loss: inspect.signature(loss) for loss in (functional.cross_entropy, functional.nll_loss)}
 

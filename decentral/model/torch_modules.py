@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from decentral import compat
+from decentral._internal import compat
 from decentral.errors import Conflict, InvalidInput
 from decentral.model import conventions
 

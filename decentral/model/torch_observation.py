@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from decentral import compat
+from decentral._internal import compat
 from decentral.model.layouts import Attention, Layout, Observation, Use
 from decentral.model.torch_profile import PRODUCTS, address
 

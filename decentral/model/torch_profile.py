@@ -12,10 +12,10 @@ import jax
 import torch
 from torch.utils.flop_counter import FlopCounterMode
 
-from decentral import compat
-from decentral.cost.workload.models import Product
+from decentral._internal import compat
 from decentral.errors import Conflict, InvalidInput
 from decentral.model.flops import UNKNOWN_FLOPS_PER_VALUE, Operations
+from decentral.workload.models import Product
 
 _COSTLY = re.compile(
     r"mm$|matmul|conv(?!ert)|attention|rnn|trilinear|fft|dist|linalg_(?!vector_norm)|solve|cholesky"

@@ -16,12 +16,13 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
-from decentral import compat
-from decentral.arrays import default_device
+from decentral._internal import compat
+from decentral._internal.arrays import default_device
+from decentral._internal.jaxpr.external import external_call
+from decentral._internal.jaxpr.kernel import shapes_like
+from decentral._internal.jaxpr.packing import Packing
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
-from decentral.jaxpr.external import external_call
-from decentral.jaxpr.kernel import shapes_like
-from decentral.jaxpr.packing import Packing
 from decentral.model import layer_lists, torch_profile
 from decentral.model.base import array_digest
 from decentral.model.flops import Operations
@@ -42,7 +43,6 @@ from decentral.model.stages import (
 from decentral.model.torch_adapter import TorchModel
 from decentral.model.torch_arrays import dense_gradient, seed_of, seeded, to_jax, to_torch
 from decentral.model.torch_layers import decoder_stages
-from decentral.pytrees import PyTree
 
 _LABEL_ARGUMENTS = ("labels", "targets")
 """The arguments with which a module computes its own loss. They go to the loss instead of the first stage."""

@@ -212,7 +212,7 @@ class OpticalRandomFeatures(_Features):
         """A text report of the time and energy needed to project the training samples on an optical processing unit and on a GPU.
 
         The GPU baselines are a dense matrix product and a fast Walsh-Hadamard transform. The values are estimates of
-        :mod:`decentral.cost.step.optical`, not measurements. They exclude the encoding and the model fitted on the features.
+        :mod:`decentral.workload.step.optical`, not measurements. They exclude the encoding and the model fitted on the features.
         """
         check_is_fitted(self)
         return self.unit_.verdict(self.n_samples_fit_)

@@ -29,21 +29,21 @@ import jax
 import jax.numpy as jnp
 from jax.flatten_util import ravel_pytree
 
+from decentral._internal.config.kinds import made
+from decentral._internal.pytrees import PyTree
 from decentral.cluster import optical_unit
-from decentral.config.kinds import made
-from decentral.cost.step.optical import RandomProjection
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.model.base import micro_batch_key
 from decentral.model.losses import share_of
-from decentral.model.pipeline import add_weighted, read_batches, scan_batches
 from decentral.model.stages import Stages, feedback_widths, floats, is_float, shown, stage_key
 from decentral.model.state import ModelTensors
 from decentral.optical.projection import Dense, fold, words_of
 from decentral.optical.unit import OpticalUnit
 from decentral.problem import Problem
 from decentral.problem.pipelining import required_stages
+from decentral.problem.stage_pass import add_weighted, read_batches, scan_batches
 from decentral.protocol.service import Service
-from decentral.pytrees import PyTree
+from decentral.workload.step.optical import RandomProjection
 
 __all__ = ["FEEDBACKS", "Feedback"]
 

@@ -17,8 +17,8 @@ import jax.numpy as jnp
 import numpy as np
 from scipy.linalg import hadamard
 
+from decentral._internal.pytrees import PyTree, pytree, static
 from decentral.errors import SEEDS, Conflict, InvalidInput, check_choice, check_integer
-from decentral.pytrees import PyTree, pytree, static
 
 TILE = 2**20
 """The number of matrix entries that are generated at a time."""

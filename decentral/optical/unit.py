@@ -18,14 +18,14 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
+from decentral._internal.pytrees import pytree, static
 from decentral.cluster import device, optical_unit
-from decentral.cost.step.machine import of_device
-from decentral.cost.step.optical import ProjectionHardware, RandomProjection, verdict
 from decentral.errors import Conflict, InvalidInput, check_integer, check_number
 from decentral.optical.camera import Camera
 from decentral.optical.encoders import BitPlanes
 from decentral.optical.projection import Tiled, counters, fold, normals, product, vectors
-from decentral.pytrees import pytree, static
+from decentral.workload.step.machine import of_device
+from decentral.workload.step.optical import ProjectionHardware, RandomProjection, verdict
 
 WEAK = 0.02
 """The fraction of the mean intensity below which a camera pixel is too dark to be used for a linear projection.
@@ -324,7 +324,7 @@ class OpticalUnit(Tiled):
         The task is to compute the output intensities (see :meth:`intensity`) of ``batch`` input vectors.
 
         The GPU baselines are a dense matrix product and a fast Walsh-Hadamard transform. The values are estimates, not
-        measurements. :mod:`decentral.cost.step.optical` computes them and covers further cases.
+        measurements. :mod:`decentral.workload.step.optical` computes them and covers further cases.
 
         Args:
             batch: The number of input vectors.

@@ -14,11 +14,9 @@ import jax.numpy as jnp
 import optax
 import optax.contrib
 
-from decentral.cost.step.optimizers import OptimizerCost
-from decentral.cost.step.optimizers import learned as learned_cost
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_choice, shown, suggest, warn
 from decentral.model.layouts import Labels, Layout, layouts_like
-from decentral.model.mup import PARAMETRIZATIONS, check_mup, roles_of
 from decentral.optimizer.binding import Binding, contents, in_mup, in_standard_form, needs_layouts
 from decentral.optimizer.catalog import CONTRIBUTED, check_argument, learned_arguments, optimizers
 from decentral.optimizer.groups import (
@@ -37,7 +35,9 @@ from decentral.optimizer.schedules import as_schedule
 from decentral.optimizer.support import REJECTED, check_no_own_iterate, trial_state
 from decentral.optimizer.torch_groups import TorchGroups, is_from_torch, torch_groups
 from decentral.optimizer.weight_decay import check_decay, matrices, with_weight_decay
-from decentral.pytrees import PyTree
+from decentral.problem.roles import PARAMETRIZATIONS, check_mup, roles_of
+from decentral.workload.step.optimizers import OptimizerCost
+from decentral.workload.step.optimizers import learned as learned_cost
 
 if TYPE_CHECKING:
     from decentral.problem.base import Problem
@@ -98,7 +98,7 @@ class Optimizer(Recipe):
               ``step_multiplier`` of a learned optimizer.
             - ``parametrization``: ``"standard"`` (the default), or ``"mup"`` for the maximal update parametrization (µP). µP
               scales the update of each tensor so that a learning rate transfers between model widths. The model must use µP too
-              (see ``decentral.model.mup``). Learned weights select their own parametrization. It supports "sgd" and
+              (see ``decentral.problem.roles``). Learned weights select their own parametrization. It supports "sgd" and
               optimizers whose updates do not scale with the gradient, such as Adam.
             - ``shape_scaling``, only for "muon": The factor that scales the update of a matrix of shape (inputs, outputs). The
               default, ``"at_least_one"``, is ``sqrt(max(1, outputs / inputs))``, as in optax and the original Muon. ``"ratio"``

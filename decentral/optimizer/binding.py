@@ -13,9 +13,9 @@ import jax.numpy as jnp
 import optax
 import optax.contrib
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 from decentral.model.layouts import Labels, Layout, layouts_like
-from decentral.pytrees import PyTree
 
 _ORIENTED = {
     "muon",

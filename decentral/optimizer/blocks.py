@@ -8,7 +8,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from decentral.pytrees import PyTree
+from decentral._internal.pytrees import PyTree
 
 BLOCK = 2**14
 """The number of parameters whose features are computed together, so that they fit in the cache. Four times more is no faster."""

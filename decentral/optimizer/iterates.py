@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import optax
 import optax.contrib
 
-from decentral.pytrees import PyTree
+from decentral._internal.pytrees import PyTree
 
 
 class SlowWeightsState(NamedTuple):

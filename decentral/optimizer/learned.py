@@ -22,10 +22,10 @@ import numpy as np
 import optax
 from jax.typing import ArrayLike
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 from decentral.optimizer.blocks import Blocks, as_blocks, from_blocks
 from decentral.optimizer.meta_parameters import MetaParameters
-from decentral.pytrees import PyTree
 
 __all__ = ["LearnedState", "learned"]
 

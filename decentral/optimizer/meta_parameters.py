@@ -12,10 +12,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral import files
+from decentral._internal import files
+from decentral._internal.pytrees import pytree, static
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, suggest
-from decentral.model.mup import PARAMETRIZATIONS
-from decentral.pytrees import pytree, static
+from decentral.problem.roles import PARAMETRIZATIONS
 
 __all__ = [
     "MetaParameters",

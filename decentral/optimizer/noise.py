@@ -8,8 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from decentral.arrays import unwrap_keys, wrap_keys
-from decentral.pytrees import PyTree
+from decentral._internal.arrays import unwrap_keys, wrap_keys
+from decentral._internal.pytrees import PyTree
 
 
 def noisy_sgd(

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 import jax
 import optax
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput
 from decentral.optimizer.iterates import evaluation_point, nodes_of
-from decentral.pytrees import PyTree
 
 _NEEDS_LOSS = (
     "needs the loss or further evaluations of the model, but algorithms pass only a gradient to their optimizers. "

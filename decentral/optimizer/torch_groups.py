@@ -15,12 +15,12 @@ from typing import Any
 
 import optax
 
-from decentral import compat
+from decentral._internal import compat
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput
-from decentral.model.torch_identity import identifier_of
 from decentral.optimizer.schedules import times
+from decentral.optimizer.torch_identity import identifier_of
 from decentral.optimizer.torch_rules import RULES
-from decentral.pytrees import PyTree
 
 _UNTRAINED = -1
 """The label of the parameters that are in no group."""

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from decentral.pytrees import PyTree
+from decentral._internal.pytrees import PyTree
 
 
 class MomentumState(NamedTuple):

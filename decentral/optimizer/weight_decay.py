@@ -17,10 +17,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, check_choice, check_flag
 from decentral.optimizer.catalog import optimizers, scheduled
 from decentral.optimizer.schedules import times
-from decentral.pytrees import PyTree
 
 Mask = Callable[[PyTree], PyTree]
 """A function that marks the parameters that get weight decay."""

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
+from decentral._internal.metrics import METRICS, require_recorded
 from decentral.analysis.statistics import TIME_UNITS, axis_metric, mean_interval
 from decentral.errors import Conflict, InvalidInput, suggest
-from decentral.metrics import METRICS, require_recorded
 from decentral.plotting.canvas import add_legend, add_note
 from decentral.plotting.names import proper_name
 from decentral.plotting.style import STYLE, paper_style, styles

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from decentral import files
+from decentral._internal import files
 from decentral.errors import InvalidInput, suggest
 
 if TYPE_CHECKING:

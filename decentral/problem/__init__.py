@@ -4,29 +4,29 @@ from __future__ import annotations
 
 from decentral.data.datasets import Dataset
 from decentral.data.partitions import partition
+from decentral.data.problems import breast_cancer, digits
 from decentral.data.tokens import Tokens
+from decentral.model.adapters import Reversible, from_equinox, from_flax, from_loss, from_torch
 from decentral.model.base import Model
 from decentral.model.conventions import classification_metrics
 from decentral.model.flops import Operations
+from decentral.model.language import language_model
 from decentral.model.losses import WeightedMean
-from decentral.model.mup import Role
+from decentral.model.networks import mlp, moe, revnet, transformer
 from decentral.model.stage_functions import Stage, reversible
+from decentral.model.staged_problems import from_stages
 from decentral.model.stages import StageOutput, Stages
+from decentral.model.training import ModelProblem
+from decentral.model.vision import image_classifier
 from decentral.model.zoo.convnet import ConvNet
 from decentral.model.zoo.transformer import CausalTransformer
-from decentral.problem.adapters import Reversible, from_equinox, from_flax, from_loss, from_torch
 from decentral.problem.base import PROBLEMS, Problem, stack_shards
-from decentral.problem.datasets import breast_cancer, digits
 from decentral.problem.finite_sum import FiniteSum, from_sample_loss
-from decentral.problem.language import language_model
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays, softmax_from_arrays
 from decentral.problem.measure import gradient_noise, heterogeneity
-from decentral.problem.networks import mlp, moe, revnet, transformer
 from decentral.problem.quadratics import Quadratic, quadratic
-from decentral.problem.stages import from_stages
+from decentral.problem.roles import Role
 from decentral.problem.synthetic import least_squares, logistic
-from decentral.problem.training import ModelProblem
-from decentral.problem.vision import image_classifier
 
 PROBLEMS |= {
     "quadratic": quadratic,

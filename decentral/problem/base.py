@@ -14,13 +14,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.compat import separate_conversions_by_precision
-from decentral.data.stacked import pad
+from decentral._internal.compat import separate_conversions_by_precision
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_choice
 from decentral.model.base import ADDRESS, Model, array_digest
 from decentral.model.sharing import LocalArrays
 from decentral.problem.evaluation import Evaluator, ObjectiveEvaluator
-from decentral.pytrees import PyTree
+from decentral.problem.stacked import pad
 
 # A later JAX that lacks these private names must still be usable.
 with contextlib.suppress(ImportError, AttributeError):

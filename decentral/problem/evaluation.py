@@ -16,10 +16,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.cache import KEPT_PROGRAMS
+from decentral._internal.cache import KEPT_PROGRAMS
+from decentral._internal.metrics import better_direction
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
-from decentral.metrics import better_direction
-from decentral.pytrees import PyTree
 
 
 class Models(NamedTuple):

@@ -12,15 +12,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.data.checks import check_dtype
-from decentral.data.conversion import as_columns
-from decentral.data.sampling import SAMPLINGS, batch_rows
-from decentral.data.stacked import check_samples, stacked_shards
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
-from decentral.model.mup import check_roles
 from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
+from decentral.problem.checks import check_dtype
+from decentral.problem.conversion import as_columns
 from decentral.problem.optimum import LARGEST, Minimizer, Minimum
-from decentral.pytrees import PyTree
+from decentral.problem.roles import check_roles
+from decentral.problem.sampling import SAMPLINGS, batch_rows
+from decentral.problem.stacked import check_samples, stacked_shards
 
 
 @dataclass(frozen=True, eq=False)

@@ -11,15 +11,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.arrays import precise_matmul
-from decentral.data.checks import check_dtype
-from decentral.data.conversion import as_array, leading_shape
+from decentral._internal.arrays import precise_matmul
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_number
 from decentral.model.zoo.layers import accuracy as classification_accuracy
 from decentral.model.zoo.layers import cross_entropy
 from decentral.problem.base import starting_point
+from decentral.problem.checks import check_dtype
+from decentral.problem.conversion import as_array, leading_shape
 from decentral.problem.finite_sum import FiniteSum, data_fields, named_scores, present
-from decentral.pytrees import PyTree
 
 Arrays = np.ndarray | list
 

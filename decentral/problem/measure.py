@@ -7,8 +7,8 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.problem.base import Problem, take
-from decentral.pytrees import PyTree
 
 
 def gradient_noise(

@@ -13,9 +13,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
-from decentral.cache import kept
+from decentral._internal.cache import kept
+from decentral._internal.pytrees import PyTree
 from decentral.problem.base import to_float64
-from decentral.pytrees import PyTree
 
 LARGEST = 2000
 """The most parameters for which the optimum is computed, because the Hessian is dense."""

@@ -11,9 +11,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 from decentral.model.stages import Stages
-from decentral.pytrees import PyTree
 
 
 def required_stages(problem: Any, method: str) -> Stages:

@@ -12,11 +12,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral.arrays import precise_matmul
-from decentral.data.checks import check_dtype, check_memory, random_generator
+from decentral._internal.arrays import precise_matmul
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.problem.base import Problem, starting_point, take
-from decentral.pytrees import PyTree
+from decentral.problem.checks import check_dtype, check_memory, random_generator
 
 
 @dataclass(frozen=True, eq=False)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from decentral.data.checks import check_dtype, check_memory, random_generator, scikit_datasets
 from decentral.errors import check_integer
+from decentral.problem.checks import check_dtype, check_memory, random_generator, scikit_datasets
 from decentral.problem.finite_sum import FiniteSum
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays
 

@@ -19,8 +19,6 @@ import numpy as np
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.faults import Faults
 from decentral.cluster.optical_units import OpticalUnitNode
-from decentral.cost.step.network import Communicator
-from decentral.cost.step.worker import WorkerStep
 from decentral.errors import Conflict, check_choice
 from decentral.protocol.delays import DelayedGossip
 from decentral.protocol.service import Service
@@ -28,6 +26,8 @@ from decentral.protocol.stop import Stop
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 from decentral.trace.ops import StageShape
 from decentral.trace.trace import Replica, Trace
+from decentral.workload.step.network import Communicator
+from decentral.workload.step.worker import WorkerStep
 
 COMMUNICATION_PATTERNS = {
     "exchange": "pairwise exchanges between neighbors",

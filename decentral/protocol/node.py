@@ -156,7 +156,7 @@ class NodeProtocol(ClusterProtocol):
 
     Attributes:
         Worker: The class of each worker's node.
-        runs_live: Whether :func:`~decentral.apps.live.live` accepts the protocol. Set it to False if the nodes need information
+        runs_live: Whether :func:`~decentral.live.live` accepts the protocol. Set it to False if the nodes need information
             that only a simulation has.
 
     Example:

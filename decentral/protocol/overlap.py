@@ -11,7 +11,7 @@ import numpy as np
 
 from decentral.cluster.sharing import NO_RESOURCE
 from decentral.cluster.transport import LinkTable
-from decentral.cost.step.model import CONSTANTS
+from decentral.workload.step.model import CONSTANTS
 
 
 def message_s(table: LinkTable, n_workers: int) -> float:

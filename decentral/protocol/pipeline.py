@@ -16,7 +16,6 @@ from decentral.cluster import Cluster, Faults
 from decentral.cluster.durations import ComputeTimes
 from decentral.cluster.limits import to_ns
 from decentral.cluster.transport import LinkTable
-from decentral.cost.step.pipeline import dfa_times
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context
@@ -25,6 +24,7 @@ from decentral.protocol.service import optical_loads
 from decentral.protocol.stage import BackpropagationStage, FeedbackStage, StagePlan
 from decentral.topology import DirectedTopology, Topology
 from decentral.trace.ops import Op, StageShape, feedback_ops, pipeline_ops
+from decentral.workload.step.pipeline import dfa_times
 
 SCHEDULES = ("petra", "gpipe", "1f1b", "backprop", "dfa")
 MAX_WINDOW = 1_000_000_000
@@ -151,7 +151,7 @@ class Pipeline(NodeProtocol):
         feedback_s: For ``dfa``, the time in seconds that a separate device needs to compute the random projection of one batch's
             error. The error is sent to the other stages only after this time. Each pipeline has one device, which serves errors
             in order of arrival. For an optical processing unit, this is the frames per batch divided by the frame rate (see
-            ``decentral.cost.step.optical``). With 0, no such device is simulated.
+            ``decentral.workload.step.optical``). With 0, no such device is simulated.
 
     Raises:
         InvalidInput: An argument is out of range or does not apply to the schedule. :meth:`environment` makes further checks.
@@ -300,7 +300,7 @@ class Pipeline(NodeProtocol):
         * Without flushes, it is ``min(1 / P, window / R)``, where ``window`` is the limit on the number of batches in flight.
         * With a flush after every m batches (the setting ``micro_batches``), it is ``m / (R + (m - 1) P)``.
         * For direct feedback alignment (``dfa``) with flushes, the time for m batches is instead computed by
-          :func:`decentral.cost.step.pipeline.dfa_times`.
+          :func:`decentral.workload.step.pipeline.dfa_times`.
 
         Args:
             stages: The number of stages.

@@ -9,7 +9,7 @@ from functools import cached_property
 
 import numpy as np
 
-from decentral import files
+from decentral._internal import files
 from decentral.cluster.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput
 from decentral.protocol.base import Environment, Requirements, StepCosts

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.optical_units import OpticalUnitNode
-from decentral.cost.step.optical import RandomProjection, frame_requirements
 from decentral.errors import Conflict, check_number
 from decentral.topology import DirectedTopology, Topology
+from decentral.workload.step.optical import RandomProjection, frame_requirements
 
 
 @dataclasses.dataclass(frozen=True)

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from numbers import Real
 
+from decentral._internal.config.kinds import made
 from decentral.cluster.limits import LONGEST_NS, MOST_EVENTS
-from decentral.config.kinds import made
 from decentral.errors import InvalidInput, check_integer, check_number
 
 

@@ -11,13 +11,13 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
-from decentral import compat
-from decentral.errors import Conflict
-from decentral.ranks import addresses, watchdog
-from decentral.ranks.launch import (
+from decentral._internal import addresses, compat
+from decentral._internal.launch import (
     INDEPENDENT,
     Launch,
 )
+from decentral.errors import Conflict
+from decentral.ranks import watchdog
 
 _PATIENCE_S = 60.0
 # A rank may wait for as long as another one computes. The death of a rank is detected separately.

@@ -15,15 +15,15 @@ import warnings
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
-from decentral import compat
-from decentral.errors import Conflict, InvalidInput, RunFailed, described
-from decentral.ranks import addresses, backend, watchdog
-from decentral.ranks.launch import (
+from decentral._internal import addresses, compat
+from decentral._internal.launch import (
     INDEPENDENT,
     current_launch,
     is_independent,
     launched_count,
 )
+from decentral.errors import Conflict, InvalidInput, RunFailed, described
+from decentral.ranks import backend, watchdog
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")

@@ -14,9 +14,10 @@ from pathlib import Path
 
 import numpy as np
 
-from decentral import files, ranks
+from decentral import ranks
+from decentral._internal import files
+from decentral._internal.files import LazyArrays
 from decentral.errors import Conflict
-from decentral.files import LazyArrays
 from decentral.results import folder as folders
 
 _BEGIN_AGAIN = "If you delete it, decentral resume restarts that algorithm from the beginning."

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from decentral import files
+from decentral._internal import files
 from decentral.errors import Conflict, InvalidInput, quoted, suggest, warn
 from decentral.plotting.metrics import plot_metric
 from decentral.results import folder as folders

@@ -25,9 +25,9 @@ from typing import Any
 
 import numpy as np
 
-from decentral import files
+from decentral._internal import files
+from decentral._internal.files import TEMPORARY, replacing
 from decentral.errors import Conflict, InvalidInput
-from decentral.files import TEMPORARY, replacing
 
 CLAIMS = "decentral-files.txt"
 """The list of a run folder's claimed names, one per line. A name is relative to the folder, and may have wildcards."""

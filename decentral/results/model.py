@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral import files
+from decentral._internal import files
 from decentral.errors import InvalidInput, NotHeld, check_integer
 
 BARE = "parameters"

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from decentral._internal.config.kinds import as_tuples
+from decentral._internal.metrics import require_direction, require_recorded
 from decentral.cluster.limits import MOST_EVENTS
-from decentral.config.kinds import as_tuples
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, suggest
-from decentral.metrics import require_direction, require_recorded
 from decentral.problem import Problem
 from decentral.trace.stream import Marks, Stream
 from decentral.trace.trace import Trace

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from decentral import files
+from decentral._internal import files
+from decentral._internal.metrics import require_direction, require_recorded
 from decentral.analysis.html import element, facts, folded
 from decentral.analysis.statistics import axis_metric, final_metrics, mean_interval, time_to_target
 from decentral.analysis.tables import comparison_table
 from decentral.errors import InvalidInput, MissingExtra, NotHeld
-from decentral.metrics import require_direction, require_recorded
 from decentral.plotting.metrics import plot_metric
 from decentral.results import folder as folders
 from decentral.results.checkpoint import read_checkpoint
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
     from decentral.analysis.optical_units import OpticalUnitUsage
-    from decentral.cost.step.worker import Performance
     from decentral.plotting.figure import ShownFigure
     from decentral.trace.trace import Trace
+    from decentral.workload.step.worker import Performance
 
 
 class Evaluation(NamedTuple):
@@ -405,7 +405,7 @@ class Result:
                 ones. The model is then left unchanged.
             NotHeld: The result has no final model, see :meth:`model`.
         """
-        from decentral.problem.adapters import load_into
+        from decentral.model.adapters import load_into
 
         return load_into(model, self.model(worker, seed=seed), self.model_state(worker, seed=seed))
 
@@ -507,7 +507,7 @@ class Result:
 
         It is None unless the run derived its times from real devices.
         """
-        from decentral.cost.step.worker import Performance
+        from decentral.workload.step.worker import Performance
 
         cost = self.info.get("cost", {})
         if "samples_per_s" not in cost:

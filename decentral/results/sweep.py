@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from decentral import files
-from decentral.config.grid import on_edge
-from decentral.config.overrides import addressed, algorithm_names, algorithm_tables, changed
+from decentral._internal import files
+from decentral._internal.config.grid import on_edge
+from decentral._internal.config.overrides import addressed, algorithm_names, algorithm_tables, changed
+from decentral._internal.metrics import DECIDING, better_direction
 from decentral.errors import InvalidInput, suggest
-from decentral.metrics import DECIDING, better_direction
 from decentral.results import folder as folders
 from decentral.results.result import RunFolder
 

@@ -22,10 +22,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from decentral._internal.metrics import DECIDING, better_direction, require_direction
 from decentral.analysis.statistics import AXES, final_metrics, paired, time_to_target
 from decentral.analysis.tables import COLUMNS, Column, column_of, comparison_table, format_value
 from decentral.errors import InvalidInput, printable, suggest
-from decentral.metrics import DECIDING, better_direction, require_direction
 from decentral.results.folder import SAVED
 from decentral.results.result import Result
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from decentral._internal.metrics import DECIDING, require_direction
 from decentral.analysis.statistics import AXES, time_to_target_summary
-from decentral.metrics import DECIDING, require_direction
 from decentral.results.record import Record
 from decentral.results.result import Info, Result
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Sequence
 import numpy as np
 
 from decentral import ranks
+from decentral._internal.progress import bar
 from decentral.errors import InvalidInput, collected_warnings
-from decentral.progress import bar
 from decentral.ranks import watchdog
 from decentral.results.result import Callback, Evaluation, Result, without_large_state
 from decentral.simulation.common_target import with_target

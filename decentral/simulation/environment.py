@@ -10,33 +10,17 @@ from functools import lru_cache, partial
 
 from decentral.algorithm import Algorithm, Optimizer
 from decentral.algorithm.base import settings_of
-from decentral.algorithm.sketch import Sketch
 from decentral.cluster import Cluster, Constant, Hardware, Job, device
 from decentral.cluster.cluster import linked
 from decentral.cluster.compute import DeviceTime, MeasuredTime
 from decentral.errors import Conflict, collected_warnings
 from decentral.executor.memory import size_of
+from decentral.optical.sketch import Sketch
 from decentral.optimizer.base import bound_to
 from decentral.problem import Problem, quadratic
-from decentral.problem.gradient_timing import measured_gradient_s
-from decentral.problem.workload import parameters_of, stage_workloads
 from decentral.protocol import Environment, Protocol, Recorded, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.overlap import slowdown
-from decentral.simulation.compute_costs import (
-    check_optical_units,
-    needs_opus,
-    with_compute_costs,
-    with_sketches,
-)
-from decentral.simulation.device_costs import (
-    for_any_model,
-    on_devices,
-    optical_sketch,
-    optimizer_costs,
-    with_model_sizes,
-    with_optimizers,
-)
 from decentral.simulation.pipelines import arranged_for
 from decentral.simulation.shapes import (
     activation_bytes,
@@ -47,6 +31,22 @@ from decentral.simulation.shapes import (
 )
 from decentral.topology import DirectedTopology, Topology
 from decentral.trace.ops import StageShape
+from decentral.workload.compute_costs import (
+    check_optical_units,
+    needs_opus,
+    with_compute_costs,
+    with_sketches,
+)
+from decentral.workload.device_costs import (
+    for_any_model,
+    on_devices,
+    optical_sketch,
+    optimizer_costs,
+    with_model_sizes,
+    with_optimizers,
+)
+from decentral.workload.gradient_timing import measured_gradient_s
+from decentral.workload.of_problem import parameters_of, stage_workloads
 
 
 def with_gradient_time(cluster: Cluster | None, problem: Problem) -> Cluster | None:

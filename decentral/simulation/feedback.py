@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.random_keys import Draw
 from decentral.algorithm import Algorithm
-from decentral.random_keys import Draw
 from decentral.simulation.pipelines import pipeline_length
 from decentral.trace.ops import REQUEST
 from decentral.trace.trace import Trace

@@ -14,10 +14,10 @@ import jax
 import numpy as np
 import optax
 
-from decentral.arrays import unwrap_keys
+from decentral._internal.arrays import unwrap_keys
+from decentral._internal.pytrees import PyTree
 from decentral.optimizer.torch_groups import TorchGroups
 from decentral.problem import Problem
-from decentral.pytrees import PyTree
 from decentral.trace.trace import ColumnHash, Trace
 
 _ADDRESS = re.compile(r"0x[0-9a-f]+")

@@ -10,6 +10,8 @@ from typing import Any, Self
 
 import numpy as np
 
+from decentral._internal.host_memory import require_memory
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import Algorithm, as_algorithm, method_name
 from decentral.algorithm.choco import for_unequal_starts
 from decentral.cluster import Cluster
@@ -26,11 +28,9 @@ from decentral.errors import (
 from decentral.executor.devices import Devices, as_devices
 from decentral.executor.memory import size_of
 from decentral.executor.start import starts_differ
-from decentral.host_memory import require_memory
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.protocol.stop import as_stop
-from decentral.pytrees import PyTree
 from decentral.results.record import Record
 from decentral.simulation.budgets import resolved_stop
 from decentral.simulation.diagnostics import before_events

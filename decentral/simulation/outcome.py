@@ -11,22 +11,20 @@ from typing import Any
 import jax
 import numpy as np
 
+from decentral._internal.files import LazyArrays
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
 from decentral.analysis.link_load import link_load, traffic_routes
 from decentral.analysis.optical_units import accounts_of
 from decentral.analysis.pipeline import in_flight, stage_bytes
 from decentral.analysis.trace_summary import summary_of
 from decentral.cluster import DeviceTime, MeasuredTime
-from decentral.cost.step.worker import performance
 from decentral.errors import DivergenceWarning
-from decentral.files import LazyArrays
 from decentral.problem import Problem
 from decentral.protocol import Environment, StepCosts
 from decentral.protocol.defaults import describe_protocol
-from decentral.pytrees import PyTree
 from decentral.results.model import FinalModels
 from decentral.results.result import KEPT_STATE_BYTES, Info, Result, Session
-from decentral.simulation.device_costs import optimizer_costs
 from decentral.simulation.diagnostics import after_run
 from decentral.simulation.diagnostics.findings import findings_of, named
 from decentral.simulation.extension import ExtendedRecord
@@ -40,6 +38,8 @@ from decentral.trace.ops import EXCHANGE, FETCH
 from decentral.trace.slots import assign_slots
 from decentral.trace.stream import Stream, count_events
 from decentral.trace.trace import Trace
+from decentral.workload.device_costs import optimizer_costs
+from decentral.workload.step.worker import performance
 
 
 class RunOutcome:

@@ -9,6 +9,8 @@ from typing import Any
 
 import jax
 
+from decentral._internal.jaxpr.kernel import shapes_like
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import as_algorithm
 from decentral.algorithm.choco import for_unequal_starts
@@ -18,10 +20,8 @@ from decentral.executor.batched.schedule import BatchShapes
 from decentral.executor.choice import choose_executor
 from decentral.executor.devices import Devices, as_devices
 from decentral.executor.start import starts_differ
-from decentral.jaxpr.kernel import shapes_like
 from decentral.problem import Problem
 from decentral.protocol import Environment
-from decentral.pytrees import PyTree
 from decentral.results.record import Record
 from decentral.simulation.hyperparameters import resolve_all
 from decentral.simulation.memory import Size, check_memory

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import ServerAlgorithm
@@ -17,10 +18,9 @@ from decentral.errors import Conflict
 from decentral.executor import instructions
 from decentral.executor.instructions import Actor, Local, Pair
 from decentral.executor.memory import size_of
-from decentral.model.pipeline import StagePass, for_problem, read_batches, stage_banks
 from decentral.model.state import ModelStateRule, WithModelState, with_start
 from decentral.problem import Problem
-from decentral.pytrees import PyTree
+from decentral.problem.stage_pass import StagePass, for_problem, read_batches, stage_banks
 
 
 class Shapes(NamedTuple):

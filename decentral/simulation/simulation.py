@@ -14,8 +14,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.cache import unload_excess_programs
+from decentral._internal.files import LazyArrays
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
-from decentral.cache import unload_excess_programs
 from decentral.errors import Conflict, collected_warnings
 from decentral.executor.base import Executor, RunLayout
 from decentral.executor.batched.executor import BatchedExecutor
@@ -27,10 +29,8 @@ from decentral.executor.program import ExecutionContext, Program, stack_algorith
 from decentral.executor.sequential.executor import SequentialExecutor
 from decentral.executor.start import Start, initial_model_states
 from decentral.executor.targets import Targets, targets_of
-from decentral.files import LazyArrays
 from decentral.problem import stack_shards
 from decentral.problem.pipelining import check_same_stages
-from decentral.pytrees import PyTree
 from decentral.simulation.agreement import require_same_on_ranks
 from decentral.simulation.feedback import feedback_keys
 from decentral.simulation.fingerprint import Fingerprint

@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 import scipy.sparse as sp
 
+from decentral._internal.config.kinds import as_tuples, function_of, made, split_table
 from decentral.algorithm.base import Algorithm
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.file import named_topology, network_graph, read_cluster
-from decentral.config.kinds import as_tuples, function_of, made, split_table
 from decentral.errors import Conflict, InvalidInput, check_choice, check_keys
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import PROTOCOLS, Protocol

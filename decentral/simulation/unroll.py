@@ -21,14 +21,14 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from decentral._internal.metrics import require_recorded
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 from decentral.executor.batched.executor import BatchedExecutor
 from decentral.executor.batched.rows import Banks, group_step, row_step, scan_rows
 from decentral.executor.batched.schedule import BatchPlan
 from decentral.executor.evaluation import held
 from decentral.executor.program import ExecutionContext
-from decentral.metrics import require_recorded
-from decentral.pytrees import PyTree
 from decentral.simulation.simulation import Simulation
 
 

@@ -15,14 +15,14 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from decentral._internal.jaxpr.kernel import Kernel
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
 from decentral.algorithm.averaging import accumulators_of
 from decentral.algorithm.base import WithOptimizer, optimizers_of, settings_of
 from decentral.errors import Conflict
 from decentral.executor.program import Program
-from decentral.jaxpr.kernel import Kernel
 from decentral.problem import Problem
-from decentral.pytrees import PyTree
 from decentral.simulation.weights import worker_weights
 from decentral.trace.ops import AVERAGE, PUSH
 from decentral.trace.trace import Trace

@@ -24,7 +24,7 @@ import networkx as nx
 import numpy as np
 import scipy.sparse as sp
 
-from decentral.config.kinds import function_of
+from decentral._internal.config.kinds import function_of
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.topology import spectra
 from decentral.topology.graphs import TOPOLOGIES, check_edge_count

@@ -10,7 +10,7 @@ import networkx as nx
 import numpy as np
 import scipy.sparse as sp
 
-from decentral.config.kinds import function_of
+from decentral._internal.config.kinds import function_of
 from decentral.errors import InvalidInput
 from decentral.topology.base import Topology
 from decentral.topology.graphs import DIRECTED

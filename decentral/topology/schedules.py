@@ -20,7 +20,7 @@ import numpy as np
 import scipy.sparse as sp
 from scipy.sparse.csgraph import connected_components
 
-from decentral import files
+from decentral._internal import files
 from decentral.errors import SEEDS, Conflict, InvalidInput, check_flag, check_integer, check_number
 from decentral.topology import graphs, spectra
 from decentral.topology.base import Topology

@@ -8,7 +8,7 @@ from functools import cached_property
 
 import numpy as np
 
-from decentral.compiling import njit
+from decentral._internal.compiling import njit
 from decentral.trace.ops import GATHER, MIX, Op
 
 GROUP_COLUMNS = (

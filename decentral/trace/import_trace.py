@@ -66,7 +66,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral import files
+from decentral._internal import files
 from decentral.errors import Conflict, InvalidInput, suggest
 from decentral.trace.ops import (
     ABANDON,

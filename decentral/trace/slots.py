@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from decentral.compiling import njit
+from decentral._internal.compiling import njit
 from decentral.errors import Conflict
 from decentral.trace.ops import Op
 from decentral.trace.trace import Trace

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral import files
+from decentral._internal import files
 from decentral.errors import Conflict, InvalidInput
 from decentral.trace.groups import Groups
 from decentral.trace.ops import AVERAGE, GRADIENT, Op

@@ -22,7 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral import files
+from decentral._internal import files
 from decentral.errors import Conflict, InvalidInput, InvalidInputs, check_integer, check_number, suggest
 from decentral.topology.base import Topology
 from decentral.trace.groups import GROUP_COLUMNS, NO_GROUPS, Groups

@@ -49,7 +49,7 @@ NESTED = {
 
 def write_spec_page(app: Sphinx) -> None:
     """Write the page from the signatures against which the loader validates specs."""
-    from decentral.spec import registry, tables
+    from decentral.experiment import registry, tables
 
     folder = Path(app.srcdir) / "generated"
     shutil.rmtree(folder, ignore_errors=True)

@@ -15,12 +15,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
-from decentral.config.plugins import make_importable
+from decentral._internal.config.plugins import make_importable
 from decentral.errors import InvalidInput, suggest
+from decentral.experiment.interrupt import interruptible
+from decentral.experiment.launchers import launcher_from, run_tasks
 from decentral.plotting.style import save_figure
 from decentral.results import folder as folders
-from decentral.runner.interrupt import interruptible
-from decentral.runner.launchers import launcher_from, run_tasks
 from paper_figures._lib.claims import Claim
 from paper_figures._lib.claims_table import ClaimsByScript, changed_verdicts, read_table, write_table
 from paper_figures._lib.runs import Experiment, Runs

@@ -14,10 +14,10 @@ import optax
 from jax.tree_util import KeyPath, keystr, tree_leaves_with_path, tree_map_with_path
 
 from decentral import ranks
+from decentral._internal.metrics import require_direction, require_recorded
 from decentral.algorithm import Algorithm
 from decentral.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput, RunFailed, check_integer, check_number, suggest
-from decentral.metrics import require_direction, require_recorded
 from decentral.problem import Problem
 from decentral.protocol import Protocol, Stop
 from decentral.results.record import Record

@@ -93,13 +93,13 @@ class Experiment:
 
     def load_spec(self, *, smoke: bool = False):
         """Return the validated spec."""
-        from decentral.spec.spec import load_spec
+        from decentral.experiment.spec import load_spec
 
         return load_spec(self.spec, overrides=self.overrides, smoke=smoke)
 
     def outdated(self, runs: Path, *, smoke: bool = False) -> str:
         """Return why the existing run folder is out of date, or an empty string if it is current or absent."""
-        from decentral.spec.hashing import source_hash
+        from decentral.experiment.hashing import source_hash
 
         path = self.path(runs, smoke=smoke)
         if not (path / "manifest.json").is_file():
@@ -154,7 +154,7 @@ class Experiment:
 
     def make(self, runs: Path, *, smoke: bool = False) -> None:
         """Run the experiment, or resume it if the same code began it. An outdated folder is set aside first."""
-        from decentral.runner.batch import run_alone
+        from decentral.experiment.batch import run_alone
 
         spec = self.load_spec(smoke=smoke)
         path = self.path(runs, smoke=smoke)

@@ -7,12 +7,12 @@ import numpy as np
 
 from decentral.cluster import device
 from decentral.cost import MethodCosts, price
-from decentral.cost.step.layout import Layout
-from decentral.cost.step.machine import of_device
-from decentral.cost.step.memory import memory
-from decentral.cost.workload.models import Measured
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, BROWN, GRAY, INK, ORANGE, PURPLE, SKY
+from decentral.workload.models import Measured
+from decentral.workload.step.layout import Layout
+from decentral.workload.step.machine import of_device
+from decentral.workload.step.memory import memory
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, bars, ticks
 

@@ -3,9 +3,9 @@
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.cost.step.checks import check_numbers
-from decentral.cost.step.moe import imbalance
 from decentral.errors import check_integer
+from decentral.workload.step.checks import check_numbers
+from decentral.workload.step.moe import imbalance
 
 
 def scattered_imbalance(loads: ArrayLike, ranks: int) -> float:

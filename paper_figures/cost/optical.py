@@ -1,7 +1,7 @@
 """Cost model: the sizes at which a random projection takes less time or energy on an OPU than on a GPU.
 
-The figure evaluates the closed forms of ``decentral.cost.step.optical``. It needs no experiment, and no optical processing unit
-(OPU) was measured.
+The figure evaluates the closed forms of ``decentral.workload.step.optical``. It needs no experiment, and no optical processing
+unit (OPU) was measured.
 """
 
 import math
@@ -11,8 +11,10 @@ from itertools import product
 import numpy as np
 
 from decentral.cluster import device, optical_unit
-from decentral.cost.step.machine import of_device
-from decentral.cost.step.optical import (
+from decentral.plotting.canvas import canvas
+from decentral.plotting.style import BLUE, GRAY, ORANGE, PURPLE
+from decentral.workload.step.machine import of_device
+from decentral.workload.step.optical import (
     ProjectionHardware,
     RandomProjection,
     crossover,
@@ -21,8 +23,6 @@ from decentral.cost.step.optical import (
     hadamard_cost,
     optical_cost,
 )
-from decentral.plotting.canvas import canvas
-from decentral.plotting.style import BLUE, GRAY, ORANGE, PURPLE
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import legend_above, series
 
@@ -116,7 +116,7 @@ CAUSES = {
 
 
 def claims(runs):
-    sheets = "data sheets of the devices, formulas of decentral/cost/step/optical.py"
+    sheets = "data sheets of the devices, formulas of decentral/workload/step/optical.py"
     checked = Claims("Optical projection", CAUSES, origin="ours", source=sheets, tag="derived", tier="exact")
     frame = float(optical_cost(RandomProjection(1000, 1000), OPUS["Gen-2"]).work_s)
     checked.check("O1", "Joules of a frame of Gen-2, 30 W at 2 kHz", (14.9e-3, 15.1e-3), 30 * frame)
@@ -153,7 +153,7 @@ def claims(runs):
     for measure, statement in MEASURES.items():
         ratio, place = least_ratio(measure)
         text = f"The fast Walsh-Hadamard transform on an A100 beats the optical unit at every size in {statement}: least ratio"
-        source = "operations of the transform, formulas of decentral/cost/step/optical.py"
+        source = "operations of the transform, formulas of decentral/workload/step/optical.py"
         checked.check("O4", text, (1, None), ratio, note=place, source=source)
     for name in OPUS:
         energy, time = (first(name, 1000, "dense", measure).first for measure in ("joules", "seconds"))

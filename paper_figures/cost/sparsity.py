@@ -15,16 +15,16 @@ from scipy.special import betainc
 
 from decentral.analysis.statistics import mean_interval
 from decentral.cluster import DEVICES
-from decentral.cost.step import kernels
-from decentral.cost.step.estimate import estimate
-from decentral.cost.step.layout import Layout
-from decentral.cost.step.machine import of_device
-from decentral.cost.step.model import CONSTANTS
-from decentral.cost.step.moe import routing_shares
 from decentral.cost.trust import trust
-from decentral.cost.workload.models import MoE, Transformer
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, GRAY, GREEN, INK, KHAKI, ORANGE, PURPLE, SKY
+from decentral.workload.models import MoE, Transformer
+from decentral.workload.step import kernels
+from decentral.workload.step.estimate import estimate
+from decentral.workload.step.layout import Layout
+from decentral.workload.step.machine import of_device
+from decentral.workload.step.model import CONSTANTS
+from decentral.workload.step.moe import routing_shares
 from paper_figures._lib.claims import Claims, over_seeds
 from paper_figures._lib.helpers import dots, final, legend_above, seeds, series, ticks
 from paper_figures._lib.runs import Experiment

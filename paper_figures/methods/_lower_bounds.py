@@ -12,15 +12,15 @@ from matplotlib.axes import Axes
 
 from decentral.cluster import Cluster, Faults
 from decentral.errors import Conflict
+from decentral.experiment.batch import precision
+from decentral.experiment.spec import load_spec
 from decentral.plotting.style import INK
 from decentral.problem import Problem
 from decentral.problem.measure import gradient_noise, heterogeneity
 from decentral.protocol import Environment
 from decentral.protocol.tree_root import fastest_roots, link_seconds
 from decentral.results.result import RunFolder
-from decentral.runner.batch import precision
 from decentral.simulation.environment import environment_of
-from decentral.spec.spec import load_spec
 
 BATCHES = np.geomspace(1e-9, 1e15, 2401)
 """The batch sizes (gradient variance over squared gradient norm) at which the bounds are computed, spaced 2 % apart."""

@@ -4,9 +4,9 @@ from typing import Any
 
 import numpy as np
 
-from decentral.data.checks import random_generator
 from decentral.data.partitions import partition
 from decentral.errors import check_integer
+from decentral.problem.checks import random_generator
 from decentral.problem.linear import with_intercept
 
 ALPHA = 0.1

@@ -11,10 +11,10 @@ import numpy as np
 from decentral.analysis.activity import activity, throughput
 from decentral.analysis.pipeline import batch_ends_s
 from decentral.cluster import optical_unit
-from decentral.cost.step.pipeline import bubble_s, dfa_times
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, GRAY, INK, PURPLE, RED
 from decentral.protocol import Pipeline, StopAtGradients, StopAtTime
+from decentral.workload.step.pipeline import bubble_s, dfa_times
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, pipeline_trace, ticks
 
@@ -175,7 +175,7 @@ def draw(runs):
 def claims(runs):
     targets = "simulated with an independent implementation"
     hand = "k F / 2 f, at which the frames of a token take as long as the skipped pass"
-    own = "closed form of decentral.cost.step.pipeline"
+    own = "closed form of decentral.workload.step.pipeline"
     checked = Claims("Optical", origin="ours", source=targets, tag="derived", tier="exact")
     every = [(p, m) for p in STAGES for m in MICRO_BATCHES]
     for text, schedule, right in (

@@ -9,12 +9,12 @@ import numpy as np
 from decentral.analysis.activity import throughput
 from decentral.cluster import Cluster, optical_units_from
 from decentral.cluster.compute import LogNormal
-from decentral.cost.step.optical import RandomProjection
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, GRAY, ORANGE, PURPLE
 from decentral.protocol import Mailbox, Requirements, StepCosts, StopAtTime
 from decentral.protocol.service import Service, request_cost
 from decentral.topology import named
+from decentral.workload.step.optical import RandomProjection
 from paper_figures._lib.helpers import ticks
 
 EXPERIMENTS = ()

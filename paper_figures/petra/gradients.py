@@ -7,10 +7,10 @@ import numpy as np
 
 import decentral
 from decentral.algorithm import PETRA
-from decentral.model.pipeline import in_order
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import BLUE, PURPLE, RED, YELLOW
 from decentral.problem import ModelProblem, mlp
+from decentral.problem.stage_pass import in_order
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import GUIDE, LOCKSTEP

@@ -197,8 +197,8 @@ def test_a_run_folder_leaves_per_edge_step_sizes_unset(tmp_path):
         "record": {"count": 2},
         "algorithm": [{"kind": "continuized"}, {"kind": "msda", "protocol": {"kind": "rounds"}}],
     }
-    from decentral.runner.run import run
-    from decentral.spec.spec import load_spec
+    from decentral.experiment.run import run
+    from decentral.experiment.spec import load_spec
 
     finished = run(load_spec(tables), out=tmp_path / "run")
     written = (finished.folder / "spec.toml").read_text()

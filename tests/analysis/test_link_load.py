@@ -10,8 +10,8 @@ import pytest
 import decentral
 from decentral import Cluster, Links, problem, topology
 from decentral.analysis.link_load import link_load
-from decentral.apps.report.document import report
 from decentral.plotting.link_load import link_load_figure
+from decentral.plotting.report.document import report
 from decentral.simulation.api import prepare
 
 SGD = {"kind": "sgd", "learning_rate": 0.01}

@@ -14,8 +14,8 @@ from decentral.analysis.perfetto import write_perfetto
 from decentral.analysis.staleness import staleness
 from decentral.analysis.trace_summary import summary_of, trace_table
 from decentral.analysis.traffic import bytes_per_link
-from decentral.apps.report.timeline import timeline_view
 from decentral.plotting import gantt_figure, save_figure
+from decentral.plotting.report.timeline import timeline_view
 from decentral.protocol import Poisson, Requirements, StopAtTime
 from decentral.topology import named
 from decentral.trace.groups import Groups

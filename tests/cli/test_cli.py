@@ -23,8 +23,8 @@ from matplotlib.figure import Figure
 from decentral.cli import doctor, trial_training
 from decentral.cli.listing import LISTED
 from decentral.cli.main import main, parser
+from decentral.experiment import run as running
 from decentral.results.provenance import provenance
-from decentral.runner import run as running
 from decentral.topology import named
 from decentral.trace.trace import Trace
 
@@ -238,7 +238,7 @@ def test_ctrl_c_ends_the_process_whatever_it_is_doing(begun, stubborn, presses):
         import signal, sys, time
         signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background has it ignored
         from decentral.cli import main as cli
-        from decentral.runner.interrupt import interruptible
+        from decentral.experiment.interrupt import interruptible
 
         def doctor(options):
             with interruptible() as resume_hint:
@@ -586,8 +586,8 @@ def test_compare_a_damaged_folder(content, finished, decentral):
 
 
 def test_list_names_everything_a_spec_can_use(decentral):
+    from decentral.experiment.registry import REGISTRIES
     from decentral.optimizer.meta_parameters import SHIPPED
-    from decentral.spec.registry import REGISTRIES
 
     output = decentral("list")
     assert [line for line in output.out.splitlines() if not line.startswith(" ")] == [

@@ -6,9 +6,9 @@ import re
 import pytest
 
 from decentral import cost
+from decentral._internal.config.overrides import packaged
 from decentral.cli.main import main
 from decentral.cluster import device
-from decentral.config.overrides import packaged
 from decentral.cost.what_if import PART_LABELS, why
 from decentral.plotting.cost import COLORS
 from tests.helpers.errors import mentions

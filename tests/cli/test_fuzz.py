@@ -74,10 +74,10 @@ NOWHERE = "/dev/null/run"
 
 def keys(spec: str) -> list[str]:
     """Return the keys that can be set in a spec, which are the arguments of its components and of its cluster."""
+    from decentral._internal.config.overrides import read_tables
     from decentral.cluster import Faults, Links
     from decentral.cluster.compute import LogNormal
-    from decentral.config.overrides import read_tables
-    from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
+    from decentral.experiment.registry import DEFAULT_KINDS, REGISTRIES
 
     tables = read_tables(spec, smoke=True)
     builds = {"cluster.compute": LogNormal, "cluster.links": Links, "cluster.faults": Faults}

@@ -16,15 +16,15 @@ import tomli_w
 
 import decentral
 from decentral import InvalidInput, load_cluster
+from decentral._internal.config.overrides import flat, set_in
 from decentral.cli.main import main
 from decentral.cluster import COMPUTE, cluster_names, read_cluster
 from decentral.cluster.compute import IndependentTimes
-from decentral.config.overrides import flat, set_in
 from decentral.cost import price
 from decentral.errors import InvalidInputs
-from decentral.spec.experiment import checked_setups
-from decentral.spec.input_files import input_hashes
-from decentral.spec.spec import load_spec
+from decentral.experiment.experiment import checked_setups
+from decentral.experiment.input_files import input_hashes
+from decentral.experiment.spec import load_spec
 from tests.helpers.devices import environment_on, step_on
 from tests.helpers.errors import raises_invalid, warns_with
 from tests.helpers.paths import ROOT

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 import decentral
+from decentral._internal.config import plugins as imports
 from decentral.cli import main as cli
-from decentral.config import plugins as imports
-from decentral.spec.registry import REGISTRIES
-from decentral.spec.spec import load_spec
+from decentral.experiment.registry import REGISTRIES
+from decentral.experiment.spec import load_spec
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 

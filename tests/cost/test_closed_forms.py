@@ -18,10 +18,10 @@ from decentral.cluster import (
     device,
 )
 from decentral.cost import failures, scaling
-from decentral.cost.step import energy, moe
-from decentral.cost.step.checks import check_numbers
-from decentral.cost.step.stragglers import expected_max, k_of_n
 from decentral.errors import InvalidInput
+from decentral.workload.step import energy, moe
+from decentral.workload.step.checks import check_numbers
+from decentral.workload.step.stragglers import expected_max, k_of_n
 from paper_figures.cost._expert_placement import packed_imbalance, scattered_imbalance
 from tests.helpers.errors import raises_invalid
 

@@ -10,13 +10,13 @@ from decentral import cost
 from decentral.cluster import device
 from decentral.cluster.devices import optical_unit
 from decentral.cost import what_if
-from decentral.cost.step import layout as layouts
-from decentral.cost.step import optical
-from decentral.cost.step.layout_rules import ineffective_settings, problems
-from decentral.cost.step.pipeline import SCHEDULES
-from decentral.cost.workload.config import MODELS
-from decentral.cost.workload.huggingface import ARCHITECTURES
-from decentral.cost.workload.models import Product, ProjectionSize
+from decentral.workload.config import MODELS
+from decentral.workload.huggingface import ARCHITECTURES
+from decentral.workload.models import Product, ProjectionSize
+from decentral.workload.step import layout as layouts
+from decentral.workload.step import optical
+from decentral.workload.step.layout_rules import ineffective_settings, problems
+from decentral.workload.step.pipeline import SCHEDULES
 from tests.helpers.cases import mostly_slow
 from tests.helpers.outputs import numbers_in, outcome
 

@@ -9,7 +9,7 @@ import validate_cost
 
 import decentral
 from decentral import cost
-from decentral.cost.step.model import step
+from decentral.workload.step.model import step
 from tests.helpers.devices import step_on
 from tests.helpers.errors import mentions, raises_invalid
 

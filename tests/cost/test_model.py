@@ -16,11 +16,11 @@ from published import convention_of, measurements, read
 import decentral
 from decentral import cost, problem
 from decentral.cost import trust
-from decentral.cost.step import kernels, network
-from decentral.cost.step.layout_rules import problems
-from decentral.cost.step.model import step
-from decentral.cost.step.pipeline import bubble_s
-from decentral.cost.workload.config import MODELS
+from decentral.workload.config import MODELS
+from decentral.workload.step import kernels, network
+from decentral.workload.step.layout_rules import problems
+from decentral.workload.step.model import step
+from decentral.workload.step.pipeline import bubble_s
 from tests.helpers.errors import raises_invalid
 
 H100 = decentral.cluster.device("H100-SXM5")
@@ -125,7 +125,7 @@ def test_published_tflops_follow_from_throughput_in_the_rows_own_convention():
 
 def test_what_is_counted_of_a_problem_is_what_its_layers_multiply():
     """Simulations and cost estimates both take their FLOPs from the worker's own gradient function."""
-    from decentral.problem.workload import workload_of
+    from decentral.workload.of_problem import workload_of
 
     inputs, hidden, classes, batch = 64, 512, 10, 32
     counted = workload_of(problem.mlp(2, hidden=(hidden,), batch_size=batch))

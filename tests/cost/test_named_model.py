@@ -4,7 +4,7 @@ import pytest
 
 import decentral as d
 from decentral import problem, topology
-from decentral.cost.workload.config import model_from
+from decentral.workload.config import model_from
 from tests.helpers.errors import raises_invalid
 
 ADAM = {"kind": "adam", "learning_rate": 0.05}

@@ -17,10 +17,10 @@ from decentral.cluster import (
     read_cluster,
     storage,
 )
-from decentral.cost.step import optical as cost
-from decentral.cost.step.kernels import Constants, product
-from decentral.cost.step.machine import of_device
-from decentral.cost.step.optical import OpticalHost, ProjectionHardware, RandomProjection
+from decentral.workload.step import optical as cost
+from decentral.workload.step.kernels import Constants, product
+from decentral.workload.step.machine import of_device
+from decentral.workload.step.optical import OpticalHost, ProjectionHardware, RandomProjection
 from tests.helpers.errors import raises_invalid
 
 GEN2, GEN3 = optical_unit("LightOn OPU Gen-2"), optical_unit("LightOn OPU Gen-3")

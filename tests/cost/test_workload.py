@@ -9,9 +9,9 @@ import pytest
 
 from decentral import Problem, cost, problem
 from decentral.cluster import device
-from decentral.cost.step.model import step as step_of
 from decentral.errors import RunWarning
-from decentral.problem.workload import workload_of
+from decentral.workload.of_problem import workload_of
+from decentral.workload.step.model import step as step_of
 from tests.helpers.errors import raises_invalid, warns_with
 
 MACHINE = cost.of_device(device("A100-SXM4-80GB"), devices=16, node_size=8, node_bytes_per_s=25e9 / 8)

@@ -1,8 +1,8 @@
 """The choice of devices, and its effect on the choice of the executor."""
 
 from decentral import Devices
-from decentral.spec.experiment import checked_setups
-from decentral.spec.spec import load_spec
+from decentral.experiment.experiment import checked_setups
+from decentral.experiment.spec import load_spec
 from tests.helpers.errors import raises_invalid
 
 SPEC = {

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from decentral import InvalidInput
+from decentral._internal.jaxpr.external import external_call
 from decentral.executor.sequential.runner import Routine, Runner, jit_between_calls
 from decentral.executor.sequential.store import Store
-from decentral.jaxpr.external import external_call
 
 X = np.linspace(0, 1, 8, dtype=np.float32)
 

@@ -7,9 +7,9 @@ import optax
 import pytest
 
 import decentral
+from decentral._internal.jaxpr.packing import Packed, Packing
 from decentral.executor.sequential.runner import Routine, Runner
 from decentral.executor.sequential.store import Store
-from decentral.jaxpr.packing import Packed, Packing
 from decentral.simulation.api import prepare
 
 SHAPES = [(3,), (2, 4), (3,), (4, 4), (1, 2)]
@@ -69,7 +69,7 @@ def unlike_tensors(x, y):
     [(adamw_step, SHAPES, 24), (unlike_tensors, SHAPES, 64), (adamw_step, [(24,), (), ()], 24)],
 )
 def test_a_function_of_buffers_equals_that_of_tensors(function, shapes, buffer_size, monkeypatch):
-    monkeypatch.setattr("decentral.jaxpr.packing.LARGEST_BUFFER_SIZE", buffer_size)
+    monkeypatch.setattr("decentral._internal.jaxpr.packing.LARGEST_BUFFER_SIZE", buffer_size)
     arguments = [tensors(0, shapes), tensors(1, shapes)]
     routine = Routine(function, arguments, {}, arguments[0])
     store = Store(jax.local_devices()[:1])

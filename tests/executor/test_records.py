@@ -21,7 +21,7 @@ N = 4
 SGD = {"kind": "sgd", "learning_rate": 0.01}
 RECORD = Record(count=2, workers=3)
 REPLICATED_BYTES = "decentral.executor.sequential.final.REPLICATED_BYTES"
-AVAILABLE_BYTES = "decentral.host_memory.available_bytes"
+AVAILABLE_BYTES = "decentral._internal.host_memory.available_bytes"
 
 
 def simulate(problem, record=RECORD, **options):

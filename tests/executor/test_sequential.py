@@ -251,9 +251,9 @@ def test_states_that_do_not_fit_on_the_device_stay_on_the_host(algorithm, protoc
 
 def test_a_run_that_cannot_fit_is_rejected_before_its_states_exist(monkeypatch):
     # Each rejection first collects garbage, which takes seconds late in a test session.
-    monkeypatch.setattr("decentral.host_memory.release_unused_memory", lambda: None)
+    monkeypatch.setattr("decentral._internal.host_memory.release_unused_memory", lambda: None)
     problem = models.network(12, 2**14, batch_size=2)
-    monkeypatch.setattr("decentral.host_memory.available_bytes", lambda: 2**24)
+    monkeypatch.setattr("decentral._internal.host_memory.available_bytes", lambda: 2**24)
     with raises_invalid("memory"):
         prepare(problem, named("complete", n=12), DILOCO, decentral.Rounds(), stop=5.0, executor="sequential")
 

@@ -12,9 +12,9 @@ from decentral.analysis.activity import throughput
 from decentral.cli import main as cli
 from decentral.cluster import Cluster
 from decentral.errors import InvalidInput, RunFailed
+from decentral.experiment import batch as merging
 from decentral.plotting.canvas import canvas
 from decentral.protocol import AllReduce, Pipeline, StopAtGradients, StopAtTime
-from decentral.runner import batch as merging
 from paper_figures._lib import runs as run_folders
 from paper_figures._lib.build import (
     experiments_of,

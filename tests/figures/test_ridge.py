@@ -6,7 +6,7 @@ from sklearn.datasets import load_digits
 from sklearn.model_selection import train_test_split
 
 from decentral import DPSGD, Record, Rounds, simulate
-from decentral.spec.spec import load_spec
+from decentral.experiment.spec import load_spec
 from decentral.topology import named
 from paper_figures.optical._one_shot_ridge import ridge_across_workers
 from paper_figures.optical._ridge_problem import random_features

@@ -7,7 +7,7 @@ from typing import Any
 import jax
 
 from decentral import problem
-from decentral.model.pipeline import in_order
+from decentral.problem.stage_pass import in_order
 
 
 def reversible_mlp(n: int, *, stages: int = 10, hidden: int = 32, **options: Any):

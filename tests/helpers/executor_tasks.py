@@ -1,4 +1,4 @@
-"""Tasks that tests/runner/test_launchers.py submits to worker processes, which import this module by name."""
+"""Tasks that tests/experiment/test_launchers.py submits to worker processes, which import this module by name."""
 
 from __future__ import annotations
 

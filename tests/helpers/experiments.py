@@ -2,7 +2,7 @@
 
 import importlib
 
-from decentral.config.overrides import read_tables
+from decentral._internal.config.overrides import read_tables
 
 
 def import_plugins_of(name: str) -> None:

@@ -69,7 +69,6 @@ from decentral.algorithm import (
 )
 from decentral.cluster import Cluster, Faults, Links, NodeLinks, TableLinks, optical_units_from
 from decentral.cluster.compute import Constant, LogNormal, Markov
-from decentral.cost.step.optical import RandomProjection
 from decentral.optical.newma import Newma
 from decentral.problem import Quadratic
 from decentral.protocol import (
@@ -94,6 +93,7 @@ from decentral.simulation.driver import run_to_end
 from decentral.simulation.simulation import Simulation
 from decentral.topology import named, named_directed
 from decentral.trace.ops import StageShape
+from decentral.workload.step.optical import RandomProjection
 from paper_figures.optical._faulty import Faulty
 from paper_figures.optical._maps import Direction, Features
 from paper_figures.optical._monitored import Monitored

@@ -14,7 +14,7 @@ from pathlib import Path
 import jax
 
 from decentral.cli.main import main, parser
-from decentral.spec.spec import Spec, load_spec
+from decentral.experiment.spec import Spec, load_spec
 from tests.helpers.paths import ROOT
 
 FENCE = re.compile(r"^```([^\n`]*)\n(.*?)^```", re.DOTALL | re.MULTILINE)

@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from decentral.ranks.addresses import free_port, split_address
-from decentral.ranks.launch import LOOPBACK, detect_launch
+from decentral._internal.addresses import free_port, split_address
+from decentral._internal.launch import LOOPBACK, detect_launch
 from tests.helpers.paths import ROOT
 
 TIMEOUT_S = 900.0

@@ -16,7 +16,7 @@ def trace_of(n=6, seeds=(0, 1, 2), horizon_s=20.0):
 
 
 def make_run(path, names=("gossip", "a2cid2"), *, status="finished", title="a run", seeds=3, records=12):
-    """Create a run folder like those of :mod:`decentral.runner.run`, without running anything."""
+    """Create a run folder like those of :mod:`decentral.experiment.run`, without running anything."""
     path.mkdir(parents=True)
     generator = np.random.default_rng(0)
     time_s = np.linspace(0, 20, records)

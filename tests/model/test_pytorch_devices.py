@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from decentral import Gossip, Problem, Record, simulate
-from decentral.jaxpr.packing import Packed
+from decentral._internal.jaxpr.packing import Packed
 from tests.helpers.errors import raises_invalid, warns_with
 
 torch = pytest.importorskip("torch")

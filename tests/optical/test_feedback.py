@@ -9,11 +9,11 @@ import pytest
 
 import decentral
 from decentral import DPSGD, SGD, Record, problem, simulate, topology
+from decentral.experiment.spec import load_spec
 from decentral.optical import OpticalUnit
 from decentral.optical.feedback import NOISE, REGION, Feedback, as_feedback
 from decentral.problem import PROBLEMS, Stage, from_stages
 from decentral.protocol import AllReduce, Rounds, StopAtGradients
-from decentral.spec.spec import load_spec
 from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 

@@ -11,6 +11,7 @@ import pytest
 from safetensors.numpy import save_file
 
 from decentral import Gossip, Trace, problem, replay
+from decentral.experiment.spec import load_spec
 from decentral.optimizer import blocks
 from decentral.optimizer.base import Optimizer, as_optimizer
 from decentral.optimizer.learned import learned, time_features
@@ -24,7 +25,6 @@ from decentral.optimizer.meta_parameters import (
     save_meta_parameters,
 )
 from decentral.simulation.hyperparameters import hyperparameters
-from decentral.spec.spec import load_spec
 from decentral.trace.merging import merge
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA

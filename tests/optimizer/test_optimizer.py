@@ -14,12 +14,12 @@ import pytest
 
 from decentral import A2CiD2, Gossip, Record, Trace, problem, replay, simulate
 from decentral.algorithm import DiLoCo
+from decentral.experiment.spec import load_spec
 from decentral.optimizer import LearningRateSchedule, Optimizer, optimizers
 from decentral.optimizer.base import as_optimizer
 from decentral.optimizer.catalog import CONTRIBUTED
 from decentral.problem import moe
 from decentral.simulation.hyperparameters import hyperparameters
-from decentral.spec.spec import load_spec
 from decentral.topology import named
 from decentral.trace.merging import merge
 from tests.helpers.compiler import usual_jit

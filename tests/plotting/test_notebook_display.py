@@ -11,10 +11,10 @@ import pytest
 
 import decentral
 from decentral import analysis, plotting, problem, topology
-from decentral.apps.report.timeline import timeline_view
+from decentral._internal.metrics import better_direction
 from decentral.cluster import read_cluster
 from decentral.errors import MissingExtra
-from decentral.metrics import better_direction
+from decentral.plotting.report.timeline import timeline_view
 from tests.helpers.errors import raises_invalid, raises_with
 
 PNG = b"\x89PNG\r\n\x1a\n"

@@ -6,7 +6,7 @@ import pytest
 
 from decentral import problem
 from decentral.data.partitions import partition
-from decentral.problem.workload import computed_samples, stage_workloads, workload_of
+from decentral.workload.of_problem import computed_samples, stage_workloads, workload_of
 from tests.helpers.outputs import outcome
 
 OPTIONS = {"dtype": "float64", "seed": 3}

@@ -18,11 +18,11 @@ from jax.flatten_util import ravel_pytree
 
 import decentral
 from decentral import A2CiD2, Gossip, Record
-from decentral.data.sampling import batch_rows, shuffled
+from decentral.experiment.run import run
 from decentral.model.zoo import layers
 from decentral.optical.feedback import Feedback
 from decentral.problem import PROBLEMS, from_sample_loss, gradient_noise, heterogeneity, stack_shards
-from decentral.runner.run import run
+from decentral.problem.sampling import batch_rows, shuffled
 from decentral.trace.merging import merge
 from tests.helpers.errors import raises_invalid
 

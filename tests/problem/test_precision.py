@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 from jax.flatten_util import ravel_pytree
 
+from decentral.experiment.run import run
+from decentral.experiment.spec import load_spec
 from decentral.model.zoo.precision import PRECISIONS, fp8_tensor, mxfp8, product
 from decentral.problem import PROBLEMS
-from decentral.runner.run import run
-from decentral.spec.spec import load_spec
 from tests.helpers.compiler import usual_jit
 from tests.helpers.errors import raises_invalid
 

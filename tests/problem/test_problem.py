@@ -36,7 +36,7 @@ from decentral.problem import (
     softmax_from_arrays,
     stack_shards,
 )
-from decentral.problem.workload import workload_of
+from decentral.workload.of_problem import workload_of
 from tests.helpers.errors import raises_invalid
 from tests.helpers.recorded import noise_table_from_events
 

@@ -1,4 +1,4 @@
-"""Each private API of another package is used only in ``decentral/compat.py``, and still does what we rely on."""
+"""Each private API of another package is used only in ``decentral/_internal/compat.py``, and still does what we rely on."""
 
 import argparse
 import ast
@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 
 import decentral.problem  # noqa: F401  # This import installs the repair of JAX's conversions.
-from decentral import compat
-from decentral.untrusted import import_numba
+from decentral._internal import compat
+from decentral._internal.untrusted import import_numba
 from tests.helpers.paths import ROOT
 
 PUBLIC_DESPITE_UNDERSCORE = {"_asdict", "_exit", "_fields", "_make", "_replace", "_thread"}
@@ -86,7 +86,7 @@ def test_jax_distributed_global_state_and_backends_are_initialized():
     script = """
 import jax
 from decentral import compat
-from decentral.ranks.addresses import free_port
+from decentral._internal.addresses import free_port
 
 assert compat.distributed_state() is None
 address = f"127.0.0.1:{free_port('127.0.0.1')}"

@@ -14,7 +14,7 @@ import pytest
 from decentral.algorithm.base import NAMED_METHODS
 from decentral.cli.main import main
 from decentral.executor.instructions import INSTRUCTIONS
-from decentral.spec.registry import REGISTRIES
+from decentral.experiment.registry import REGISTRIES
 from decentral.trace.ops import OPS
 from tests.helpers.frameworks import skip_if_it_imports_an_absent_framework
 from tests.helpers.pages import (

@@ -8,7 +8,7 @@ import pytest
 
 import decentral
 from decentral.errors import Conflict, InvalidInput, InvalidInputs, MissingExtra, attempt
-from decentral.spec.spec import load_spec
+from decentral.experiment.spec import load_spec
 from tests.helpers.errors import mentions, raises_invalid
 
 

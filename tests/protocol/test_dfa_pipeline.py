@@ -14,7 +14,6 @@ from decentral.analysis.trace_summary import trace_table
 from decentral.analysis.traffic import bytes_per_link
 from decentral.cluster import Cluster, Faults, Links, NodeLinks
 from decentral.cluster.compute import LogNormal
-from decentral.cost.step.pipeline import bubble_s, dfa_times
 from decentral.executor.batched.schedule import make_plan
 from decentral.plotting import gantt_figure
 from decentral.protocol import Pipeline, Requirements, StepCosts, StopAtGradients, StopAtTime
@@ -22,6 +21,7 @@ from decentral.topology import named
 from decentral.trace.merging import merge
 from decentral.trace.ops import feedback_ops, pipeline_ops
 from decentral.trace.trace import Trace
+from decentral.workload.step.pipeline import bubble_s, dfa_times
 from tests.helpers import golden
 from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes

@@ -9,7 +9,6 @@ from decentral.analysis.activity import activity, served
 from decentral.cluster import Cluster, Faults
 from decentral.cluster.compute import Constant, Exponential
 from decentral.cluster.optical_units import optical_units_from
-from decentral.cost.step.optical import RandomProjection
 from decentral.protocol import (
     AllReduce,
     Federated,
@@ -28,6 +27,7 @@ from decentral.protocol import (
 from decentral.protocol.service import Service, request_cost
 from decentral.topology import named
 from decentral.trace.merging import joined
+from decentral.workload.step.optical import RandomProjection
 
 SERVICE = Service(RandomProjection(1000, 1000, batch=500, mode="anchor", signed=True))
 PROTOCOLS = [

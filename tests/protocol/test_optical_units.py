@@ -14,7 +14,6 @@ from decentral.analysis.activity import Outcome, activity
 from decentral.analysis.optical_units import unit_accounts
 from decentral.cluster import Cluster, Faults, optical_unit, optical_units_from
 from decentral.cluster.compute import Constant, Exponential
-from decentral.cost.step.optical import RandomProjection
 from decentral.optical.feedback import Feedback
 from decentral.plotting import gantt_figure
 from decentral.protocol import (
@@ -32,6 +31,7 @@ from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.topology import named
 from decentral.trace.trace import Trace
+from decentral.workload.step.optical import RandomProjection
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid
 

@@ -15,7 +15,6 @@ from decentral.analysis.trace_summary import trace_table
 from decentral.analysis.traffic import bytes_per_link
 from decentral.cluster import Cluster, Faults, Links, NodeLinks
 from decentral.cluster.compute import LogNormal
-from decentral.cost.step.pipeline import bubble_s
 from decentral.plotting import gantt_figure
 from decentral.protocol import (
     PROTOCOLS,
@@ -30,6 +29,7 @@ from decentral.topology import DirectedTopology, Topology, named
 from decentral.trace.merging import merge
 from decentral.trace.ops import StageShape
 from decentral.trace.trace import Trace
+from decentral.workload.step.pipeline import bubble_s
 from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes
 

@@ -11,9 +11,9 @@ import pytest
 
 import decentral
 from decentral import ranks
+from decentral.experiment.checkpoints import Checkpoints
 from decentral.ranks import watchdog
 from decentral.results import folder as folders
-from decentral.runner.checkpoints import Checkpoints
 
 SPEC = {
     "name": "failing",
@@ -53,7 +53,7 @@ def die_during_third_checkpoint(folder: Path) -> None:
     patch = pytest.MonkeyPatch()
     patch.setattr(folders, "write_arrays", write_or_die)
     patch.setattr(Checkpoints, "after_step", always_due)
-    patch.setattr("decentral.runner.checkpoints._MOST_GROWTH", 1.5)
+    patch.setattr("decentral.experiment.checkpoints._MOST_GROWTH", 1.5)
     ranks.initialize()
     decentral.run(SPEC, out=folder, plot=False)
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.ranks.addresses import free_port
+from decentral._internal.addresses import free_port
 from tests.helpers.ranks import run_ranks
 from tests.ranks import job_script
 

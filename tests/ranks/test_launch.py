@@ -7,9 +7,9 @@ import sys
 import pytest
 
 from decentral import InvalidInput
-from decentral.ranks.addresses import split_address
+from decentral._internal.addresses import split_address
+from decentral._internal.launch import detect_launch
 from decentral.ranks.backend import listening_address
-from decentral.ranks.launch import detect_launch
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 from tests.helpers.ranks import job_variables
@@ -97,7 +97,7 @@ def test_the_coordinator_listens_only_on_the_selected_address(host, local_ranks,
     monkeypatch.setattr(
         socket, "getaddrinfo", lambda name, *more, **named: look_up(hosts.get(name, name), *more, **named)
     )
-    monkeypatch.setattr("decentral.ranks.addresses.free_port", lambda interface, port: port)
+    monkeypatch.setattr("decentral._internal.addresses.free_port", lambda interface, port: port)
     launch = detect_launch(
         variables(f"{TORCHRUN} LOCAL_WORLD_SIZE={local_ranks} JAX_COORDINATOR_ADDRESS={host}:62000")
     )

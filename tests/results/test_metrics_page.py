@@ -11,8 +11,8 @@ import optax
 import pytest
 
 import decentral
+from decentral._internal.metrics import METRICS
 from decentral.analysis.tables import COLUMNS, column_of
-from decentral.metrics import METRICS
 from decentral.plotting.metrics import AXES
 from decentral.problem import Tokens
 from decentral.results.table import PREFERRED

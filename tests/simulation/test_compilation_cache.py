@@ -14,7 +14,7 @@ import decentral
 from decentral import problem, topology
 
 PROGRAM = """
-from decentral.cache import enable_compilation_cache
+from decentral._internal.cache import enable_compilation_cache
 from decentral.errors import InvalidInput
 try:
     enable_compilation_cache()
@@ -65,7 +65,7 @@ import sys
 import jax
 jax.jit(lambda x: x + 1)(1.0)
 import decentral
-from decentral.cache import enable_compilation_cache
+from decentral._internal.cache import enable_compilation_cache
 print(enable_compilation_cache(sys.argv[1]))
 events = []
 jax.monitoring.register_event_listener(lambda event, **_: events.append(event.rpartition("/")[2]))
@@ -96,7 +96,7 @@ def test_the_cache_can_be_enabled_after_jax_was_used(tmp_path):
 
 
 OPTIMUM = """
-from decentral.cache import enable_compilation_cache
+from decentral._internal.cache import enable_compilation_cache
 enable_compilation_cache()
 import sys
 import numpy as np
@@ -162,7 +162,7 @@ def test_a_run_with_another_learning_rate_compiles_nothing(caplog):
 
 @pytest.mark.slow
 def test_a_cached_kernel_follows_a_change_in_another_module(tmp_path):
-    header = "from decentral.compiling import kernel, subroutine\n"
+    header = "from decentral._internal.compiling import kernel, subroutine\n"
     (tmp_path / "outer.py").write_text(
         f"{header}import inner\n@kernel\ndef f(): return inner.g()\nprint(f())"
     )
@@ -219,7 +219,7 @@ def test_compiled_code_runs_if_its_cache_has_no_room(tmp_path):
     program = tmp_path / "program.py"
     program.write_text("""
 import resource
-from decentral.compiling import njit
+from decentral._internal.compiling import njit
 
 resource.setrlimit(resource.RLIMIT_FSIZE, (100, 100))
 assert njit(lambda x: 2 * x)(21) == 42

@@ -11,10 +11,11 @@ import optax
 import pytest
 
 import decentral
-from decentral import Cluster, Gossip, Rounds, cost, progress, simulate
+from decentral import Cluster, Gossip, Rounds, cost, simulate
+from decentral._internal import progress
 from decentral.errors import NotHeld
+from decentral.experiment.spec import load_spec
 from decentral.protocol import Requirements
-from decentral.spec.spec import load_spec
 from tests.helpers.errors import raises_invalid
 
 PROBLEM = decentral.problem.quadratic(n=4, d=2, heterogeneity=0.1)

@@ -14,7 +14,7 @@ import pytest
 import decentral
 from decentral import Cluster, Gossip, Problem, Record, Rendezvous, StopAtGradients, simulate
 from decentral.cluster import DeviceTime, MeasuredTime
-from decentral.runner.sweep_plan import plan_sweep
+from decentral.experiment.sweep_plan import plan_sweep
 from tests.helpers.errors import raises_invalid, warns_with
 
 pytestmark = pytest.mark.slow

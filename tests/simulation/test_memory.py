@@ -10,7 +10,8 @@ import jax
 import numpy as np
 import pytest
 
-from decentral import ADPSGD, Cluster, Links, Record, host_memory, problem, replay, simulate, topology
+from decentral import ADPSGD, Cluster, Links, Record, problem, replay, simulate, topology
+from decentral._internal import host_memory
 from decentral.protocol import Mailbox
 from decentral.trace import stream
 from tests.helpers.errors import raises_invalid
@@ -38,7 +39,7 @@ def test_a_saturated_link_raises_before_messages_are_allocated(kind, monkeypatch
     assert peak > 0.8 * 100 * N
 
     # There is enough memory for 50 times the state, which is less than the queued messages take.
-    monkeypatch.setattr("decentral.host_memory.available_bytes", lambda: 50 * N * MODEL_BYTES)
+    monkeypatch.setattr("decentral._internal.host_memory.available_bytes", lambda: 50 * N * MODEL_BYTES)
     monkeypatch.setattr(stream, "window_events", lambda total_workers: 100)
     run(100 * MODEL_BYTES, trace=kind != "streamed")
     again = partial(replay, result.trace, QUADRATIC, ALGORITHM)
@@ -57,7 +58,9 @@ def test_memory_that_an_earlier_run_has_freed_counts_as_available(monkeypatch):
 
     ctypes.CDLL(None).malloc_trim(0)
     limit_bytes = resident_bytes() + 2**27
-    monkeypatch.setattr("decentral.host_memory.available_bytes", lambda: limit_bytes - resident_bytes())
+    monkeypatch.setattr(
+        "decentral._internal.host_memory.available_bytes", lambda: limit_bytes - resident_bytes()
+    )
     # The few arrays that survive keep the allocator from shrinking its heap by itself.
     survivors = [np.ones(2**13) for _ in range(2**12)][63::64]
     assert host_memory.available_bytes() < 0

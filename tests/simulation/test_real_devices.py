@@ -5,9 +5,9 @@ import pytest
 import decentral
 from decentral import load_cluster, problem
 from decentral.cost.failures import restart_goodput
-from decentral.cost.step.worker import performance
 from decentral.protocol import StopAtGradients
 from decentral.results.table import table
+from decentral.workload.step.worker import performance
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.devices import environment_on, step_on
 from tests.helpers.errors import mentions, raises_invalid

@@ -14,10 +14,10 @@ import tomli_w
 
 import decentral
 from decentral import Cluster, Faults, Gossip, Record, Rendezvous, RunWarning, problem, simulate, topology
-from decentral.apps.report.document import report
 from decentral.cli.main import main
 from decentral.cluster.compute import LogNormal
 from decentral.errors import DivergenceWarning
+from decentral.plotting.report.document import report
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.trace import stream

@@ -9,11 +9,11 @@ import pytest
 
 import decentral
 from decentral import Cluster, Gossip, InvalidInput, problem, topology
+from decentral._internal.config.overrides import algorithm_tables, packaged, read_tables
 from decentral.algorithm import ALGORITHMS, DiLoCo
 from decentral.cluster.compute import Exponential
-from decentral.config.overrides import algorithm_tables, packaged, read_tables
-from decentral.spec.registry import DEFAULT_KINDS, REGISTRIES
-from decentral.spec.spec import load_spec
+from decentral.experiment.registry import DEFAULT_KINDS, REGISTRIES
+from decentral.experiment.spec import load_spec
 from tests.helpers.cases import mostly_slow
 from tests.helpers.experiments import import_plugins_of
 

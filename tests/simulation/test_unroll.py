@@ -9,8 +9,8 @@ import pytest
 
 import decentral
 from decentral import Cluster, Faults, Links, Poisson, Record, StopAtGradients
-from decentral.apps.meta_training.tasks import trace_task
 from decentral.cluster.compute import LogNormal
+from decentral.meta_training.tasks import trace_task
 from decentral.optimizer.meta_parameters import load_meta_parameters
 from decentral.problem import from_sample_loss, quadratic
 from decentral.simulation.driver import run_to_end

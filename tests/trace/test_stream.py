@@ -19,9 +19,11 @@ import decentral
 from decentral import problem, topology
 from decentral.cluster import Cluster, Faults, Links, NodeLinks, durations, optical_units_from
 from decentral.cluster.compute import Constant, Exponential, LogNormal, Markov, Pareto, RecordedTimes
-from decentral.cost.step.optical import RandomProjection
 from decentral.errors import Interrupted, InvalidInput, RunFailed
 from decentral.executor.batched.schedule import Carry, make_plan
+from decentral.experiment.resume import resume
+from decentral.experiment.run import run
+from decentral.experiment.spec import validate
 from decentral.protocol import (
     Mailbox,
     Poisson,
@@ -35,15 +37,13 @@ from decentral.protocol import (
 from decentral.protocol.service import Service
 from decentral.protocol.synchronous import compute_times
 from decentral.results.record import Record
-from decentral.runner.resume import resume
-from decentral.runner.run import run
 from decentral.simulation.memory import check_memory
 from decentral.simulation.simulation import Simulation
-from decentral.spec.spec import validate
 from decentral.trace import stream as streams
 from decentral.trace.merging import joined, merge
 from decentral.trace.stream import Stream
 from decentral.trace.trace import ColumnHash, Replica
+from decentral.workload.step.optical import RandomProjection
 from tests.helpers import golden
 from tests.helpers.cases import durations_ns, mostly_slow
 from tests.helpers.errors import raises_invalid, raises_with
@@ -429,7 +429,7 @@ def test_an_interrupted_run_resumes_bit_for_bit(windows, tmp_path, monkeypatch):
 
 def test_events_that_are_not_kept_need_no_memory(monkeypatch):
     # Each rejection first collects garbage, which takes seconds late in a test session.
-    monkeypatch.setattr("decentral.host_memory.release_unused_memory", lambda: None)
+    monkeypatch.setattr("decentral._internal.host_memory.release_unused_memory", lambda: None)
     environment = Poisson().environment(RING, Requirements())
 
     def check(time_s, *, kept):

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import files, problem, topology
+from decentral import problem, topology
+from decentral._internal import files
 from decentral.analysis.activity import utilization
 from decentral.cli.main import main
 from decentral.errors import InvalidInput

@@ -19,8 +19,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.arrays import unwrap_keys, wrap_keys
+from decentral._internal.jaxpr.kernel import shapes_like
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
-from decentral.arrays import unwrap_keys, wrap_keys
 from decentral.executor.base import (
     Executor,
     Piece,
@@ -46,11 +48,9 @@ from decentral.executor.model_metrics import alignments, batch_metrics, log_of
 from decentral.executor.program import stack_algorithms
 from decentral.executor.start import checked_states
 from decentral.executor.targets import Targets
-from decentral.jaxpr.kernel import shapes_like
-from decentral.model.pipeline import for_problem, stage_banks
 from decentral.model.state import WithModelState
 from decentral.problem.evaluation import Metrics, Models, stacked_metrics
-from decentral.pytrees import PyTree
+from decentral.problem.stage_pass import for_problem, stage_banks
 from decentral.results.model import FinalModels
 from decentral.trace.ops import RESET, Op
 from decentral.trace.stream import Stream, Window

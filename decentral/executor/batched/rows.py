@@ -22,12 +22,12 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from decentral.arrays import as_stored, element_of, unwrap_keys
-from decentral.cache import KEPT_PROGRAMS
+from decentral._internal.arrays import as_stored, element_of, unwrap_keys
+from decentral._internal.cache import KEPT_PROGRAMS
+from decentral._internal.random_keys import Draw
 from decentral.executor.instructions import communicate, reduce, step
 from decentral.executor.program import ExecutionContext, Program
 from decentral.model.state import accumulated_gradients, largest
-from decentral.random_keys import Draw
 from decentral.trace.ops import AVERAGE, Op
 
 Banks = dict[str, Any]

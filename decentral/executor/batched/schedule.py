@@ -32,7 +32,7 @@ from typing import NamedTuple
 import numpy as np
 import scipy.sparse as sp
 
-from decentral.compiling import njit
+from decentral._internal.compiling import njit
 from decentral.errors import InvalidInput
 from decentral.trace.ops import closed_position, group_position
 from decentral.trace.slots import (

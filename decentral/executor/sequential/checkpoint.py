@@ -22,12 +22,12 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral.arrays import host_device, is_key, unwrap_keys, wrap_keys
+from decentral._internal.arrays import host_device, is_key, unwrap_keys, wrap_keys
+from decentral._internal.files import LazyArrays
+from decentral._internal.jaxpr.packing import Packing, Segment, join, split
 from decentral.executor.base import RunLayout, other_states, stored_array
 from decentral.executor.sequential.interpreter import EventInterpreter
 from decentral.executor.sequential.store import START, Buffer, Element, Place
-from decentral.files import LazyArrays
-from decentral.jaxpr.packing import Packing, Segment, join, split
 
 _EVERY_RANK = -1
 """The owner of a tensor that all ranks have."""

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from decentral.arrays import as_stored
+from decentral._internal.arrays import as_stored
 from decentral.executor import instructions
 from decentral.executor.instructions import Actor, Pair
 from decentral.executor.sequential.store import Element, Place

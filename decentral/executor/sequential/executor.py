@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from decentral import ranks
+from decentral._internal.files import LazyArrays
 from decentral.algorithm import Algorithm
 from decentral.data.prefetch import Prefetcher
 from decentral.errors import warn
@@ -29,7 +30,6 @@ from decentral.executor.sequential.memory import guarded_store, plan_memory
 from decentral.executor.sequential.order import with_consecutive_local_steps
 from decentral.executor.sequential.records import Measurement, model_magnitudes
 from decentral.executor.sequential.views import StateReader
-from decentral.files import LazyArrays
 from decentral.results.model import FinalModels
 from decentral.trace.slots import assign_slots
 from decentral.trace.stream import Window

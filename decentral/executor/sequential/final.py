@@ -9,7 +9,9 @@ from functools import partial
 import jax
 import numpy as np
 
-from decentral import host_memory, ranks
+from decentral import ranks
+from decentral._internal import host_memory
+from decentral._internal.pytrees import PyTree
 from decentral.errors import warn
 from decentral.executor.base import whole_state
 from decentral.executor.memory import size_of
@@ -17,7 +19,6 @@ from decentral.executor.sequential.gathering import gather, stack
 from decentral.executor.sequential.statistics import Moments
 from decentral.executor.sequential.store import Store
 from decentral.executor.sequential.views import StateReader, View
-from decentral.pytrees import PyTree
 from decentral.results.model import FinalModels
 from decentral.results.result import KEPT_STATE_BYTES
 

@@ -13,10 +13,10 @@ import jax
 import numpy as np
 
 from decentral import ranks
-from decentral.arrays import is_key, unwrap_keys
+from decentral._internal.arrays import is_key, unwrap_keys
+from decentral._internal.pytrees import PyTree
 from decentral.executor.sequential.store import Buffer, Element, Store
 from decentral.executor.sequential.views import View
-from decentral.pytrees import PyTree
 
 MESSAGE_BYTES = 2**24
 """The size up to which buffers are sent together, because every message takes time on all ranks."""

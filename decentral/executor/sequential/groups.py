@@ -18,7 +18,10 @@ from functools import partial
 
 import numpy as np
 
-from decentral.arrays import as_stored
+from decentral._internal.arrays import as_stored
+from decentral._internal.jaxpr.external import Cut, external_call
+from decentral._internal.jaxpr.packing import Packing
+from decentral._internal.random_keys import Draw
 from decentral.executor import instructions
 from decentral.executor.instructions import Actor
 from decentral.executor.sequential.clock import GroupEvent
@@ -26,10 +29,7 @@ from decentral.executor.sequential.runner import Routine, supplied_gradient
 from decentral.executor.sequential.store import Buffer, Element
 from decentral.executor.sequential.sums import WeightedSum
 from decentral.executor.sequential.workspace import Workspace, scalars
-from decentral.jaxpr.external import Cut, external_call
-from decentral.jaxpr.packing import Packing
 from decentral.model.state import state_leaves, without_start
-from decentral.random_keys import Draw
 from decentral.trace.ops import AVERAGE, Op
 
 

@@ -17,7 +17,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral.arrays import wrap_keys
+from decentral._internal.arrays import wrap_keys
+from decentral._internal.pytrees import PyTree
 from decentral.executor.base import RunLayout
 from decentral.executor.sequential.clock import EventClock
 from decentral.executor.sequential.interpreter import EventInterpreter
@@ -25,9 +26,8 @@ from decentral.executor.sequential.runner import Routine
 from decentral.executor.sequential.store import START, Element, Place, Store
 from decentral.executor.sequential.workspace import Workspace, scalars
 from decentral.executor.start import checked_states, initial_state, server_key
-from decentral.model.pipeline import stage_banks
 from decentral.problem import Problem
-from decentral.pytrees import PyTree
+from decentral.problem.stage_pass import stage_banks
 from decentral.trace.ops import RESET
 from decentral.trace.trace import Trace
 

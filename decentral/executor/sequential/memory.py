@@ -16,6 +16,8 @@ from typing import Any
 import numpy as np
 
 from decentral import ranks
+from decentral._internal.host_memory import require_memory
+from decentral._internal.jaxpr.kernel import Call, Kernel
 from decentral.errors import Conflict
 from decentral.executor.base import RunLayout
 from decentral.executor.devices import free_device_bytes
@@ -24,8 +26,6 @@ from decentral.executor.sequential.initial import start_interpreter
 from decentral.executor.sequential.records import Measurement
 from decentral.executor.sequential.store import Store
 from decentral.executor.sequential.views import StateReader
-from decentral.host_memory import require_memory
-from decentral.jaxpr.kernel import Call, Kernel
 from decentral.trace.slots import assign_slots
 from decentral.trace.trace import Trace
 

@@ -18,6 +18,7 @@ import jax
 import numpy as np
 
 from decentral import ranks
+from decentral._internal.pytrees import PyTree
 from decentral.executor.base import model_state_of
 from decentral.executor.evaluation import distance_metrics, over_workers
 from decentral.executor.model_metrics import alignments, batch_metrics, log_of
@@ -25,7 +26,6 @@ from decentral.executor.sequential.gathering import gather_numbers, stack
 from decentral.executor.sequential.statistics import Moments, magnitudes
 from decentral.executor.sequential.views import StateReader, View
 from decentral.problem.evaluation import stacked_metrics, with_worker_metrics
-from decentral.pytrees import PyTree
 
 
 class Reduction(NamedTuple):

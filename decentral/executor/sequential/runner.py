@@ -1,7 +1,7 @@
 """Execution of JAX functions on the arrays of the sequential executor's :class:`~decentral.executor.sequential.store.Store`.
 
 If a result is an unchanged input, it shares that input's buffer. All other results are computed by one jitted call, which may
-overwrite the inputs that the caller no longer needs. External calls (:mod:`decentral.jaxpr.external`) run before that call.
+overwrite the inputs that the caller no longer needs. External calls (``external_call``) run before that call.
 
 *Arguments* and *results* are pytrees, each held in a list of reference-counted buffers (an *element*). *Inputs* and
 *outputs* are the single buffers, numbered consecutively. A *mask* is a set of inputs, with bit k for input k. The *kernel*
@@ -21,11 +21,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.jaxpr.external import Cut
+from decentral._internal.jaxpr.kernel import Call, Kernel, mask_of, shapes_like
+from decentral._internal.jaxpr.packing import Packing
+from decentral._internal.pytrees import PyTree
 from decentral.executor.sequential.store import Buffer, Element, Store, size_in_bytes
-from decentral.jaxpr.external import Cut
-from decentral.jaxpr.kernel import Call, Kernel, mask_of, shapes_like
-from decentral.jaxpr.packing import Packing
-from decentral.pytrees import PyTree
 
 SMALLEST_DONATED_BYTES = 2**19
 """The size in bytes of the smallest array that is updated in place (donated to JAX).

@@ -12,12 +12,12 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral import ranks
-from decentral.cache import KEPT_PROGRAMS
+from decentral._internal.cache import KEPT_PROGRAMS
+from decentral._internal.pytrees import PyTree
 from decentral.executor.sequential.runner import Routine, Runner
 from decentral.executor.sequential.store import HOST, Buffer, Element, Place, Store
 from decentral.executor.sequential.views import View
 from decentral.executor.sequential.workspace import scalars
-from decentral.pytrees import PyTree
 
 _LARGE_BYTES = 2**18
 """The size above which scanning an array takes longer than treating it separately."""

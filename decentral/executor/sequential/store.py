@@ -19,9 +19,9 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral.arrays import is_key
+from decentral._internal.arrays import is_key
+from decentral._internal.pytrees import PyTree
 from decentral.executor.sequential.transfers import Transfers, size_in_bytes
-from decentral.pytrees import PyTree
 
 Place = tuple[str, int]
 """The address of a state or message in the store: the name of its state array (bank) and its index in that array."""

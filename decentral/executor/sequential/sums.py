@@ -5,9 +5,9 @@ from __future__ import annotations
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.jaxpr.packing import Packed, Packing
 from decentral.executor.sequential.store import Element
 from decentral.executor.sequential.workspace import Workspace, scalars
-from decentral.jaxpr.packing import Packed, Packing
 from decentral.model.state import largest
 
 

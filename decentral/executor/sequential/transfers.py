@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import make_single_device_sharding
 
-from decentral.arrays import is_key, unwrap_keys, wrap_keys
+from decentral._internal.arrays import is_key, unwrap_keys, wrap_keys
 
 RECEIPT_INTERVAL_BYTES = 2**25
 """The traffic from one rank to another after which the target confirms that it has caught up."""

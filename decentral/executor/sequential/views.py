@@ -14,15 +14,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.jaxpr.packing import Packing
+from decentral._internal.pytrees import PyTree
 from decentral.executor.base import RunLayout
 from decentral.executor.evaluation import model_view
 from decentral.executor.sequential.initial import stage_places
 from decentral.executor.sequential.interpreter import EventInterpreter
 from decentral.executor.sequential.store import Element, Place
 from decentral.executor.sequential.workspace import scalars
-from decentral.jaxpr.packing import Packing
-from decentral.model.pipeline import pipeline_state
-from decentral.pytrees import PyTree
+from decentral.problem.stage_pass import pipeline_state
 
 
 class View(NamedTuple):

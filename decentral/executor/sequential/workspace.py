@@ -16,18 +16,18 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral.arrays import host_device
-from decentral.cache import KEPT_PROGRAMS
+from decentral._internal.arrays import host_device
+from decentral._internal.cache import KEPT_PROGRAMS
+from decentral._internal.jaxpr.external import Cut, external_call
+from decentral._internal.jaxpr.kernel import shapes_like
+from decentral._internal.jaxpr.packing import Packed, Packing
+from decentral._internal.pytrees import PyTree
 from decentral.executor.program import ExecutionContext, Program
 from decentral.executor.sequential.clock import EventClock, GroupEvent
 from decentral.executor.sequential.placement import Placement
 from decentral.executor.sequential.runner import Routine, Runner, supplied_gradient
 from decentral.executor.sequential.store import Buffer, Element, Place, Store
-from decentral.jaxpr.external import Cut, external_call
-from decentral.jaxpr.kernel import shapes_like
-from decentral.jaxpr.packing import Packed, Packing
 from decentral.model.state import ModelTensors
-from decentral.pytrees import PyTree
 from decentral.trace.ops import Op
 
 HostGradient = Callable[[Any, int, Any, Any, Any], Any]

@@ -10,13 +10,13 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral.data.checks import check_dtype
+from decentral._internal.pytrees import PyTree
 from decentral.model.base import check_compute_dtype
 from decentral.model.jax_adapter import JaxModel
 from decentral.model.jax_stages import JaxStage, output_error
 from decentral.model.stages import Partition, StageOutput, Stages, is_float, key_shape
 from decentral.model.zoo.network import Block, Network
-from decentral.pytrees import PyTree
+from decentral.problem.checks import check_dtype
 
 
 class NetworkModel(JaxModel):

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput, check_integer, check_number
 from decentral.model.zoo.layers import (
     at_least_float32,
@@ -20,7 +21,6 @@ from decentral.model.zoo.layers import (
     normal_arrays,
 )
 from decentral.model.zoo.network import Block, Network, Output
-from decentral.pytrees import PyTree
 
 MOST_BLOCKS = 64
 MOST_CLASSES = 2**20

@@ -12,10 +12,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, check_choice
-from decentral.model.mup import PARAMETRIZATIONS
 from decentral.model.zoo.precision import PRECISIONS, product
-from decentral.pytrees import PyTree
+from decentral.problem.roles import PARAMETRIZATIONS
 
 INITIALIZATIONS: dict[str, Callable[..., Any]] = {
     "pytorch": lambda: jax.nn.initializers.variance_scaling(1 / 3, "fan_in", "uniform"),

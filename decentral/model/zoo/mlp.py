@@ -9,6 +9,7 @@ import itertools
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, check_choice, check_flag, check_integer
 from decentral.model.zoo.layers import Linear
 from decentral.model.zoo.network import (
@@ -21,7 +22,6 @@ from decentral.model.zoo.network import (
     residual,
     split_streams,
 )
-from decentral.pytrees import PyTree
 
 ACTIVATIONS = {"relu": jax.nn.relu, "tanh": jnp.tanh, "gelu": jax.nn.gelu}
 

@@ -10,10 +10,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput, check_integer
-from decentral.model.mup import Role
 from decentral.model.zoo.layers import accuracy, cross_entropy
-from decentral.pytrees import PyTree
+from decentral.problem.roles import Role
 
 
 @dataclasses.dataclass(frozen=True)

@@ -7,6 +7,7 @@ import functools
 
 import jax
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput
 from decentral.model.zoo.layers import Linear, batch_norm, convolution, dense, initial_statistics, neutral
 from decentral.model.zoo.network import (
@@ -20,7 +21,6 @@ from decentral.model.zoo.network import (
     residual,
     split_streams,
 )
-from decentral.pytrees import PyTree
 
 
 @dataclasses.dataclass(frozen=True)

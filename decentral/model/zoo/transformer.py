@@ -7,6 +7,7 @@ import dataclasses
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_flag, check_integer, check_number
 from decentral.model.zoo.layers import (
     Linear,
@@ -28,7 +29,6 @@ from decentral.model.zoo.network import (
     residual,
     split_streams,
 )
-from decentral.pytrees import PyTree
 
 BYTE_VALUES = 256
 MOST_LAYERS = 256

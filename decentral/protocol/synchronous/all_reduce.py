@@ -11,8 +11,6 @@ from typing import ClassVar, NamedTuple
 import numpy as np
 
 from decentral.cluster import Cluster
-from decentral.cost.step.communication import reduced_behind
-from decentral.cost.step.model import CONSTANTS
 from decentral.errors import (
     Conflict,
     InvalidInput,
@@ -38,6 +36,8 @@ from decentral.protocol.synchronous.compute_times import count_started
 from decentral.topology import DirectedTopology, Topology
 from decentral.trace.ops import FETCH, STEP, WORK
 from decentral.trace.trace import Trace
+from decentral.workload.step.communication import reduced_behind
+from decentral.workload.step.model import CONSTANTS
 
 BATCHES = ("equal", "speed")
 

@@ -10,9 +10,9 @@ from decentral.cluster import LinkModel, Links
 from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.sharing import NO_RESOURCE
 from decentral.cluster.transport import LinkTable, finish_times_ns
-from decentral.cost.step.network import Communicator
 from decentral.errors import Needs, check_number
 from decentral.protocol.base import Environment
+from decentral.workload.step.network import Communicator
 
 COLLECTIVES = ("auto", "ring", "ring_by_rank", "tree")
 _FASTEST_TCP_BYTES_PER_S = 12.5e9
@@ -216,7 +216,7 @@ class Collective:
     message, 1 / (1 - p), where p is the mean loss probability. Random variations of the link delays (jitter) are ignored, and
     their means are used.
 
-    On real devices, the kinds ``"auto"`` and ``"gather"`` follow NCCL (see :mod:`decentral.cost.step.network`).
+    On real devices, the kinds ``"auto"`` and ``"gather"`` follow NCCL (see :mod:`decentral.workload.step.network`).
     On other clusters, ``"auto"`` is ``"ring"``. Other kinds are those of :func:`all_reduce_ns`.
     """
 

@@ -27,8 +27,8 @@ from functools import partial
 
 import numpy as np
 
+from decentral._internal.compiling import NONE, enlarged
 from decentral.cluster.limits import LONGEST_NS
-from decentral.compiling import NONE, enlarged
 from decentral.protocol.base import Environment
 from decentral.protocol.horizon import RoundIncomplete
 from decentral.protocol.synchronous import drifting_events as events

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from decentral._internal.compiling import enlarged
 from decentral.cluster.links import LinkModel
 from decentral.cluster.sharing import network_of
 from decentral.cluster.transport import LinkTable
-from decentral.compiling import enlarged
 from decentral.protocol.synchronous import drifting_events as events
 from decentral.protocol.synchronous.mixing import MixingLinks, MixingStep, MixingSteps
 

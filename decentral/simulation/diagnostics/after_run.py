@@ -9,9 +9,9 @@ from functools import cached_property
 import numpy as np
 
 from decentral.errors import DivergenceWarning
+from decentral.model.diagnostics import model_warnings
 from decentral.simulation.diagnostics.after_events import seeds_without_communication
 from decentral.simulation.diagnostics.divergence import HUGE, Growth, error_metrics, growth, remedy, worsening
-from decentral.simulation.diagnostics.models import model_warnings
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.trace.trace import Trace

@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm import DADAO, Algorithm
 from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.cluster import Cluster, Faults
 from decentral.errors import RunFailed
 from decentral.protocol import Environment
-from decentral.pytrees import PyTree
 from decentral.results.result import Result
 
 GROWTH = 1e3

@@ -1,0 +1,238 @@
+"""The persistent cache of compiled programs, which saves most of the time of a short run when it is repeated."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+import os
+import platform
+import re
+import sys
+import time
+import warnings
+from collections.abc import Callable
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from decentral._internal.host_memory import release_unused_memory, used_mapping_fraction
+from decentral.errors import Conflict, InvalidInput
+
+if TYPE_CHECKING:
+    import numpy as np
+
+
+XLA_LOG_LEVEL = "TF_CPP_MIN_LOG_LEVEL"
+THRESHOLDS = {
+    "jax_persistent_cache_min_compile_time_secs": "0",
+    "jax_persistent_cache_min_entry_size_bytes": "-1",
+}
+"""The JAX options that make the compilation cache store small programs too, because a run compiles many of them."""
+LARGEST_BYTES = 2**30
+"""The size limit of the default cache. The oldest files are deleted first."""
+TRIM_INTERVAL_S = 600.0
+"""The time between two checks of that limit. A check reads the size of every file, which can take a second."""
+LARGEST_MAPPING_FRACTION = 0.25
+"""The part of the limit on memory mappings above which compiled programs are unloaded."""
+
+
+def enable_compilation_cache(directory: str | os.PathLike | None = None) -> Path:
+    """Store the programs that JAX compiles on disk, so that later processes do not compile them again.
+
+    The ``decentral`` command enables the cache automatically. In Python, you can call this function at any time, even after JAX
+    has been used. The cache then applies to everything that this process and its child processes compile. Each type of processor
+    and number of threads has its own subdirectory. A damaged entry is compiled again.
+
+    This function also restricts XLA's C++ log to fatal errors. On some processors, XLA would otherwise log a long, false error
+    about machine features whenever it loads a cached program. Python exceptions and warnings are not affected. To keep the full
+    log, set the environment variable ``TF_CPP_MIN_LOG_LEVEL=0`` or JAX's option ``jax_logging_level``.
+
+    Args:
+        directory: The directory of the cache. If it is None, the first of these that applies is used:
+
+            1. The cache directory that JAX already has, for example from ``JAX_COMPILATION_CACHE_DIR``.
+            2. ``$XDG_CACHE_HOME/decentral`` or ``~/.cache/decentral``. Only this location has a size limit, which is 1 GiB.
+
+    Returns:
+        The directory that holds the compiled programs.
+
+    Raises:
+        InvalidInput: The directory cannot be written, or JAX's option ``jax_enable_compilation_cache`` is off.
+
+    Example:
+        >>> from decentral import enable_compilation_cache
+        >>> directory = enable_compilation_cache()  # doctest: +SKIP
+    """
+    jax = sys.modules.get("jax")  # It is not imported here, because the command line may never need it.
+    if not _is_allowed(jax):
+        raise Conflict(
+            "jax_enable_compilation_cache",
+            "The compilation cache cannot be enabled while this JAX option is false. Set it to true, or unset the "
+            "environment variable JAX_ENABLE_COMPILATION_CACHE.",
+            got=False,
+        )
+    try:
+        folder = _choose_folder(directory, jax)
+        if "://" in str(folder):  # JAX can use a cloud bucket, which cannot be checked here.
+            return Path(folder)
+        folder = Path(folder)
+        folder.mkdir(parents=True, exist_ok=True)
+        if not os.access(folder, os.W_OK | os.X_OK):
+            raise PermissionError(f"{folder} is read-only")
+    except (OSError, RuntimeError, TypeError, ValueError) as error:
+        # RuntimeError: there is no home directory.
+        raise InvalidInput(
+            "directory",
+            directory,
+            "a writable directory for the compilation cache",
+            f"Writing failed: {error}.",
+        ) from None
+    with contextlib.suppress(OSError, RuntimeError):
+        # Nothing is ever deleted from a directory that the user has chosen.
+        if folder.parent == cache_root():
+            _trim_cache(folder.parent)
+    # Another process may be writing what this one reads.
+    warnings.filterwarnings("ignore", "Error (reading|writing) persistent compilation cache")
+    if _is_per_processor(folder):
+        _silence_xla(jax)
+    _configure_jax(folder, jax)
+    return folder
+
+
+def _is_allowed(jax: ModuleType | None) -> bool:
+    if jax:
+        return jax.config.jax_enable_compilation_cache
+    switch = os.environ.get("JAX_ENABLE_COMPILATION_CACHE", "1")
+    return switch.lower() in ("1", "y", "yes", "t", "true", "on")
+
+
+def _configure_jax(folder: Path, jax: ModuleType | None) -> None:
+    """Set the cache in the environment, and in JAX if that has been imported already."""
+    settings = {name: os.environ.get(name.upper(), value) for name, value in THRESHOLDS.items()}
+    os.environ.update(
+        {name.upper(): value for name, value in settings.items()}, JAX_COMPILATION_CACHE_DIR=str(folder)
+    )
+    if jax:
+        from jax.experimental.compilation_cache.compilation_cache import reset_cache
+
+        reset_cache()  # JAX decides only once whether it has a cache, at its first compilation.
+        jax.config.update("jax_compilation_cache_dir", str(folder))
+        for name, value in settings.items():
+            option_type = type(getattr(jax.config, name))
+            jax.config.update(name, option_type(value))
+
+
+def _choose_folder(directory: str | os.PathLike | None, jax: ModuleType | None) -> str | Path:
+    if directory is not None:
+        return Path(directory).expanduser().absolute() / _processor_folder()
+    if jax and jax.config.jax_compilation_cache_dir:
+        return jax.config.jax_compilation_cache_dir
+    inherited = os.environ.get("JAX_COMPILATION_CACHE_DIR")
+    if not inherited:
+        return cache_root() / _processor_folder()
+    if _is_per_processor(Path(inherited)):
+        # A parent process may have chosen it, on another processor or with another number of threads.
+        return Path(inherited).with_name(_processor_folder())
+    return inherited
+
+
+def _is_per_processor(folder: Path) -> bool:
+    return re.fullmatch("compiled-[0-9a-f]{8}", folder.name) is not None
+
+
+def _silence_xla(jax: ModuleType | None) -> None:
+    """Restrict XLA's C++ log to fatal errors, unless the user has set a logging level."""
+    if not jax:
+        os.environ.setdefault(XLA_LOG_LEVEL, "3")
+    elif os.environ.get(XLA_LOG_LEVEL, "1") == "1" and jax.config.jax_logging_level in (None, "NOTSET"):
+        # Importing JAX has set the variable to 1, and XLA has read it. The option sets both the C++ and the Python level, and
+        # restoring it resets only the latter.
+        before = jax.config.jax_logging_level
+        jax.config.update("jax_logging_level", "CRITICAL")
+        jax.config.update("jax_logging_level", before)
+        os.environ[XLA_LOG_LEVEL] = "3"
+
+
+def kept(key: str, compute: Callable[[], np.ndarray]) -> np.ndarray:
+    """Return ``compute()``, cached on disk if the compilation cache is enabled.
+
+    ``key`` must identify everything that the result depends on.
+    """
+    import jax
+    import numpy as np
+
+    from decentral._internal.files import read_arrays, replacing
+
+    settings: Any = jax.config
+    folder = settings.jax_enable_compilation_cache and settings.jax_compilation_cache_dir
+    if not folder:
+        return compute()
+    path = Path(folder) / f"result-{hashlib.sha256(key.encode()).hexdigest()}.npz"
+    with contextlib.suppress(Exception):  # The entry is missing or damaged.
+        return read_arrays(path, "result", "an array")["result"]
+    result = compute()
+    with contextlib.suppress(OSError), replacing(path) as file:
+        np.savez(file, result=result)
+    return result
+
+
+def unload_excess_programs() -> None:
+    """Empty JAX's caches in memory before their programs exhaust the memory mappings of this process.
+
+    Every compiled kernel takes a few mappings, and XLA aborts the process when none is left.
+    """
+    import jax
+
+    fraction = used_mapping_fraction()
+    if fraction is not None and fraction > LARGEST_MAPPING_FRACTION:
+        jax.clear_caches()
+        release_unused_memory()
+
+
+def cache_root() -> Path:
+    """Return the default cache folder, or raise ``RuntimeError`` without a home directory."""
+    cache_home = os.environ.get("XDG_CACHE_HOME", "")
+    return (Path(cache_home) if os.path.isabs(cache_home) else Path.home() / ".cache") / "decentral"
+
+
+def _processor_folder() -> str:
+    """Return a folder name for this instruction set and number of threads."""
+    try:
+        lines = Path("/proc/cpuinfo").read_text().splitlines()
+        processor = next(line for line in lines if line.startswith(("flags", "Features")))
+    except (OSError, StopIteration):
+        processor = f"{platform.machine()} {platform.processor()}"
+    kind = f"{processor} {os.environ.get('NPROC') or os.cpu_count()}"
+    return f"compiled-{hashlib.sha256(kind.encode()).hexdigest()[:8]}"
+
+
+def _trim_cache(root: Path) -> None:
+    """Delete the oldest files of JAX and numba under a cache directory until their size is at most ``LARGEST_BYTES``."""
+    # Walking the cache is slow, so a marker file limits it to once per TRIM_INTERVAL_S.
+    stamp = root / ".trimmed"
+    if stamp.exists() and abs(time.time() - stamp.stat().st_mtime) < TRIM_INTERVAL_S:
+        return
+    stamp.touch()
+    entries = []
+    own_folders = [root / "numba", *filter(_is_per_processor, root.iterdir())]
+    for folder, _, names in itertools.chain.from_iterable(map(os.walk, own_folders)):
+        for name in names:
+            path = os.path.join(folder, name)
+            with contextlib.suppress(FileNotFoundError):  # Another process has just removed the file.
+                status = os.stat(path)
+                entries.append((status.st_mtime, status.st_size, path))
+    excess_bytes = sum(size for _, size, _ in entries) - LARGEST_BYTES
+    if excess_bytes <= 0:
+        return
+    for _, size, path in sorted(entries):
+        if excess_bytes <= 0:
+            break
+        Path(path).unlink(missing_ok=True)
+        excess_bytes -= size
+
+
+KEPT_PROGRAMS = 16
+"""The number of programs whose compiled functions stay cached in memory, together with the data of their problems."""

@@ -1,0 +1,91 @@
+"""Compilation with numba, for the few sequential passes over many events that NumPy cannot vectorize.
+
+Compiled code is cached under a digest of its module's source, of the numbers that the module imports by name, and of the
+compiled modules that it imports. It is therefore recompiled when any of these changes.
+
+With ``NUMBA_DISABLE_JIT=1`` everything runs as plain Python, so that a debugger can step into it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from decentral._internal import compat
+from decentral._internal.cache import cache_root
+from decentral._internal.untrusted import import_numba
+
+NONE = -1
+"""The index that refers to no element of an array."""
+
+# Counting the references to arrays would take most of the time of an event loop, and is needed only to allocate them.
+_IN_PLACE = compat.WITHOUT_REFERENCE_COUNTS | {"error_model": "numpy", "no_cfunc_wrapper": True}
+_module_digests: dict[str, str] = {}
+
+
+def njit(function: Callable, **options: Any) -> Any:
+    """Compile a function with ``numba.njit``, and cache the result in the user's cache folder if that can be written."""
+    numba = import_numba()
+    config = numba.config
+    if config.DISABLE_JIT:
+        # Random streams and hashes rely on integer overflow, which is silent in compiled code.
+        return np.errstate(over="ignore")(function)
+    before = config.CACHE_DIR
+    try:
+        config.CACHE_DIR = str(cache_root() / "numba" / _register_module(function))
+        dispatcher = numba.njit(cache=True, **options)(function)
+    except RuntimeError:  # There is no home directory, or no folder that can be written.
+        return numba.njit(**options)(function)
+    finally:
+        config.CACHE_DIR = before
+    compat.tolerate_cache_faults(dispatcher)
+    return dispatcher
+
+
+def kernel(function: Callable) -> Any:
+    """Compile a function that Python calls to update arrays in place. It can neither create nor return arrays."""
+    return njit(function, **_IN_PLACE)
+
+
+def subroutine(function: Callable) -> Any:
+    """Let kernels call a function, under the same restrictions. It is compiled and cached as a part of them."""
+    _register_module(function)
+    return import_numba().extending.register_jitable(forceinline=True, **_IN_PLACE)(function)
+
+
+def record_type(**fields: Any) -> np.dtype:
+    """Return a structured data type whose fields are attributes of an array's elements, with or without compilation."""
+    return np.dtype((np.record, np.dtype(list(fields.items()), align=True)))
+
+
+def enlarged(array: np.ndarray, length: int, axis: int = 0) -> np.ndarray:
+    """Return a copy of an array that is padded with zeros to the given length."""
+    shape = list(array.shape)
+    shape[axis] = length
+    larger = np.zeros(shape, array.dtype)
+    raw = np.dtype((np.void, array.itemsize))  # NumPy would copy records field by field.
+    larger.view(raw)[tuple(map(slice, array.shape))] = array.view(raw)
+    return larger
+
+
+def _register_module(function: Callable) -> str:
+    """Note that a function's module has compiled code, and return the digest of everything that this code depends on."""
+    if function.__module__ not in _module_digests:
+        namespace = function.__globals__
+        module_source = namespace["__loader__"].get_data(namespace["__file__"])
+        digest = hashlib.sha256(module_source)
+        digest.update(repr(_IN_PLACE).encode())  # These options of numba affect the compiled code.
+        for value in namespace.values():
+            if isinstance(value, int | float | np.number):
+                # numba compiles global numbers in as constants, and they may come from another module.
+                digest.update(repr(value).encode())
+            else:
+                # Anything imported from a compiled module contributes the digest of that module.
+                origin = value.__name__ if inspect.ismodule(value) else getattr(value, "__module__", "")
+                digest.update(_module_digests.get(origin, "").encode())
+        _module_digests[function.__module__] = digest.hexdigest()[:16]
+    return _module_digests[function.__module__]

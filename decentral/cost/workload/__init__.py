@@ -1,1 +1,0 @@
-"""Descriptions of the work that one gradient of a model takes."""

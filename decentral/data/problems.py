@@ -1,0 +1,138 @@
+"""Linear classification problems on small real data sets that ship with scikit-learn. Nothing is downloaded."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from decentral.data import builtin as sets
+from decentral.data.partitions import PARTITIONS
+from decentral.errors import check_choice
+from decentral.problem.checks import scikit_table
+from decentral.problem.finite_sum import FiniteSum
+from decentral.problem.linear import logistic_from_arrays, softmax_from_arrays, with_intercept
+
+
+def breast_cancer(
+    n: int,
+    *,
+    partition: str = "iid",
+    alpha: float = 1.0,
+    weights: str = "workers",
+    validation_fraction: float = 0.2,
+    l2: float = 0.01,
+    batch_size: int | None = None,
+    seed: int = 0,
+    dtype: str | None = None,
+    initial: str | np.ndarray = "zeros",
+) -> FiniteSum:
+    """Create an L2-regularized logistic regression problem on the Wisconsin breast cancer data set.
+
+    There are 569 samples with 30 features. An intercept is added, so the parameters have shape ``(31,)``. The features are
+    standardized with the mean and standard deviation of the training set. The intercept is regularized like the other parameters,
+    so the strong convexity constant ``mu`` equals ``l2``. The labels are -1 (malignant) and 1 (benign).
+
+    The data are from Street, Wolberg and Mangasarian (1993), UCI Machine Learning Repository, under CC BY 4.0.
+
+    Args:
+        n: The number of workers.
+        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`).
+        alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give more heterogeneous data.
+        weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"`` weights all samples equally.
+        validation_fraction: The fraction of the samples that is held out for testing, at least 0 and below 1.
+        l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``.
+        batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
+        seed: The seed of the train/test split and of the partition.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
+        initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw), ``"per_worker"`` (one draw per worker),
+            or an array ``(31,)``.
+
+    Returns:
+        A convex problem with a known strong convexity constant ``mu``, smoothness constant ``L`` and minimizer ``optimum``.
+
+    Raises:
+        InvalidInput: An argument is out of range, or the partition leaves a worker without samples.
+        MissingExtra: scikit-learn is not installed.
+    """
+    table = scikit_table("breast_cancer.csv")
+    data = sets.DataSet.of(table[:, :-1], 2 * table[:, -1] - 1, 2, validation_fraction, seed)
+    mean = data.train_features.mean(axis=0)
+    deviation = data.train_features.std(axis=0)
+    data = data.mapped(lambda x: with_intercept((x - mean) / deviation))
+    return logistic_from_arrays(
+        *_partitioned(data, n, partition, alpha, seed),
+        l2=l2,
+        batch_size=batch_size,
+        weights=weights,
+        validation=data.validation,
+        dtype=dtype,
+        initial=initial,
+        name="breast_cancer",
+    )
+
+
+def digits(
+    n: int,
+    *,
+    partition: str = "iid",
+    alpha: float = 1.0,
+    weights: str = "workers",
+    validation_fraction: float = 0.2,
+    l2: float = 1e-3,
+    batch_size: int | None = None,
+    seed: int = 0,
+    dtype: str | None = None,
+    initial: str | np.ndarray = "zeros",
+) -> FiniteSum:
+    """Create a softmax regression problem on 1,797 handwritten digits of 8 x 8 pixels.
+
+    The parameters have shape ``(65, 10)``, for 64 pixels, an intercept and 10 classes. Each pixel is centered with its training
+    mean, and all pixels are divided by one common standard deviation.
+
+    The data are from Alpaydin and Kaynak (1998), UCI Machine Learning Repository, under CC BY 4.0.
+
+    Args:
+        n: The number of workers.
+        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`).
+        alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give more heterogeneous data.
+        weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"`` weights all samples equally.
+        validation_fraction: The fraction of the samples that is held out for testing, at least 0 and below 1.
+        l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``.
+        batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
+        seed: The seed of the train/test split and of the partition.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
+        initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw), ``"per_worker"`` (one draw per worker),
+            or an array ``(65, 10)``.
+
+    Returns:
+        A convex problem with a known strong convexity constant ``mu`` and smoothness constant ``L``. Its minimizer ``optimum`` is
+        known if ``l2`` is positive.
+
+    Raises:
+        InvalidInput: An argument is out of range, or the partition leaves a worker without samples.
+        MissingExtra: scikit-learn is not installed.
+
+    Example:
+        >>> import decentral
+        >>> problem = decentral.problem.digits(n=8, partition="label", batch_size=16)
+        >>> problem.n_workers, problem.samples_per_epoch, problem.validation["features"].shape
+        (8, 1438, (359, 65))
+    """
+    data = sets.digits(validation_fraction=validation_fraction, seed=seed)
+    data = data.mapped(lambda x: with_intercept(x.reshape(-1, 64)))
+    return softmax_from_arrays(
+        *_partitioned(data, n, partition, alpha, seed),
+        classes=data.classes,
+        l2=l2,
+        batch_size=batch_size,
+        weights=weights,
+        validation=data.validation,
+        dtype=dtype,
+        initial=initial,
+        name="digits",
+    )
+
+
+def _partitioned(data: sets.DataSet, n: int, kind: str, alpha: float, seed: int) -> tuple[list, list]:
+    """Return a list of the workers' features and a list of their labels."""
+    parts = data.partitioned(n, check_choice("problem.partition", kind, PARTITIONS), seed, alpha)
+    return [features for features, _ in parts], [labels for _, labels in parts]

@@ -1,0 +1,1 @@
+"""Experiments: the TOML specs that build objects, and the functions that run, compare, tune, sweep and resume them."""

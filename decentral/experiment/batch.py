@@ -1,0 +1,223 @@
+"""Execution of the runs of a sweep, either one at a time or batched as replicas of one simulation.
+
+Runs can be batched if they differ only in numeric values. Each run gets an ordinary run folder, and the manifest of a failed
+run contains the error.
+
+A *setup* holds the inputs of one algorithm of a run. ``together`` merges setups into one simulation, and
+``outcomes`` splits that simulation into one part per setup again.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import jax
+
+from decentral.errors import InvalidInput, collected_warnings, described
+from decentral.experiment.checkpoints import Checkpoints, run_with_checkpoints
+from decentral.experiment.experiment import Experiment, checked_setups
+from decentral.experiment.hashing import fingerprints, source_hash
+from decentral.experiment.output import write_inputs
+from decentral.experiment.resume import resume
+from decentral.experiment.run import run
+from decentral.experiment.spec import Spec
+from decentral.results import folder as folders
+from decentral.results.result import Result
+from decentral.results.sweep import status_of
+from decentral.results.writer import RunWriter, keeping_warnings, new_manifest
+from decentral.simulation.batch import group_by_kind, kind_of, outcomes, together
+from decentral.simulation.common_target import with_target
+from decentral.simulation.diagnostics.findings import issue
+from decentral.simulation.events import with_events
+from decentral.simulation.inputs import Cache
+from decentral.simulation.setup import Setup
+
+
+def precision(spec: Spec):
+    """Turn float64 on or off as the spec requires, unless ``JAX_ENABLE_X64`` is set."""
+    is_set_by_user = "JAX_ENABLE_X64" in os.environ
+    return jax.enable_x64(
+        bool(jax.config.read("jax_enable_x64")) if is_set_by_user else spec.dtype == "float64"
+    )
+
+
+def run_alone(spec: Spec, folder: Path, command_line: list[str] | None = None) -> None:
+    """Compute or resume one run. An error goes into its manifest instead of being raised."""
+    captured: dict[str, Any] = {}
+    try:
+        with keeping_warnings(captured, aloud=False), precision(spec):
+            if not _resumed(folder, spec):
+                run(spec, out=folder, overwrite=True, command_line=command_line, plot=False, progress=False)
+    except Exception as error:
+        if status_of(folder)[0] != "failed":  # The run failed before it could record the error itself.
+            write_failure(folder, spec, described(error), command_line, captured.get("warnings", ()))
+
+
+def _resumed(folder: Path, spec: Spec) -> bool:
+    """Try to finish an interrupted run of ``spec``, and return whether that was possible."""
+    try:
+        manifest = folders.read_manifest(folder)
+        unfinished = manifest.get("status") in ("running", "interrupted") and "merged_with" not in manifest
+        if not unfinished or manifest.get("source_hash") != source_hash(spec):
+            return False
+        resume(folder, plot=False, progress=False)
+    except InvalidInput:  # The run is missing, never started, is damaged, or comes from another installation.
+        return False
+    return True
+
+
+def write_failure(
+    folder: Path,
+    spec: Spec,
+    message: str,
+    command_line: list[str] | None = None,
+    warnings: Sequence[str] = (),
+) -> None:
+    """Mark a run as failed in its manifest. The files that it has already written are kept."""
+    try:
+        manifest = folders.read_manifest(folder)
+    except InvalidInput:
+        manifest = new_manifest(
+            spec.name, command_line, device=False, source_hash=source_hash(spec), warnings=list(warnings)
+        )
+        folders.create(folder, spec.name, manifest, overwrite=True)
+        folders.tidy(folder)
+    RunWriter(folder, manifest).end("failed", message)
+
+
+def run_together(
+    specs: Mapping[str, Spec], runs: Path, missing: Sequence[str], command_line: list[str] | None = None
+) -> None:
+    """Compute the runs in ``specs``, batched where possible, and write the ``missing`` ones.
+
+    A batch is always computed in full, because leaving runs out would change the rounding of the others.
+    """
+    batch_errors = _run_merged(specs, runs, missing, command_line) if len(specs) > 1 else {}
+    for run_id in missing:
+        if status_of(runs / run_id)[0] == "missing":
+            run_alone(specs[run_id], runs / run_id, command_line)
+            # A failed run reports its own error.
+            if run_id in batch_errors and status_of(runs / run_id)[0] == "finished":
+                _warn_of_failed_batch(runs / run_id, batch_errors[run_id])
+
+
+def _warn_of_failed_batch(folder: Path, error: str) -> None:
+    """Store a warning in the manifest, from which the sweep's main process will show it."""
+    manifest = folders.read_manifest(folder)
+    manifest["warnings"].append(
+        "This run was computed alone, which is slower and can change the last digits, because computing it together with "
+        f"others failed: {error}"
+    )
+    RunWriter(folder, manifest).update()
+
+
+def _run_merged(
+    specs: Mapping[str, Spec], runs: Path, missing: Sequence[str], command_line: list[str] | None
+) -> dict[str, str]:
+    """Compute and write the runs that can be batched, and return error messages by run id.
+
+    A run gets no folder if it fails or cannot be batched with another. The caller then computes it alone.
+
+    ``runs`` is the parent of the run folders. A batch is computed as a whole, but only the runs in
+    ``missing`` are written.
+    """
+    cache = Cache()
+    experiments: dict[str, Experiment] = {}
+    setups: dict[str, list[Setup]] = {}
+    manifests: dict[str, dict[str, Any]] = {}
+    errors: dict[str, str] = {}
+    first_spec = next(iter(specs.values()))
+    with precision(first_spec):
+        for run_id, spec in specs.items():
+            try:
+                manifests[run_id] = new_manifest(spec.name, command_line, **fingerprints(spec))
+                with keeping_warnings(manifests[run_id], aloud=False):
+                    experiments[run_id] = spec.experiment(cache)
+                    setups[run_id] = with_events(checked_setups(experiments[run_id]))
+            except Exception as error:
+                errors[run_id] = described(error)
+
+        batching_keys = {run_id: [kind_of(setup) for setup in setups[run_id]] for run_id in setups}
+        for batch_ids in group_by_kind(batching_keys):
+            if len(batch_ids) < 2 or not set(batch_ids) & set(missing):
+                continue
+            try:
+                checkpoint_folder = _batch_folder(runs.parent, batch_ids[0])
+                results = _run_batch(
+                    {run_id: setups[run_id] for run_id in batch_ids}, manifests, checkpoint_folder
+                )
+                for run_id in results:
+                    if run_id not in missing:
+                        continue
+                    manifests[run_id]["merged_with"] = [other for other in batch_ids if other != run_id]
+                    _write_member(
+                        runs / run_id, manifests[run_id], experiments[run_id], setups[run_id], results[run_id]
+                    )
+                remove_batch_checkpoints(runs.parent, batch_ids[0])
+            except Exception as error:
+                errors |= dict.fromkeys(batch_ids, described(error))
+    return errors
+
+
+def _batch_folder(sweep_folder: Path, first_id: str) -> Path:
+    """Return the folder for the checkpoints of a batch, which is named after its first run."""
+    return folders.no_link(folders.no_link(sweep_folder / "checkpoint") / first_id)
+
+
+def remove_batch_checkpoints(sweep_folder: Path, first_id: str) -> None:
+    """Remove the checkpoints of the batch that begins with this run, if there are any."""
+    folders.discard(_batch_folder(sweep_folder, first_id))
+
+
+def _run_batch(
+    setups: Mapping[str, Sequence[Setup]], manifests: Mapping[str, dict[str, Any]], checkpoint_folder: Path
+) -> dict[str, list[Result]]:
+    """Run one simulation per algorithm, and return the results of the runs that stayed finite.
+
+    ``setups`` has one setup per algorithm for each run id. Warnings are added to the runs' ``manifests``.
+    """
+    folders.no_link(checkpoint_folder / "checkpoint").mkdir(parents=True, exist_ok=True)
+    checkpoints = Checkpoints(checkpoint_folder, run_id=" ".join(setups))
+    results: dict[str, list[Result]] = {run_id: [] for run_id in setups}
+    non_finite_ids: set[str] = set()
+    # Each batch holds the setups of one algorithm, one from every run.
+    for batch in zip(*setups.values(), strict=True):
+        simulation = together(batch, batch[0].name)
+        try:
+            checkpoints.restore(simulation)
+        except InvalidInput:
+            # The checkpoint is damaged, and a part of it may have been loaded, so the batch starts again.
+            simulation = together(batch, batch[0].name)
+        with collected_warnings():  # Each run gets its own below.
+            run_with_checkpoints(simulation, checkpoints)
+        # The runs split the wall time evenly, except for "timeline", the generation of their own events.
+        wall_s_per_run = {stage: value / len(batch) for stage, value in simulation.wall_s.items()}
+        for run_id, outcome in zip(setups, outcomes(simulation, batch), strict=True):
+            run_wall_s = wall_s_per_run | {"timeline": outcome.setup.events_wall_s}
+            results[run_id].append(dataclasses.replace(outcome.result(), wall_s=run_wall_s))
+            with keeping_warnings(manifests[run_id], aloud=False):
+                issue(outcome.warnings)
+            if outcome.ending.bad.any():
+                non_finite_ids.add(run_id)
+        simulation = outcome = None  # Its state is freed before the next one is allocated.
+    return {run_id: results[run_id] for run_id in results if run_id not in non_finite_ids}
+
+
+def _write_member(
+    folder: Path,
+    manifest: dict[str, Any],
+    experiment: Experiment,
+    setups: Sequence[Setup],
+    results: Sequence[Result],
+) -> None:
+    """Write the folder of a batched run, without figures, which take longer than the run."""
+    record = experiment.record
+    with RunWriter.create(folder, manifest, overwrite=True) as writer:
+        write_inputs(writer, experiment, setups)
+        for result in results:
+            writer.write_result(result, record.final)
+        writer.write_summary(with_target(results, record))

@@ -1,0 +1,246 @@
+"""The entry point ``compare``, which tunes and runs several algorithms that are given as Python objects."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from decentral._internal.config.overrides import addressed, flat, named_algorithm
+from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
+from decentral.algorithm.base import as_algorithm, method_name
+from decentral.cluster import Cluster
+from decentral.errors import InvalidInput
+from decentral.executor.devices import Devices
+from decentral.experiment.experiment import Experiment
+from decentral.experiment.run import Destination, run_experiment
+from decentral.experiment.settings import has_setting, value_of
+from decentral.experiment.spec import precision
+from decentral.experiment.tune import Tune
+from decentral.problem import Problem
+from decentral.protocol import AnyStop, Protocol
+from decentral.results import folder as folders
+from decentral.results.comparison import Comparison
+from decentral.results.record import Record
+from decentral.results.result import Callback
+from decentral.simulation.driver import as_callbacks
+from decentral.simulation.inputs import Method
+from decentral.simulation.tables import (
+    protocol_for,
+)
+from decentral.topology import Topology
+
+if TYPE_CHECKING:
+    import networkx as nx
+
+_OPTIMIZER_SETTINGS = ("learning_rate", "weight_decay", "momentum", "b1", "b2", "clip")
+"""The keys that refer to the optimizer, unless the algorithm has a setting of that name."""
+_SEARCH_OPTIONS = [field.name for field in dataclasses.fields(Tune) if field.name != "algorithm"]
+
+
+def compare(
+    problem: Problem | Mapping[str, Any],
+    topology: nx.Graph | str | Topology | Mapping[str, Any],
+    algorithms: Sequence[Any] | Mapping[str, Any],
+    protocol: Protocol | Mapping[str, Any] | str | None = None,
+    *,
+    cluster: Cluster | Mapping[str, Any] | str | None = None,
+    stop: AnyStop | Mapping[str, Any] | float,
+    tune: Mapping[str, Any] | None = None,
+    record: Record | Mapping[str, Any] | None = None,
+    initial: Any = None,
+    seeds: int | Sequence[int] = 1,
+    constants: str = "assumed",
+    out: str | Path | None = None,
+    overwrite: bool = False,
+    devices: Devices | Mapping[str, Any] | int | None = None,
+    executor: str = "auto",
+    progress: bool | None = None,
+    callback: Callback | Sequence[Callback] = (),
+) -> Comparison:
+    """Run several algorithms on one problem, graph and cluster, after tuning their hyperparameters if ``tune`` is given.
+
+    This is :func:`decentral.run` for Python objects. All algorithms use the same random streams, so their results can be compared
+    seed by seed. Tuning uses other seeds than the reported runs.
+
+    Args:
+        problem: The objective and the workers' data.
+        topology: The communication graph, as a networkx graph, a name such as ``"ring"``, or a :class:`Topology`.
+        algorithms: A list of algorithms, or a dictionary from labels to algorithms. A pair ``(algorithm, protocol)`` gives an
+            algorithm its own protocol. In a list, algorithms are named as in a spec, such as ``"a2cid2"`` or ``"local_sgd"``.
+        protocol: The protocol of the algorithms that are not paired with one. The default is each algorithm's own.
+        cluster: The simulated machines, with their compute times, links and failures.
+        stop: The end of each run, as a number of simulated seconds or a condition such as :class:`StopAtTokens`.
+        tune: The values to try for each hyperparameter, such as ``{"learning_rate": [1e-3, 3e-3, 1e-2]}``.
+
+            - A key applies to every algorithm that has this setting. ``"optimizer.b1"`` and ``"protocol.local_steps"`` reach
+              nested settings, and ``"diloco.outer_learning_rate"`` applies only to the algorithm with that label.
+            - The keys ``seeds`` (3 by default), ``metric``, ``target``, ``direction`` and ``trials`` configure the search, as in
+              the ``[tune]`` table of a spec (:doc:`/many_runs`). Without ``trials``, all tuned algorithms need equally many
+              combinations.
+            - Give a tuned optimizer as ``"adamw"``, ``optax.adamw`` or a dictionary. The arguments of a finished transformation,
+              such as ``optax.adamw(1e-3)``, cannot be changed.
+        record: A :class:`Record`, which specifies when metrics are evaluated and what is kept.
+        initial: The initial parameters. The default is the problem's.
+        seeds: The list of random seeds, or an integer k for the seeds 0 to k - 1.
+        constants: ``"assumed"`` or ``"realized"``, as in :func:`simulate`.
+        out: A run folder for the results and figures, which :func:`decentral.load` can read. By default nothing is written. The
+            folder does not store the Python objects, so an interrupted comparison cannot be resumed.
+        overwrite: Whether to replace an existing run folder.
+        devices: The JAX devices over which the workers are spread, as in :func:`simulate`.
+        executor: ``"auto"``, ``"batched"`` or ``"sequential"``, as in :func:`simulate`.
+        progress: Whether to show progress bars. By default, long runs show them in terminals and notebooks.
+        callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
+            recorded.
+
+    Returns:
+        A :class:`~decentral.Comparison` with one result per algorithm. Its table shows the tuned values, which are also in each
+        result's ``info["tuned"]``.
+
+    Raises:
+        InvalidInput: An argument is invalid, two arguments are incompatible, or ``out`` is not empty.
+
+    Warns:
+        RunWarning: An algorithm diverged, or has another of the faults that :func:`simulate` warns of. The others still run.
+
+    Example:
+        >>> import decentral
+        >>> problem = decentral.problem.quadratic(n=8, d=3, heterogeneity=1.0)
+        >>> methods = [decentral.Gossip(), decentral.A2CiD2()]
+        >>> comparison = decentral.compare(problem, "ring", methods, stop=50.0, tune={"learning_rate": [0.001, 0.1, 3.0]})
+        >>> comparison["a2cid2"].info["tuned"]
+        {'optimizer.learning_rate': 0.1}
+        >>> figure = comparison.plot("suboptimality")
+    """
+    experiment = Experiment.of(
+        problem,
+        topology,
+        name="comparison",
+        cluster=cluster,
+        stop=stop,
+        record=record,
+        devices=devices,
+        seeds=seeds,
+        executor=executor,
+        initial=initial,
+    )
+    labeled_algorithms = _labeled(algorithms)
+    file_names = (
+        {label: label for label in labeled_algorithms}
+        if out is None
+        else folders.file_names(list(labeled_algorithms))
+    )
+    methods = {}
+    for label, (algorithm, own_protocol) in labeled_algorithms.items():
+        chosen_protocol = protocol_for(
+            algorithm, experiment.n_workers, experiment.cluster, protocol, own_protocol
+        )
+        methods[label] = Method(
+            file_names[label], algorithm, chosen_protocol, constants, own_protocol is not None
+        )
+    search = None if tune is None else _as_tune(tune, methods)
+    first_problem, _ = experiment.problem_at(0)
+    with precision(first_problem.dtype == np.float64):
+        return run_experiment(
+            dataclasses.replace(experiment, methods=tuple(methods.values()), tune=search),
+            None if out is None else Destination(out, overwrite),
+            {"kind": folders.SAVED, "titles": {name: label for label, name in file_names.items()}},
+            progress=progress,
+            callbacks=as_callbacks(callback),
+        )
+
+
+def _labeled(algorithms: Any) -> dict[str, tuple[Algorithm, Any]]:
+    """Return each algorithm with its protocol, if it was given one, by its label.
+
+    The algorithms of a list are labeled by their kind, and repetitions are numbered, as in "gossip (2)".
+    """
+    if isinstance(algorithms, Algorithm | str):
+        algorithms = [algorithms]
+    if not isinstance(algorithms, Sequence | Mapping) or not algorithms:
+        raise InvalidInput(
+            "algorithms", algorithms, "a list of algorithms, or a dictionary from labels to algorithms"
+        )
+    if isinstance(algorithms, Mapping):
+        return {str(label): _with_protocol(entry) for label, entry in algorithms.items()}
+    kind_of_class = {cls: kind for kind, cls in ALGORITHMS.items()}
+    occurrences = Counter[str]()
+    entries = {}
+    for entry in algorithms:
+        algorithm, protocol = _with_protocol(entry)
+        # A method that was selected by name keeps that name, instead of the kind of its class.
+        user_algorithm = entry[0] if isinstance(entry, tuple | list) else entry
+        kind = method_name(user_algorithm) or kind_of_class.get(type(algorithm), type(algorithm).__name__)
+        occurrences[kind] += 1
+        label = kind if occurrences[kind] == 1 else f"{kind} ({occurrences[kind]})"
+        entries[label] = (algorithm, protocol)
+    return entries
+
+
+def _with_protocol(entry: Any) -> tuple[Algorithm, Any]:
+    if isinstance(entry, tuple | list) and len(entry) == 2:
+        return as_algorithm(entry[0], "algorithms"), entry[1]
+    return as_algorithm(entry, "algorithms"), None
+
+
+def _as_tune(tune: Any, methods: Mapping[str, Method]) -> Tune:
+    """Convert the argument ``tune`` to a search in which each algorithm has its own lists.
+
+    ``tune`` mixes options of the search with lists of values to try. The key of a list is ``SETTING`` for all
+    algorithms, or ``LABEL.SETTING`` for one. ``methods`` holds the algorithms by label.
+    """
+    if not isinstance(tune, Mapping) or tune.keys() <= set(_SEARCH_OPTIONS):
+        raise InvalidInput("tune", tune, "the values to try, such as {'learning_rate': [0.001, 0.01, 0.1]}")
+    options = {key: value for key, value in tune.items() if key in _SEARCH_OPTIONS}
+    shared_lists = {}
+    single_algorithm_lists = {}
+    grid = {str(key): value for key, value in tune.items() if key not in options}
+    for key, values in flat(grid):
+        short_key = key.removeprefix("algorithm.")
+        addressed_labels, setting = addressed(short_key, list(methods), f"tune.{key}", values)
+        full_keys = {label: _full_key(methods[label], setting) for label in addressed_labels}
+        # If no algorithm has the setting, the check of the grids reports it with the valid names.
+        tuned_labels = [
+            label for label in addressed_labels if has_setting(methods[label], full_keys[label])
+        ] or addressed_labels
+        # A list for a single algorithm overrides a list for all of them.
+        lists = single_algorithm_lists if named_algorithm(short_key, list(methods)) else shared_lists
+        for label in tuned_labels:
+            lists[f"{methods[label].name}.{full_keys[label]}"] = _plain_values(f"tune.{key}", values)
+    return Tune(shared_lists | single_algorithm_lists, **options)
+
+
+def _full_key(method: Method, key: str) -> str:
+    """Return the dotted key of a setting, which may belong to the optimizer.
+
+    For example, ``learning_rate`` may become ``optimizer.learning_rate``. An unknown key is returned
+    unchanged.
+    """
+    if has_setting(method, key) or key.startswith("protocol."):
+        return key
+    # An outer optimizer whose learning rate is still unset takes precedence over the workers' optimizer.
+    outer = value_of(method, "outer_optimizer")
+    if key == "learning_rate" and isinstance(outer, Optimizer) and outer.needs_learning_rate:
+        return "outer_optimizer.learning_rate"
+    if key in _OPTIMIZER_SETTINGS and has_setting(method, "optimizer"):
+        return f"optimizer.{key}"
+    if key == "optimizer.learning_rate" and has_setting(method, "learning_rate"):
+        return "learning_rate"
+    return key
+
+
+def _plain_values(key: str, values: Any) -> Any:
+    """Convert arrays and ranges to lists, and reject values that a table and ``tuning.json`` cannot hold."""
+
+    def as_list(value: Any) -> Any:
+        if isinstance(value, range) or hasattr(value, "__array__"):
+            return np.asarray(value).tolist()
+        advice = "Describe an optimizer or a compressor by a dictionary, such as {'kind': 'adamw', 'learning_rate': 0.001}."
+        raise InvalidInput(key, value, "numbers, names or dictionaries", advice)
+
+    return json.loads(json.dumps(values, default=as_list))

@@ -1,0 +1,105 @@
+"""Find the input files that a spec names and hash their contents, so that a change of the data is noticed."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+from collections.abc import Iterator, Mapping
+from functools import cache
+from typing import Any
+
+from decentral._internal import files
+from decentral.cluster.file import read_cluster
+from decentral.errors import Conflict, InvalidInput, shown
+
+HASHED_BYTES = 2**28
+"""Files up to this size are hashed completely. Reading a token file of many gigabytes would delay every start by minutes."""
+_BLOCKS = 1024
+_BLOCK_BYTES = 2**14
+
+
+def input_hashes(tables: Mapping[str, Any]) -> dict[str, str]:
+    """Return the SHA-256 of every existing file that a string in the spec names, by path."""
+    # Names and imports are not input files, even if a file happens to have the same name.
+    settings = {key: value for key, value in tables.items() if key not in ("name", "import")}
+    if isinstance(settings.get("algorithm"), list):
+        settings["algorithm"] = [{**table, "name": None} for table in settings["algorithm"]]
+    # These two keys can name a cluster file, which may refer to further files.
+    for table, key in (("cluster", "file"), ("topology", "name")):
+        if not isinstance(settings.get(table), Mapping):
+            continue
+        path = str(settings[table].get(key))
+        if os.path.isfile(path):
+            # The code that uses the file reports what is wrong with it.
+            with contextlib.suppress(InvalidInput):
+                # The new key is arbitrary, because all strings in the settings are searched for paths.
+                settings[f"files of {table}"] = read_cluster(path).paths
+    return hashes_under("", settings)
+
+
+def hashes_under(key: str, value: Any) -> dict[str, str]:
+    """Hash the files that a setting names, and those that its TOML files name in turn."""
+    hashes: dict[str, str] = {}
+    pending = list(_paths(key, value))
+    while pending:
+        path = pending.pop(0)
+        if path in hashes:
+            continue
+        status = os.stat(path)
+        # The size and the modification time are part of the key under which the hash is cached.
+        hashes[path] = _file_hash(os.path.abspath(path), status.st_size, status.st_mtime_ns)
+        if path.endswith(".toml"):
+            # The code that uses the file reports what is wrong with it.
+            with contextlib.suppress(InvalidInput):
+                # A file's top-level name is a title, not a path.
+                pending += _paths("", files.read_toml(path, "spec") | {"name": None})
+    return hashes
+
+
+def require_same_inputs(tables: Mapping[str, Any], before: Mapping[str, str]) -> None:
+    """Check that the input files still have the hashes from the start of the run."""
+    now = input_hashes(tables)
+    changed = sorted(path for path in {*now, *before} if now.get(path) != before.get(path))
+    if changed:
+        raise Conflict(
+            "input_hashes",
+            f"The input files {shown(changed)} were changed, added or removed after the run started. Restore them, or start "
+            "a new run.",
+            got=changed,
+        )
+
+
+def _paths(key: str, value: Any) -> Iterator[str]:
+    """Yield the existing files in a setting, including those directly inside a folder.
+
+    ``key`` is the name of the setting. It helps to decide whether a string is meant as a path.
+    """
+    if isinstance(value, Mapping):
+        for item_key, item in value.items():
+            yield from _paths(str(item_key), item)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _paths(key, item)
+    elif isinstance(value, str) and key != "kind":
+        if os.path.isfile(value):
+            yield value
+        # A word such as "digits" is not a path merely because a folder has that name.
+        elif (key.endswith(("path", "dir", "directory", "folder")) or "/" in value) and os.path.isdir(value):
+            visible_entries = (
+                os.path.join(value, name) for name in sorted(os.listdir(value)) if name[0] != "."
+            )
+            yield from filter(os.path.isfile, visible_entries)
+
+
+@cache
+def _file_hash(path: str, size: int, modified_ns: int) -> str:
+    """Hash a file, or samples of a large one. The size and time are part of the cache key."""
+    with files.reading(path, "spec", "files that can be read") as file:
+        if size <= HASHED_BYTES:
+            return hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
+        digest = hashlib.sha256(str(size).encode())
+        for block in range(_BLOCKS):
+            file.seek(block * (size - _BLOCK_BYTES) // (_BLOCKS - 1))
+            digest.update(file.read(_BLOCK_BYTES))
+        return f"sampled:{digest.hexdigest()}"

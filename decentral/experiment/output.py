@@ -1,0 +1,91 @@
+"""The files that a run from a spec writes beside its results: its inputs at the start, and its figures at the end."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from decentral.algorithm.base import optimizers_of, settings_of
+from decentral.errors import Conflict, warn
+from decentral.experiment.experiment import Experiment
+from decentral.experiment.hashing import hash_of
+from decentral.plotting.style import save_figure
+from decentral.plotting.tuning import plot_tuning
+from decentral.results import folder as folders
+from decentral.results.arithmetic import arithmetic_settings
+from decentral.results.comparison import Comparison
+from decentral.results.result import RunFolder
+from decentral.results.writer import NOT_RUNNABLE, RunWriter, event_entries
+from decentral.simulation.hyperparameters import hyperparameters
+from decentral.simulation.setup import Setup
+
+
+def manifest_events(setups: Sequence[Setup]) -> dict[str, Any]:
+    """Return the manifest's entries for the seeds, the traces and their hashes."""
+    hashes = {
+        setup.name: setup.events.hashes
+        for setup in setups
+        if setup.events is not None and setup.trace_name == setup.name
+    }
+    labels = setups[0].environments[0].topology.labels
+    return event_entries(
+        setups[0].seeds, {setup.name: setup.trace_name for setup in setups}, hashes, labels or ()
+    )
+
+
+def write_inputs(writer: RunWriter, experiment: Experiment, setups: Sequence[Setup]) -> None:
+    """Write the manifest, the spec with its derived values, and the events."""
+    text = _resolved_toml(experiment, setups)
+    writer.manifest.setdefault("steps", {setup.name: _step_size_origin(setup) for setup in setups})
+    # The user's code may have imported and configured PyTorch since the manifest was created.
+    writer.update(spec_hash=hash_of(text), arithmetic=arithmetic_settings(), **manifest_events(setups))
+    writer.write_spec(text)
+    write_traces(writer, setups)
+
+
+def _resolved_toml(experiment: Experiment, setups: Sequence[Setup]) -> bytes:
+    """Return ``spec.toml``, with any measurement and the step sizes that all seeds share."""
+    tables = experiment.with_measurement(setups[0]).as_dict()
+    if experiment.tables is None:
+        return (NOT_RUNNABLE + tomli_w.dumps(tables)).encode()
+    for table, setup in zip(tables["algorithm"], setups, strict=True):
+        table |= hyperparameters(setup.algorithms)
+    return tomli_w.dumps(tables).encode()
+
+
+def _step_size_origin(setup: Setup) -> str:
+    """Return whether step sizes were "tuned", "given", or left unset and derived from "theory"."""
+    if setup.tuned:
+        return "tuned"
+    optimizer = optimizers_of(setup.given).get("optimizer")
+    if optimizer is not None:
+        return "theory" if optimizer.needs_learning_rate else "given"
+    resolved = settings_of(setup.algorithms[0])
+    unset = [name for name, value in settings_of(setup.given).items() if value is None]
+    return "theory" if any(resolved[name] is not None for name in unset) else "given"
+
+
+def write_traces(writer: RunWriter, setups: Sequence[Setup]) -> None:
+    """Write each distinct trace, unless ``record.trace`` is false."""
+    for setup in setups:
+        if setup.record.trace and setup.trace_name == setup.name:
+            writer.write_trace(setup.name, setup.trace)
+
+
+def write_figures(results: Comparison) -> list[Path]:
+    """Draw the overview, and the tuning figure if there is one, and return their paths."""
+    assert results.folder is not None
+    run = RunFolder(results.folder)
+    paths = []
+    try:
+        paths.append(save_figure(results.plot(title=run.name), folders.claim(run.path, "overview.png")))
+        if run.tuning:
+            paths.append(
+                plot_tuning(run.tuning, folders.claim(run.path, "tuning.png"), run.manifest.get("titles"))
+            )
+    except Conflict as error:  # The results are complete, so the run has not failed.
+        warn(f"A figure was not saved. {error}")
+    return paths

@@ -1,0 +1,370 @@
+"""Execution of the run that a spec describes. The results are written to a run folder.
+
+A *setup* holds the inputs of one algorithm's simulation, and a *trial* is a run that tunes hyperparameters. A
+*record* is one evaluation of the metrics. A result's ``session`` holds the parts that exist only in memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol
+
+import jax
+
+from decentral import loggers, ranks
+from decentral._internal.config.overrides import overridden, read_tables
+from decentral._internal.config.plugins import flags
+from decentral.errors import Conflict, InvalidInput, RunFailed, quoted
+from decentral.experiment.checkpoints import CHECKPOINT_EVERY_S, Checkpoints, run_with_checkpoints
+from decentral.experiment.experiment import Experiment, checked_setups
+from decentral.experiment.hashing import fingerprints
+from decentral.experiment.interrupt import interruptible
+from decentral.experiment.output import write_figures, write_inputs
+from decentral.experiment.spec import Spec, precision, validate
+from decentral.experiment.tuning import trial_setups, tuned
+from decentral.results import folder as folders
+from decentral.results.comparison import Comparison, titled
+from decentral.results.result import Callback, Place, Result, RunFolder
+from decentral.results.writer import RunWriter, keeping_warnings, new_manifest
+from decentral.simulation.diagnostics.divergence import Diverged
+from decentral.simulation.driver import as_callbacks, run_all, run_to_end
+from decentral.simulation.events import with_events
+from decentral.simulation.outcome import RunOutcome
+from decentral.simulation.setup import Setup
+from decentral.simulation.simulation import Simulation
+
+METRICS_EVERY_S = 2.0
+"""The least wall time between two updates of ``metrics.npz`` while a run is in progress."""
+
+
+class EventSource(Protocol):
+    """The interface of an object that measures a run's events on real processes, instead of simulating them.
+
+    ``decentral.live.Processes`` implements it.
+    """
+
+    def check_protocols(self, *protocols: Any) -> None:
+        """Reject the protocols that cannot run on real processes."""
+
+    def check(self, setups: Sequence[Setup]) -> None:
+        """Reject the algorithms that cannot run on real processes."""
+
+    def describe(self) -> dict[str, Any]:
+        """Return the settings for the manifest's entry ``live``."""
+        ...
+
+    def with_events(self, setups: Sequence[Setup], folder: Path, *, progress: bool) -> list[Setup]:
+        """Return the setups with measured events, whose logs are stored in ``folder``."""
+        ...
+
+
+@dataclasses.dataclass(frozen=True)
+class Destination:
+    """The run folder and what is written to it. The fields are arguments of :func:`run`."""
+
+    out: str | Path | None
+    overwrite: bool = False
+    command_line: list[str] | None = None
+    log: Sequence[str] = ()
+    plot: bool = True
+    checkpoint_every_s: float | None = None
+
+
+def run(
+    spec: str | Path | Mapping[str, Any] | Spec,
+    *,
+    out: str | Path | None = None,
+    overwrite: bool = False,
+    seeds: int | None = None,
+    smoke: bool = False,
+    live: EventSource | None = None,
+    progress: bool | None = None,
+    command_line: list[str] | None = None,
+    callback: Callback | Sequence[Callback] = (),
+    log: Sequence[str] = (),
+    plot: bool = True,
+    checkpoint_every_s: float = CHECKPOINT_EVERY_S,
+    **overrides: Any,
+) -> Comparison:
+    """Run every algorithm of an experiment and write the results to a run folder, as the command ``decentral run`` does.
+
+    The experiment is described by a *spec*, which is a configuration with a problem, a topology and the algorithms. All
+    algorithms use the same random streams, so their results can be compared seed by seed.
+
+    Args:
+        spec: The path of a TOML file, the name of a packaged experiment, or a mapping with the contents of such a file. A
+            ``Spec`` object is also accepted, but cannot be combined with ``seeds``, ``smoke`` or ``**overrides``.
+        out: The run folder. The default is ``runs/NAME-001``, or the next unused number.
+        overwrite: Whether to replace an existing run folder.
+        seeds: The number of seeds, which overrides the one in the spec.
+        smoke: Whether to run the small test version of the experiment, which the spec's ``[smoke]`` table defines.
+            ``**overrides`` takes precedence over that table.
+        live: Pass ``decentral.live.Processes()`` to run the workers as real processes instead of simulating them, as the
+            command ``decentral live`` does.
+        progress: Whether to show progress bars. By default, long runs show them in terminals and notebooks.
+        command_line: The command to record in the run folder's ``manifest.json``.
+        callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
+            recorded. :mod:`decentral.loggers` has callbacks for CSV, TensorBoard and Weights & Biases.
+        log: Loggers that write to the run folder: ``"csv"``, ``"tensorboard"`` or ``"wandb"``. See
+            :func:`decentral.loggers.from_name`.
+        plot: Whether to draw ``overview.png``, and ``tuning.png`` if the run was tuned.
+        checkpoint_every_s: The wall time between checkpoints, in seconds.
+        **overrides: New values for keys of the spec. A mapping such as ``topology={"n": 64}`` is merged into the spec's table.
+            Dotted keys are passed as ``**{"algorithm.a2cid2.eta": 0.1}``.
+
+    Returns:
+        A :class:`~decentral.Comparison` with one result per algorithm. Its attribute ``folder`` is the run folder, which
+        :func:`decentral.load` can read later.
+
+    Raises:
+        InvalidInput: The spec or the folder is invalid. Most faults are found before anything is written. If the run folder has
+            been created already, the run is marked as failed in its ``manifest.json``.
+        RunFailed: The run could not finish. The metrics that were recorded before the failure are in the folder.
+
+    Example:
+        >>> import decentral
+        >>> runs = decentral.run("quickstart", topology={"n": 8}, seeds=3, smoke=True, out="runs/a")
+        >>> [result.name for result in runs]
+        ['gossip', 'a2cid2']
+        >>> runs["gossip"].metrics["loss"].shape  # (seeds, evaluation points)
+        (3, 11)
+    """
+    if isinstance(spec, Spec):
+        if overrides or smoke or seeds is not None:
+            raise Conflict(
+                "spec",
+                "A validated Spec object cannot be combined with seeds=, smoke= or overrides. Pass the spec as a file, a "
+                "name or a mapping instead.",
+            )
+    else:
+        where = "spec" if isinstance(spec, Mapping) else str(spec)
+        if seeds is not None:
+            overrides["seeds"] = seeds
+        tables = read_tables(spec, smoke=smoke)
+        spec = validate(overridden(tables, overrides), where)
+    destination = Destination(
+        out, overwrite, command_line, loggers.check_names(log), plot, checkpoint_every_s
+    )
+    with precision(spec.dtype == "float64"):
+        return run_experiment(
+            spec.experiment(),
+            destination,
+            fingerprints(spec),
+            live=live,
+            progress=progress,
+            callbacks=as_callbacks(callback),
+        )
+
+
+def run_experiment(
+    experiment: Experiment,
+    destination: Destination | None,
+    manifest_entries: Mapping[str, Any],
+    *,
+    live: EventSource | None = None,
+    progress: bool | None,
+    callbacks: Sequence[Callback],
+) -> Comparison:
+    """Tune and run the methods of an experiment. Without a destination, nothing is written.
+
+    With ``live``, the events are measured on real processes instead of being simulated.
+    """
+    if live is not None:
+        ranks.require_one_process("A live run")
+    if destination is not None:
+        ranks.on_first(
+            lambda: folders.require_free(destination.out, destination.overwrite), "the start of a run"
+        )
+    with contextlib.ExitStack() as stack:
+        set_resume_hint = stack.enter_context(interruptible())
+        manifest = _manifest(experiment, destination, manifest_entries)
+        stack.enter_context(keeping_warnings(manifest))
+        if live is not None:
+            live.check_protocols(*(method.protocol for method in experiment.methods))
+            manifest["live"] = live.describe()
+
+        # Nothing is written until the input is known to be valid, as far as that can be known before tuning.
+        trials = None
+        setups = []
+        simulations = None
+        if experiment.tune is not None:
+            trials = trial_setups(experiment)
+        else:
+            setups = runnable_setups(experiment, live)
+            if live is None:
+                simulations = simulations_of(setups, tolerant=experiment.survives_divergence)
+
+        writer = None
+        if destination is not None:
+            writer = stack.enter_context(
+                RunWriter.create(destination.out, manifest, overwrite=destination.overwrite)
+            )
+            stack.enter_context(explaining_failures(writer))
+            import_flags = "" if live else flags(experiment.as_dict())
+            set_resume_hint(how_to_continue(writer) + import_flags)
+
+        # Tuning and live runs write to the run folder, so their simulations can be built only now.
+        if trials is not None:
+            experiment = tuned(experiment, trials, done={}, writer=writer, progress=progress)
+            setups = runnable_setups(experiment, live)
+        if live is not None:
+            assert writer is not None
+            setups = live.with_events(setups, writer.path, progress=bool(progress))
+        if simulations is None:
+            simulations = simulations_of(setups, tolerant=experiment.survives_divergence)
+        if writer is not None:
+            write_inputs(writer, experiment, setups)
+            open_loggers = stack.enter_context(loggers.opened(manifest.get("log", ()), writer.path))
+            loggers.claim_files(manifest.get("log", ()), writer.path)
+            callbacks = [*open_loggers, *callbacks]
+        checkpoint_every_s = None if destination is None else destination.checkpoint_every_s
+        results = execute(writer, simulations, checkpoint_every_s, progress=progress, callbacks=callbacks)
+    if writer is None or destination is None:
+        return Comparison([titled(result, manifest) for result in results])
+    return stored(results, writer.path, plot=destination.plot)
+
+
+def _manifest(
+    experiment: Experiment, destination: Destination | None, entries: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the manifest of a run that starts now. Only a run folder needs the provenance."""
+    if destination is None:
+        return dict(entries)
+    manifest = new_manifest(str(experiment.name), destination.command_line, **entries)
+    manifest["trace"] = {name: name for name in experiment.by_name}
+    if destination.log:
+        manifest["log"] = list(destination.log)
+    return manifest
+
+
+def runnable_setups(experiment: Experiment, live: EventSource | None = None) -> list[Setup]:
+    """Return the setup of each algorithm, with its events unless the run is live."""
+    if live is None:
+        return with_events(checked_setups(experiment, may_stream=experiment.devices is None))
+    # Without a cluster the times are those of the real machines, so it is not known which settings matter.
+    setups = checked_setups(experiment, check_unused=experiment.cluster is not None)
+    live.check(setups)
+    return setups
+
+
+def simulations_of(setups: Sequence[Setup], *, tolerant: bool = False) -> Iterator[Simulation]:
+    """Create the simulations on demand, but the first one now, to report errors early."""
+    later = (Simulation(setup, tolerant=tolerant) for setup in setups)
+    # Unlike a list, an exhausted iterator lets go of the first simulation.
+    return itertools.chain(iter([next(later)]), later)
+
+
+def how_to_continue(writer: RunWriter, when: str = "To continue") -> str:
+    """Return a sentence that tells the user how to continue an unfinished run."""
+    if "live" in writer.manifest:
+        return "A live run cannot be resumed. Start it again."
+    if writer.manifest.get("kind") == folders.SAVED:
+        return "A comparison of Python objects cannot be resumed. Call compare again with overwrite=True."
+    return f"{when}: decentral resume {quoted(writer.path)}"
+
+
+@contextlib.contextmanager
+def explaining_failures(writer: RunWriter) -> Iterator[None]:
+    """Add to an error where the partial results are, or how to resume the run."""
+    try:
+        yield
+    except (OSError, MemoryError, jax.errors.JaxRuntimeError) as error:
+        advice = how_to_continue(writer, "To continue once the cause, such as a full disk, is fixed")
+        raise RunFailed(f"{type(error).__name__}: {error}\n{advice}") from error
+    except Diverged as error:
+        writer.manifest["diverged"] = True
+        where = f"The metrics recorded so far are in {writer.path / 'metrics.npz'}. Resuming this run would fail in the same way."
+        error.args = (f"{error}\n{where}{folders.before_extension_advice(writer.path, writer.manifest)}",)
+        raise
+
+
+def execute(
+    writer: RunWriter | None,
+    simulations: Iterator[Simulation],
+    checkpoint_every_s: float | None,
+    *,
+    progress: bool | None,
+    callbacks: Sequence[Callback],
+) -> list[Result]:
+    """Run the simulations in turn, and write their results if there is a run folder."""
+    if writer is None:
+        return run_all(simulations, partial(run_to_end, progress=progress, callback=callbacks))
+    checkpoints = None
+    if checkpoint_every_s is not None:
+        checkpoints = Checkpoints.of_run(writer.path, writer.manifest, checkpoint_every_s)
+    run_one = partial(_run_one, writer, checkpoints, progress, callbacks)
+    results = run_all(simulations, run_one, partial(_store, writer))
+    writer.write_summary(results)
+    return results
+
+
+def _store(writer: RunWriter, result: Result) -> Result:
+    """Write a result, and release its checkpoint, because a stored run is extended from its folder."""
+    assert result.session is not None
+    writer.write_result(result, result.session.setup.record.final)
+    return dataclasses.replace(result, session=dataclasses.replace(result.session, checkpoint=None))
+
+
+def _run_one(
+    writer: RunWriter,
+    checkpoints: Checkpoints | None,
+    progress: bool | None,
+    callbacks: Sequence[Callback],
+    simulation: Simulation,
+) -> Result:
+    """Run one simulation with checkpoints, and keep its stored metrics up to date, also if it fails."""
+    outcome = RunOutcome(simulation)  # This view reads the metrics that have been recorded so far.
+    written_records = 0
+    next_write_s = 0.0
+
+    def after_step() -> None:
+        nonlocal written_records, next_write_s
+        began_s = time.perf_counter()
+        # Other processes can load the run while it is in progress.
+        if len(simulation.recorded) > written_records and began_s >= next_write_s:
+            writer.write_metrics(simulation.name, outcome.metrics())
+            ended_s = time.perf_counter()
+            written_records = len(simulation.recorded)
+            # Writing takes at most about a twentieth of the time.
+            next_write_s = ended_s + max(METRICS_EVERY_S, 20 * (ended_s - began_s))
+
+    def mark_interrupted() -> None:
+        # The scheduler may kill the process before a long step has ended.
+        with contextlib.suppress(OSError):
+            writer.end("interrupted", "interrupted")
+
+    try:
+        if checkpoints is None:
+            return run_to_end(simulation, progress=progress, callback=callbacks, after_step=after_step)
+        return run_with_checkpoints(
+            simulation,
+            checkpoints,
+            progress=progress,
+            callback=callbacks,
+            after_step=after_step,
+            on_sigterm=mark_interrupted,
+        )
+    except (Exception, KeyboardInterrupt):
+        writer.manifest.setdefault("wall_s", {})[simulation.name] = dict(simulation.wall_s)
+        # On a full disk, the original error is the one to report.
+        with contextlib.suppress(OSError, InvalidInput):
+            writer.write_metrics(simulation.name, outcome.metrics())
+        raise
+
+
+def stored(results: Sequence[Result], path: Path, *, plot: bool) -> Comparison:
+    """Attach the results to their run folder, and draw its figures if ``plot`` is set."""
+    folder = RunFolder(path)
+    folder.require_current()  # This reads the manifest, so that later changes to the folder are noticed.
+    placed = [dataclasses.replace(result, place=Place(folder, result.name)) for result in results]
+    comparison = Comparison([titled(result, folder.manifest) for result in placed], path)
+    if plot and ranks.is_first():
+        write_figures(comparison)
+    ranks.barrier("the end of a run")  # From here on, any rank may use or move the folder.
+    return comparison

@@ -1,0 +1,108 @@
+"""The settings of a method by dotted key, such as ``optimizer.learning_rate``, which tuning reads and replaces."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+import optax
+
+from decentral._internal.config.kinds import as_tuples
+from decentral.algorithm import Optimizer
+from decentral.errors import Conflict, suggest
+from decentral.optimizer import LearningRateSchedule
+from decentral.optimizer.base import as_optimizer
+from decentral.simulation.inputs import Method
+from decentral.simulation.tables import as_protocol
+
+
+def has_setting(method: Method, key: str) -> bool:
+    """Return whether a dotted key starts with an argument of the algorithm, or names one of the protocol."""
+    first, _, rest = key.partition(".")
+    if first == "protocol":
+        return not rest or rest in _settings(method.protocol)
+    return first in _settings(method.algorithm)
+
+
+def value_of(method: Method, key: str) -> Any:
+    """Return the setting with a dotted key, or None if it is unset."""
+    value = method if key.partition(".")[0] == "protocol" else method.algorithm
+    for part in key.split("."):
+        value = _settings(value).get(part)
+    return value
+
+
+def with_settings(method: Method, values: Mapping[str, Any]) -> Method:
+    """Return a copy of a method with new values for some dotted keys."""
+    where = f"tune.{method.name}"
+    protocol = as_protocol(values.get("protocol", method.protocol))
+    protocol = _replaced(protocol, _below("protocol", values), f"{where}.protocol")
+    algorithm_values = {key: value for key, value in values.items() if key.partition(".")[0] != "protocol"}
+    return dataclasses.replace(
+        method,
+        algorithm=_replaced(method.algorithm, algorithm_values, where),
+        protocol=protocol,
+        has_own_protocol=method.has_own_protocol or len(algorithm_values) < len(values),
+        tuned=values,
+    )
+
+
+def _settings(component: Any) -> Mapping[str, Any]:
+    """Return the arguments of an algorithm, a protocol, a compressor, an optimizer or a schedule."""
+    if isinstance(component, Optimizer | LearningRateSchedule):
+        return {"kind": component.kind, **component.arguments}
+    if dataclasses.is_dataclass(component):
+        return {
+            field.name: getattr(component, field.name)
+            for field in dataclasses.fields(component)
+            if field.init
+        }
+    return {}
+
+
+def _below(name: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries whose dotted keys start with ``name``, without that part."""
+    prefix = f"{name}."
+    return {key.removeprefix(prefix): value for key, value in values.items() if key.startswith(prefix)}
+
+
+def _replaced(component: Any, values: Mapping[str, Any], where: str) -> Any:
+    """Return a copy with new values for dotted keys, which are validated together.
+
+    ``where`` is the component's own dotted key, for error messages.
+    """
+    if not values:
+        return component
+    if isinstance(component, Optimizer | optax.GradientTransformation | optax.MultiSteps):
+        component = _tunable_optimizer(component, where)
+    settings = _settings(component)
+    # These two classes take arbitrary keyword arguments, and check them themselves.
+    accepts_new_keys = isinstance(component, Optimizer | LearningRateSchedule)
+    changes = {}
+    top_level_names = dict.fromkeys(key.partition(".")[0] for key in values)
+    for name in top_level_names:
+        if not settings:
+            raise Conflict(
+                f"{where}.{name}", f"{where} is {component!r}, which has no settings. Tune it as a whole."
+            )
+        if name not in settings and not accepts_new_keys:
+            message = f"{type(component).__name__} has no argument {name}. {suggest(name, settings)}"
+            raise Conflict(f"{where}.{name}", message)
+        # The key "a" replaces a setting as a whole, and keys such as "a.b" then change its parts.
+        child = as_tuples(values[name]) if name in values else settings.get(name)
+        changes[name] = _replaced(child, _below(name, values), f"{where}.{name}")
+    if accepts_new_keys:
+        return type(component)(**{**settings, **changes})
+    return dataclasses.replace(component, **changes)
+
+
+def _tunable_optimizer(value: Any, where: str) -> Optimizer:
+    optimizer = as_optimizer(value, where)
+    if isinstance(optimizer.kind, optax.GradientTransformation):
+        raise Conflict(
+            where,
+            "An optax transformation such as optax.adamw(1e-3) does not reveal its arguments, so they cannot be tuned. Pass "
+            "optax.adamw without calling it, or a dictionary such as {'kind': 'adamw', 'weight_decay': 0.1}.",
+        )
+    return optimizer

@@ -1,0 +1,162 @@
+"""The ``[tune]`` table of a spec: the hyperparameter grids and the metric that selects the best trial."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from decentral._internal.config.grid import Point, points
+from decentral._internal.config.overrides import addressed, flat, named_algorithm
+from decentral._internal.metrics import DECIDING, require_direction, require_recorded
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
+
+if TYPE_CHECKING:
+    from decentral.results.record import Record
+
+MOST_TRIALS = 1000
+"""The largest number of trials of one algorithm."""
+LARGEST_SEARCH_GRID = 50_000
+"""The largest number of points among which a search with a limited number of trials chooses."""
+
+
+@dataclass(frozen=True)
+class Tune:
+    """The hyperparameter search that precedes a run.
+
+    Every tuned algorithm gets the same number of trials. By default, all combinations of its listed values are tried.
+
+    Args:
+        algorithm: A list of values to try for each hyperparameter. A key such as ``optimizer.learning_rate`` applies to all
+            algorithms. With an algorithm's name in front, as in ``gossip.optimizer.learning_rate``, it applies only to that
+            algorithm and takes precedence. An algorithm without a list is not tuned.
+        seeds: The number of tuning seeds. They differ from the seeds of the final run, so the reported results never use a tuning
+            seed.
+        metric: The metric whose final value, averaged over the tuning seeds, selects the best trial. The default is
+            ``record.target_metric`` if that is set. Otherwise, it is the first of these metrics that the run records: the
+            suboptimality, the validation loss, the loss.
+        target: An optional target value of the metric. If it is given, the best trial is the one that reaches it in the fewest
+            simulated seconds.
+        direction: ``"below"`` if a lower metric is better, and ``"above"`` otherwise. It is required for your own metrics.
+        trials: The number of trials per algorithm. Set it to search with Bayesian optimization instead of trying all
+            combinations. The algorithms may then have different numbers of combinations, and each list of numbers must be
+            increasing or decreasing. Trials are chosen eight at a time. The first trial uses the hyperparameter values in the
+            algorithm's own settings. Where such a value is not in the list to try, the middle of the list is used.
+    """
+
+    algorithm: dict[str, Any]
+    seeds: int = 3
+    metric: str | None = None
+    target: float | None = None
+    direction: str | None = None
+    trials: int | None = None
+
+    def __post_init__(self) -> None:
+        check_integer("tune.seeds", self.seeds)
+        if self.trials is not None:
+            check_integer("tune.trials", self.trials, 1, MOST_TRIALS)
+        if self.target is not None and not math.isfinite(self.target):
+            raise InvalidInput("tune.target", self.target, "a finite number")
+        if self.direction is not None:
+            check_choice("tune.direction", self.direction, ("above", "below"))
+        if not isinstance(self.algorithm, Mapping) or not self.algorithm:
+            advice = (
+                "Add a list to the [tune] table, e.g. algorithm.optimizer.learning_rate = [0.05, 0.1, 0.2]."
+            )
+            raise InvalidInput(
+                "tune.algorithm", self.algorithm, "a table with a list of values for each tuned key", advice
+            )
+
+    def grids(self, names: Sequence[str]) -> dict[str, dict[str, list]]:
+        """Return the hyperparameter values to try, as ``{algorithm name: {key: list of values}}``.
+
+        A key is a dotted path such as ``"optimizer.learning_rate"``. Algorithms that are not tuned are omitted.
+
+        Args:
+            names: The names of the spec's algorithms.
+
+        Raises:
+            InvalidInput: An entry is not a list, repeats a value or names an unknown algorithm, or the grids are too large or
+                would give the algorithms different numbers of trials.
+        """
+        shared_lists = []
+        single_algorithm_lists = []
+        for key, values in flat(self.algorithm):
+            full_key = f"tune.algorithm.{key}"
+            self._check_values(full_key, values)
+            algorithm_names, setting = addressed(key, names, full_key, values)
+            if setting in ("kind", "name", "constants"):
+                message = (
+                    f"The key {setting!r} cannot be tuned. "
+                    "To compare algorithms, add one [[algorithm]] table for each of them."
+                )
+                raise Conflict(full_key, message, got=list(values))
+            lists = single_algorithm_lists if named_algorithm(key, names) else shared_lists
+            lists.append((algorithm_names, setting, list(values)))
+        grids: dict[str, dict[str, list]] = {name: {} for name in names}
+        # Lists for a single algorithm are applied last, so they override the lists for all algorithms.
+        for algorithm_names, key, values in shared_lists + single_algorithm_lists:
+            for name in algorithm_names:
+                grids[name][key] = values
+        grids = {name: grid for name, grid in grids.items() if grid}
+        self._check_sizes(grids)
+        return grids
+
+    def points_to_check(self, names: Sequence[str]) -> Iterator[tuple[str, Point]]:
+        """Yield the name of each tuned algorithm with points that together contain all values of its grid."""
+        for name, grid in self.grids(names).items():
+            if self.trials is None:  # Without a limit on trials, the full grid is tried.
+                to_check = points(grid)
+            else:
+                # A Bayesian search tries few of the combinations, so each value is checked in only one of them.
+                base_point = {key: values[0] for key, values in grid.items()}
+                to_check = [base_point | {key: value} for key, values in grid.items() for value in values]
+            for point in to_check:
+                yield name, point
+
+    def _check_values(self, full_key: str, values: Any) -> None:
+        if not isinstance(values, list | tuple) or not values:
+            raise InvalidInput(full_key, values, "a non-empty list of the values to try in tuning")
+        if any(values.count(value) > 1 for value in values):
+            raise InvalidInput(full_key, list(values), "a list without repeated values")
+        if self.trials is not None and not _is_ordered(values):
+            advice = "Sort the list. With tune.trials, the search assumes that neighboring values give similar results."
+            raise InvalidInput(full_key, list(values), "numbers in increasing or decreasing order", advice)
+
+    def _check_sizes(self, grids: Mapping[str, Mapping[str, list]]) -> None:
+        trials = {name: math.prod(map(len, grid.values())) for name, grid in grids.items()}
+        if self.trials is not None:
+            largest = max(trials.values())
+            if largest > LARGEST_SEARCH_GRID:
+                raise Conflict(
+                    "tune.algorithm",
+                    f"The grid of one algorithm has {largest:,} combinations, but the search supports at most "
+                    f"{LARGEST_SEARCH_GRID:,}. Use fewer keys or shorter lists.",
+                    got=largest,
+                )
+        elif len(set(trials.values())) > 1 or max(trials.values()) > MOST_TRIALS:
+            counts = ", ".join(f"{count:,} for {name}" for name, count in trials.items())
+            raise Conflict(
+                "tune.algorithm",
+                f"Every tuned algorithm must have the same number of trials, at most {MOST_TRIALS:,}. With the listed values, "
+                f"the trial count is {counts}. Change the lists, or set tune.trials to search the grids with a fixed budget.",
+            )
+
+
+def _is_ordered(values: Sequence[Any]) -> bool:
+    if not all(type(value) in (int, float) for value in values):
+        return True
+    return list(values) in (sorted(values), sorted(values, reverse=True))
+
+
+def deciding(tune: Tune, record: Record, recorded: Iterable[str]) -> tuple[str, str]:
+    """Return the metric that ranks the trials, and its better side, "below" or "above"."""
+    recorded = tuple(recorded)
+    direction = tune.direction
+    metric = tune.metric or record.target_metric
+    if metric == record.target_metric:
+        direction = direction or record.target_direction
+    metric = metric or next((name for name in DECIDING if name in recorded), "loss")
+    require_recorded("tune.metric", metric, recorded)
+    return metric, require_direction(metric, direction, "tune.direction")

@@ -1,0 +1,351 @@
+"""Hyperparameter tuning on separate seeds, before the run whose results are reported.
+
+A *trial* is a run at one *point*, a combination of hyperparameter values. ``sign`` is 1 if a lower metric is
+better, and -1 otherwise.
+
+Trials that differ only in numeric values are replicas of one simulation. On a given seed, they see the same mini-batches and
+compute times. Trials that differ in the structure of the algorithm, such as its compressor, run one after another.
+
+A search runs in *rounds*, each of which tries several points. A finished trial is a dict with its point
+(``values``), its ``final`` metric per seed, and its ``score``, the mean of that metric or of the time to the
+target. The value of a failed seed is None, and so is the score then.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from decentral import ranks
+from decentral._internal.config.grid import Point, on_edge, points
+from decentral.analysis.statistics import missing_and_mean, time_to_target
+from decentral.errors import Conflict, GridEdgeWarning, RunFailed, collected_warnings
+from decentral.executor.batched.executor import BatchedExecutor
+from decentral.executor.batched.schedule import BatchShapes
+from decentral.experiment.experiment import Experiment, checked_setups
+from decentral.experiment.search import BATCH_SIZE, INITIAL_TRIALS, Index, initial_points, next_batch
+from decentral.experiment.settings import with_settings
+from decentral.experiment.tune import Tune, deciding
+from decentral.problem import PROBLEMS
+from decentral.results import folder as folders
+from decentral.results.writer import RunWriter
+from decentral.simulation.batch import group_by_kind, kind_of, outcomes, together
+from decentral.simulation.diagnostics.findings import Finding, named
+from decentral.simulation.driver import run_to_end
+from decentral.simulation.events import NoGradients, with_events
+from decentral.simulation.outcome import RunOutcome
+from decentral.simulation.setup import Setup
+from decentral.simulation.tables import takes_seed
+
+
+class Trials(NamedTuple):
+    """One round of an algorithm's trials, in batches that each share a simulation."""
+
+    points: list[Point]
+    batches: list[list[Setup]]
+
+
+def _tune_of(experiment: Experiment) -> Tune:
+    assert experiment.tune is not None
+    return experiment.tune
+
+
+def _trials_experiment(experiment: Experiment, trials: Mapping[str, Sequence[Point]]) -> Experiment:
+    """Return an experiment on the tuning seeds that has every trial as a separate method."""
+    methods = [
+        dataclasses.replace(with_settings(experiment.by_name[name], point), name=_title(name, point))
+        for name, trial_points in trials.items()
+        for point in trial_points
+    ]
+    n_seeds = _tune_of(experiment).seeds
+    first_seed = max(experiment.seeds) + 1
+    return dataclasses.replace(
+        experiment.with_methods(methods),
+        seeds=tuple(range(first_seed, first_seed + n_seeds)),
+        problems=experiment.problems[:1] * n_seeds,
+        topologies=experiment.topologies[:1] * n_seeds,
+        # Evaluations at given counts of events would count the events of all trials together.
+        record=dataclasses.replace(experiment.record, events=None),
+        tune=None,
+    )
+
+
+def _set_up(experiment: Experiment, trials: Mapping[str, list[Point]]) -> dict[str, Trials]:
+    """Generate the events of each algorithm's trials, and group the trials into batches."""
+    of_trials = _trials_experiment(experiment, trials)
+    setups = checked_setups(of_trials)
+    # Every trial would repeat the warnings that the final run with the chosen values issues anyway.
+    with collected_warnings():
+        setups = {setup.name: setup for setup in _with_gradients(setups)}
+    rounds = {}
+    for name, trial_points in trials.items():
+        trial_names = [_title(name, point) for point in trial_points]
+        # A trial that completes no gradient has no setup.
+        batching_keys = {
+            trial_name: kind_of(setups[trial_name]) for trial_name in trial_names if trial_name in setups
+        }
+        batches = [[setups[trial_name] for trial_name in group] for group in group_by_kind(batching_keys)]
+        rounds[name] = Trials(trial_points, batches)
+        for batch in batches:
+            replicas = len(batch) * len(of_trials.seeds)
+            data_sets = replicas if takes_seed(of_trials.problems[0], PROBLEMS) else 1
+            batch[0].checked_size(replicas, data_sets)  # This rejects a batch that does not fit into memory.
+    return rounds
+
+
+def _with_gradients(setups: Sequence[Setup]) -> list[Setup]:
+    """Generate the events, and drop the trials that complete no gradient."""
+    try:
+        return with_events(setups, checks=())
+    except NoGradients:
+        usable = []
+        for setup in setups:
+            with contextlib.suppress(NoGradients):
+                usable += with_events([setup], checks=())
+        return usable
+
+
+def _initial_points(experiment: Experiment, name: str, budget: int) -> list[Point]:
+    """Return at most ``budget`` points that are spread over an algorithm's grid."""
+    grid = experiment.grids()[name]
+
+    def start(key: str, values: list) -> int:
+        value = experiment.stated_value(name, key)
+        return values.index(value) if value in values else len(values) // 2
+
+    count = min(budget, INITIAL_TRIALS if budget > INITIAL_TRIALS else BATCH_SIZE)
+    shape = [len(values) for values in grid.values()]
+    first = tuple(start(key, values) for key, values in grid.items())
+    return [_point_at(grid, index) for index in initial_points(shape, first, count)]
+
+
+def _next_points(
+    experiment: Experiment, name: str, trials: Sequence[Mapping[str, Any]], sign: int
+) -> list[Point]:
+    """Return the points to try after ``trials``, or none if the search is complete."""
+    grid = experiment.grids()[name]
+    tune = _tune_of(experiment)
+    if tune.trials is None:  # A full grid search tries all points in its first round.
+        return [] if trials else points(grid)
+    # A Bayesian search starts with fixed points, and then chooses by the results so far.
+    untried_initial_points = _initial_points(experiment, name, tune.trials)[len(trials) :]
+    if untried_initial_points:
+        return untried_initial_points[:BATCH_SIZE]
+    tried_indices = [
+        tuple(grid[key].index(value) for key, value in trial["values"].items()) for trial in trials
+    ]
+    if tune.target is not None:
+        sign = 1  # A shorter time to the target is always better.
+    losses = [math.inf if trial["score"] is None else sign * trial["score"] for trial in trials]
+    shape = [len(values) for values in grid.values()]
+    remaining_trials = tune.trials - len(trials)
+    next_indices = next_batch(
+        shape,
+        tried_indices,
+        losses,
+        min(BATCH_SIZE, remaining_trials),
+        is_last=remaining_trials <= BATCH_SIZE,
+    )
+    return [_point_at(grid, index) for index in next_indices]
+
+
+def _point_at(grid: Mapping[str, list], index: Index) -> Point:
+    return {key: values[position] for (key, values), position in zip(grid.items(), index, strict=True)}
+
+
+def _order(trial: Mapping[str, Any], sign: int) -> tuple:
+    """Return a key that sorts trials from best to worst."""
+    return missing_and_mean(trial.get("time_to_target_s", ())), missing_and_mean(trial["final"], sign)
+
+
+def trial_setups(experiment: Experiment, done: Iterable[str] = ()) -> dict[str, Trials]:
+    """Prepare the first round of trials of each algorithm that is not in ``done``.
+
+    A full grid search has only one round.
+    """
+    if len({*map(id, experiment.problems)}) > 1 or len({*map(id, experiment.topologies)}) > 1:
+        raise Conflict(
+            "tune",
+            "Tuning runs further seeds, so it needs one problem and one graph instead of a list of them.",
+        )
+    to_check = _tune_of(experiment).points_to_check(list(experiment.by_name))
+    experiment.call_all({"": [partial(experiment.at, {name: point}) for name, point in to_check]})
+    # The sign has no effect as long as there are no results.
+    first_points = {name: _next_points(experiment, name, trials=[], sign=1) for name in experiment.grids()}
+    first_rounds = _set_up(experiment, first_points)
+    for name, trials in first_rounds.items():
+        if not trials.batches:  # No trial completes a gradient. This raises the error that explains why.
+            with_events(checked_setups(_trials_experiment(experiment, {name: trials.points})))
+    pending = {name: trials for name, trials in first_rounds.items() if name not in done}
+    tune = _tune_of(experiment)
+    if pending:
+        # Building one simulation reveals further invalid settings before the run folder is created.
+        name, trials = next(iter(pending.items()))
+        recorded_metrics = together(trials.batches[0], name).metric_names()
+        deciding(tune, experiment.record, recorded_metrics)  # This rejects an unknown tuning metric.
+    return pending
+
+
+def tuned(
+    experiment: Experiment,
+    trials: Mapping[str, Trials],
+    done: Mapping[str, Any],
+    writer: RunWriter | None,
+    *,
+    progress: bool | None,
+) -> Experiment:
+    """Tune the algorithms, and return the experiment with their best values.
+
+    ``trials`` has the first round of each algorithm that remains to be tuned. ``tuning.json`` is updated
+    after each algorithm, so that an interrupted run can resume. ``done`` holds its earlier entries.
+    """
+    if trials:
+        # If the gradient time was measured, all trials and the final run use the same measurement.
+        first_batch = next(iter(trials.values())).batches[0]
+        experiment = experiment.with_measurement(first_batch[0])
+    tune = _tune_of(experiment)
+    entries = dict(done)
+    record = {
+        "spec": experiment.as_dict(),
+        "seeds": list(_trials_experiment(experiment, {}).seeds),
+        "target": tune.target,
+        "algorithms": entries,
+    }
+
+    def save() -> None:
+        if writer is not None and ranks.is_first():
+            folders.write_json(writer.claim("tuning.json"), record)
+            writer.manifest["tuning_wall_s"] = {name: entry["wall_s"] for name, entry in entries.items()}
+
+    save()
+    for name, first_round in trials.items():
+        entries[name] = tune_algorithm(experiment, name, first_round, progress=progress)
+        save()
+    chosen = {name: entries[name]["chosen"] for name in experiment.grids()}
+    return with_choices(experiment.at(chosen), record)
+
+
+def with_choices(experiment: Experiment, record: Mapping[str, Any]) -> Experiment:
+    """Give the methods the chosen values of a ``tuning.json``, and the warnings about them, for their results."""
+    methods = experiment.by_name
+    for name, entry in record.get("algorithms", {}).items():
+        if name in experiment.grids():
+            findings = _tuning_findings(experiment.grids()[name], entry, _tune_of(experiment).target)
+            methods[name] = dataclasses.replace(
+                methods[name], tuned=entry["chosen"], warnings=tuple(named(name, findings))
+            )
+    return experiment.with_methods(list(methods.values()))
+
+
+def _tuning_findings(
+    grid: Mapping[str, list], entry: Mapping[str, Any], target: float | None
+) -> Iterator[Finding]:
+    """Find a search without a successful trial, and chosen values on the edge of their grid."""
+    if all(trial["score"] is None for trial in entry["trials"]):
+        failure = "diverged" if target is None else f"did not reach {entry['metric']} {target:g}"
+        yield f"every tried point of the tuning grid {failure} on at least one seed."
+    chosen = entry["chosen"]
+    for key, extreme in on_edge(grid, chosen).items():
+        yield GridEdgeWarning(
+            f"the best {key}, {chosen[key]:g}, is the {extreme} value that was tried, so the optimum may be outside the "
+            "grid. Extend its list in tune before you draw conclusions from this run."
+        )
+
+
+def _title(name: str, point: Mapping[str, Any]) -> str:
+    return f"{name} ({', '.join(f'{key} = {value}' for key, value in point.items())})"
+
+
+def _measure(outcome: RunOutcome, metric: str, target: float | None, side: str) -> dict[str, Any]:
+    """Return a trial's final metric and time to target per seed, and its mean ``score``.
+
+    A missing value, as after divergence, is None, and so is a mean that would include it.
+    """
+    metrics = outcome.metrics()
+    per_seed = {"final": metrics[metric][:, -1]}
+    if target is not None:
+        per_seed["time_to_target_s"] = np.atleast_1d(
+            time_to_target(metrics["time_s"], metrics[metric], target, side)
+        )
+    entry = {
+        key: [
+            None if diverged or not math.isfinite(value) else value
+            for value, diverged in zip(values.tolist(), outcome.ending.diverged, strict=True)
+        ]
+        for key, values in per_seed.items()
+    }
+    missing, mean = missing_and_mean(entry["final" if target is None else "time_to_target_s"])
+    return entry | {"score": None if missing else mean}
+
+
+def tune_algorithm(
+    experiment: Experiment, name: str, first: Trials, *, progress: bool | None = False
+) -> dict[str, Any]:
+    """Run an algorithm's trials, choose the best, and return its entry in ``tuning.json``.
+
+    ``first`` is the first round of trials.
+    """
+    began_s = time.perf_counter()
+    trials, metric, direction = _run_trials(experiment, name, first, progress)
+    sign = 1 if direction == "below" else -1
+    best = min(trials, key=lambda trial: _order(trial, sign))
+    if all(value is None for value in best["final"]) and not experiment.survives_divergence:
+        raise RunFailed(
+            f"{name}: tuning failed because all {len(trials)} hyperparameter combinations that were tried diverged. "
+            "Try smaller step sizes."
+        )
+    chosen = best["values"]
+    edges = on_edge(experiment.grids()[name], chosen)
+    return {
+        "metric": metric,
+        "direction": direction,
+        "trials": trials,
+        "chosen": chosen,
+        "edge": bool(edges),
+        "edges": list(edges),
+        "wall_s": time.perf_counter() - began_s,
+    }
+
+
+def _run_trials(
+    experiment: Experiment, name: str, first_round: Trials, progress: bool | None
+) -> tuple[list[dict[str, Any]], str, str]:
+    """Run all rounds of a search, and return its trials, its metric and the metric's direction."""
+    tune = _tune_of(experiment)
+    failed_result = {"final": [None] * tune.seeds, "score": None}
+    if tune.target is not None:
+        failed_result["time_to_target_s"] = [None] * tune.seeds
+    # The batches of a Bayesian search reuse the array shapes of the first, and so its compiled program,
+    # because compiling takes longer than running.
+    is_full_grid = tune.trials is None
+    compiled_shapes = None if is_full_grid else BatchShapes()
+    metric = direction = ""
+    trials: list[dict[str, Any]] = []
+    current_round = first_round
+    while True:
+        # A trial that completes no gradient is in no batch, and counts as failed.
+        results_by_title = {_title(name, point): failed_result for point in current_round.points}
+        for batch in current_round.batches:
+            simulation = together(batch, f"tuning {name}", compiled_shapes)
+            metric, direction = deciding(tune, experiment.record, simulation.metric_names())
+            with collected_warnings():  # Poor trials are expected.
+                run_to_end(simulation, progress=progress)
+            for outcome in outcomes(simulation, batch):
+                results_by_title[outcome.setup.name] = _measure(outcome, metric, tune.target, direction)
+            if compiled_shapes is not None and isinstance(simulation.executor, BatchedExecutor):
+                compiled_shapes = simulation.executor.shapes
+        trials += [
+            {"values": point, **results_by_title[_title(name, point)]} for point in current_round.points
+        ]
+
+        next_points = _next_points(experiment, name, trials, sign=1 if direction == "below" else -1)
+        if not next_points:
+            return trials, metric, direction
+        current_round = _set_up(experiment, {name: next_points})[name]

@@ -1,0 +1,114 @@
+"""Processes of a live run that each execute one node of a :class:`~decentral.NodeProtocol`.
+
+A node holds the protocol's logic for one worker, server or coordinator. Its host passes messages to its handlers.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from decentral.live.context import LiveContext, decode_plain
+from decentral.live.coordinator import Coordinator
+from decentral.live.job import Tensors
+from decentral.live.process import Process
+from decentral.live.worker import Holder, Worker
+from decentral.trace.ops import RESET
+
+
+class Host(Process):
+    """A process that executes one node."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.ctx = LiveContext(self)
+        shared = self.shared
+        self.ctx._attach(shared.protocol.nodes(shared.environment, shared.seed)[self.number])
+
+    def settle(self) -> None:
+        """Run the calls that the node has deferred."""
+        self.ctx.settle()
+
+    def on_call(self, sender: int, method: str, arguments: list, called_ns: int) -> None:
+        """Call the node's method that another process has requested with ``ctx.notify``."""
+        self.ctx.run_call(method, decode_plain(arguments), called_ns)
+
+    def on_arrival(self, sender: int, tensors: Tensors, **fields: Any) -> None:
+        """Give the node a message whose emulated delay has elapsed."""
+        self.ctx.node.on_arrival(self.ctx.unpack(sender, tensors, **fields))
+
+    def on_returned(self, sender: int, tensors: Tensors, **fields: Any) -> None:
+        """Tell the protocol that a message from this process was not delivered and has been sent back."""
+        self.ctx.node.on_returned(self.ctx.unpack(self.number, tensors, **fields))
+
+    def gone(self, worker: int) -> None:
+        """Tell the node that a worker's process has died."""
+        super().gone(worker)
+        self.ctx.node.on_process_lost(worker)
+
+
+class CoordinatorHost(Host, Coordinator):
+    """The coordinator of a protocol that has central logic, such as the pairing of workers."""
+
+    def lead(self) -> None:
+        """Start the protocol's coordinator logic, and pass messages to it until the run stops."""
+        self.ctx._start()
+        super().lead()
+
+
+class ServerHost(Host, Holder):
+    """The process of the parameter server."""
+
+    def begin(self, late: bool) -> None:
+        """Start the server's part of the protocol at the beginning of the run."""
+        self.ctx._start()
+
+
+class WorkerHost(Host, Worker):
+    """The process of a worker. A replacement obtains a model before it starts its node."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        ops = self.protocol.ops(self.job.environment)
+        self._has_model = any(op.is_of_workers for op in ops)
+        self._restores = RESET in ops
+        self.ctx.is_up = self._has_started = False
+
+    def begin(self, late: bool) -> None:
+        """Start the node. As in the simulator, it starts even if an outage begins at time 0."""
+        super().begin(late)
+        if self.in_outage and not late:
+            self.proceed()
+            self.interrupt()
+
+    def gone(self, worker: int) -> None:
+        """Tell the local protocol node, if it has started, that the process of the peer ``worker`` has died."""
+        Worker.gone(self, worker)
+        if self._has_started:
+            self.ctx.node.on_process_lost(worker)
+
+    def come_back(self, how: str) -> None:
+        """Restore the model after an outage, as the simulator does, and bring the worker up."""
+        if not self._has_model:
+            self.go_up()
+        elif self.stateless or (self._restores and not self.requirements.common_state):
+            super().come_back(how)
+        else:
+            super().come_back("keep")
+
+    def proceed(self) -> None:
+        """Start this worker's part of the protocol, or resume it after an outage if it was started before."""
+        if self._has_started:
+            self.ctx._recover()
+        else:
+            self.ctx.is_up = self._has_started = True
+            self.ctx._start()
+
+    def interrupt(self) -> None:
+        """Notify the protocol that an outage of this worker has begun."""
+        if self.ctx.is_up:
+            self.ctx.crash()
+
+    def on_returned(self, sender: int, tensors: Tensors, **fields: Any) -> None:
+        """Give the node an undelivered message, unless this process has no model yet."""
+        if not self.stateless:
+            super().on_returned(sender, tensors, **fields)

@@ -1,0 +1,113 @@
+"""Checks that a run uses no feature that only the simulator has."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from decentral.cluster.faults import Partitions
+from decentral.cluster.links import NodeLinks
+from decentral.errors import Conflict, InvalidInput, warn
+from decentral.live.roles import roles_of
+from decentral.protocol import (
+    Federated,
+    StopAtTime,
+)
+from decentral.simulation.setup import Setup
+from decentral.simulation.shapes import flows, model_state_rule
+from decentral.trace.trace import Trace
+
+
+def check_setup(run: Setup) -> None:
+    """Reject a run that cannot be live, and warn if it would differ from its simulation."""
+    _check_outages(run)
+    _check_settings(run)
+    _check_environment(run)
+    _check_faults_and_schedule(run)
+    _warn_of_shared_nics(run)
+
+
+def _check_outages(run: Setup) -> None:
+    environment = run.environments[0]
+    has_outages = environment.cluster_or_default.faults.outage
+    if has_outages and isinstance(run.protocol, Federated) and run.protocol.downloads_on_return(environment):
+        warn(
+            f"live: a worker of {run.name} keeps its model after an outage, whereas a simulated one downloads the server's. "
+            "To make the two agree, set cluster.faults.on_return = 'keep'."
+        )
+    rule = model_state_rule(run.problems[0])
+    if has_outages and rule is not None and rule.local_parameters is not None:
+        raise Conflict(
+            "problem.local",
+            "A live worker that copies a state after an outage would lose its local parameters. Remove the outages, or use "
+            "simulate.",
+        )
+
+
+def _check_settings(run: Setup) -> None:
+    """Reject the settings of the algorithm and the record that a live run cannot honor."""
+    name = run.name
+    algorithm = run.algorithms[0]
+    reason = (
+        "needs the realized rates of gradients and exchanges, which are measured from the events. In a live run, these are "
+        "known only at the end."
+    )
+    if run.constants != "assumed":
+        message = f"constants = {run.constants!r} {reason} Set it to 'assumed'."
+        raise Conflict(f"algorithm.{name}.constants", message, run.constants)
+    if algorithm.rescale == "realized_rate":
+        message = f"rescale = {algorithm.rescale!r} {reason} Remove this setting."
+        raise Conflict(f"algorithm.{name}.rescale", message, algorithm.rescale)
+    if not run.record.trace:
+        raise InvalidInput(
+            "record.trace",
+            False,
+            "true",
+            "A live run must store its trace (the log of its events), because real events cannot be regenerated from a seed.",
+        )
+
+
+def _check_environment(run: Setup) -> None:
+    environment = run.environments[0]
+    if environment.cluster is None:
+        raise Conflict(
+            "cluster",
+            "A live run on Poisson clocks needs a cluster. Its exchange rates are relative to the mean time per gradient, "
+            "so this time must be known in advance. Set it in cluster.compute. Alternatively, use "
+            "protocol.kind = 'rendezvous', which does not need this time in advance.",
+        )
+    if environment.costs.service is not None:
+        raise Conflict(
+            "cluster.optical_units",
+            "Live runs do not support optical processing units. Remove them from the cluster, or use simulate.",
+        )
+    has_collectives = any(op.is_group for op in roles_of(run.protocol, environment).ops)
+    if has_collectives and flows(run.problems[0], run.algorithms[0]):
+        message = (
+            f"The algorithm {run.name!r} has a continuous flow (its state keeps changing between events), so it cannot use "
+            "collective communication in a live run. A real worker would have to send its state before it knows when the "
+            "collective will end. Use pairwise exchanges, or use simulate."
+        )
+        raise Conflict("algorithm", message, run.name)
+
+
+def _check_faults_and_schedule(run: Setup) -> None:
+    """Build the partitions, outages and evaluation points once, because doing so validates them."""
+    faults = run.environments[0].cluster_or_default.faults
+    n = run.problems[0].n_workers
+    Partitions(faults, n)
+    if isinstance(run.stop, StopAtTime):
+        faults.outages(0, n, run.stop.time_s)
+        if run.record.events is None:
+            empty = Trace.from_arrays([], [], np.zeros((0, 2)), n_workers=n, horizon_s=run.stop.time_s)
+            run.record.schedule(empty)
+
+
+def _warn_of_shared_nics(run: Setup) -> None:
+    links = run.environments[0].cluster_or_default.links
+    n = run.problems[0].n_workers
+    has_nics = isinstance(links, NodeLinks) and links.nic_bytes_per_s < np.inf
+    if has_nics and 1 < len(set(links.site_of(np.arange(n)))) < n:
+        warn(
+            "live: the workers of a node do not share its NIC, so each gets the full cluster.links.nic_bytes_per_s. "
+            "Use simulate to include their contention."
+        )

@@ -1,0 +1,78 @@
+"""The conversion of metric curves into the JSON data that ``curves.js`` draws."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from decentral._internal.metrics import METRICS
+from decentral.plotting.metrics import log_axis, overview_panels
+from decentral.plotting.names import proper_name
+from decentral.plotting.report.page import json_floats
+from decentral.plotting.style import styles
+
+
+class Curve(NamedTuple):
+    """The data of one line in a chart of the HTML report.
+
+    Attributes:
+        axes: The values of each possible x axis, by name, with shape ``(points,)``.
+        metrics: A pair ``(means, half_widths)`` for each metric, by name. The half-widths are those of the confidence intervals.
+            Both arrays have shape ``(points,)`` and are NaN where a value is missing.
+    """
+
+    axes: Mapping[str, np.ndarray]
+    metrics: Mapping[str, tuple[np.ndarray, np.ndarray]]
+
+
+def curves_of(curves: Mapping[str, Curve], axes: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the data of the charts, of which up to three are shown at first.
+
+    Each x axis has a ``title``, and optionally ``log``, or ``categories`` with the labels of the positions 0, 1, ...
+    """
+    line_styles = styles(curves)
+    metric_names = dict.fromkeys(metric for curve in curves.values() for metric in curve.metrics)
+    means = {
+        name: np.concatenate([curve.metrics[name][0] for curve in curves.values() if name in curve.metrics])
+        for name in metric_names
+    }
+    series_by_curve = {
+        name: {**curve.axes, **{metric: mean for metric, (mean, _) in curve.metrics.items()}}
+        for name, curve in curves.items()
+    }
+    leading_panels = ["time_s_to_target"] if "time_s_to_target" in metric_names else []
+    panels = dict.fromkeys(
+        [*leading_panels, *(shown[0] for _, shown in overview_panels(series_by_curve, "time_s"))]
+    )
+    return {
+        "axes": axes,
+        "metrics": {name: _metric(name, values[np.isfinite(values)]) for name, values in means.items()},
+        "panels": [*panels][:3] or [*metric_names][:1],
+        "lines": [_line(name, curve, line_styles[name]) for name, curve in curves.items()],
+    }
+
+
+def _line(name: str, curve: Curve, style: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        "name": proper_name(name),
+        "color": style["color"],
+        "dash": _dash(style["linestyle"]),
+        "axes": {axis: json_floats(values) for axis, values in curve.axes.items()},
+        "metrics": {
+            metric: {"mean": json_floats(mean), "half": json_floats(half)}
+            for metric, (mean, half) in curve.metrics.items()
+        },
+    }
+
+
+def _metric(name: str, values: np.ndarray) -> dict[str, Any]:
+    log, least = log_axis(name, values)
+    title = METRICS[name][0] if name in METRICS else name.replace("time_s", "seconds").replace("_", " ")
+    return {"title": title, "log": log, "floor": 0.99 * least, "percent": "accuracy" in name}
+
+
+def _dash(line: Any) -> str | None:
+    """Convert a matplotlib line style into an SVG dash array, or None for a solid line."""
+    return None if isinstance(line, str) else " ".join(f"{2 * part:g}" for part in line[1])

@@ -1,0 +1,104 @@
+"""The charts of a sweep's final metrics against its settings.
+
+A *row* of the sweep's table holds the settings and final metrics of one result, and becomes one point.
+``swept_keys`` lists, for each row, the settings that the sweep varied. Each of them can be the x axis.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from decentral.plotting.report.curves import Curve, curves_of
+from decentral.results.comparison import Comparison
+
+MOST_CATEGORIES = 12
+"""The largest number of distinct values for which a numeric setting is plotted on a categorical axis."""
+
+
+class _Line(NamedTuple):
+    """The rows of a sweep's table that form one line, and the settings against which it is drawn."""
+
+    keys: list[str]
+    rows: list[Mapping[str, Any]]
+
+
+def curves_of_sweep(
+    comparison: Comparison, rows: Sequence[dict[str, Any]], *, joined: bool
+) -> dict[str, Any] | None:
+    """Return the chart data for the ``rows`` of a comparison's table, or None if no setting varies.
+
+    With ``joined``, points that differ only in the setting on the x axis are connected.
+    """
+    # result.place says where a result is stored, and has its settings if it belongs to a sweep.
+    swept_keys = [list((result.place and result.place.settings) or {}) for result in comparison]
+    axes = {}
+    positions = {}  # positions[key][value] is the x coordinate of a value of a setting.
+    for key in dict.fromkeys(key for keys in swept_keys for key in keys):
+        values = [row[key] for row, keys in zip(rows, swept_keys, strict=True) if key in keys]
+        axes[key], positions[key] = _axis(key, list(dict.fromkeys(values)))
+
+    metrics = _comparable_metrics(rows)
+    curves = {}
+    lines = _connected_lines(rows, swept_keys) if joined else _scattered_points(rows, swept_keys)
+    for name, line in lines.items():
+        if joined:  # Connect the points from left to right.
+            (x_key,) = line.keys
+            line.rows.sort(key=lambda row, x_key=x_key: positions[x_key][row[x_key]])
+        # Unconnected points are separated by empty rows, whose NaN coordinates leave gaps in the line.
+        x_values = {
+            key: np.array([positions[key].get(row.get(key), np.nan) for row in line.rows])
+            for key in line.keys
+        }
+        intervals = {
+            metric: (_column(line.rows, metric, "mean"), _column(line.rows, metric, "half_width"))
+            for metric in metrics
+        }
+        curves[name] = Curve(x_values, intervals)
+    return curves_of(curves, axes) if axes else None
+
+
+def _axis(key: str, values: list[Any]) -> tuple[dict[str, Any], dict[Any, float]]:
+    """Return the description of a setting's axis, and the position of each value on it."""
+    is_numeric = all(type(value) in (int, float) for value in values)
+    if is_numeric:
+        values = sorted(values)
+    if is_numeric and len(values) > MOST_CATEGORIES:
+        is_wide = 0 < 8 * values[0] < values[-1]
+        return {"title": key, "categories": None, "log": is_wide}, {value: value for value in values}
+    axis = {"title": key, "categories": [str(value) for value in values], "log": False}
+    return axis, {value: position for position, value in enumerate(values)}
+
+
+def _connected_lines(rows: Sequence[dict[str, Any]], swept_keys: list[list[str]]) -> dict[str, _Line]:
+    """Group the rows that differ in only one setting into a line, labeled with what they have in common."""
+    lines: dict[str, _Line] = {}
+    for row, keys in zip(rows, swept_keys, strict=True):
+        for x_key in keys:
+            fixed_settings = ", ".join(f"{key} = {row[key]}" for key in keys if key != x_key)
+            label = f"{row['algorithm']} ({fixed_settings})" if fixed_settings else row["algorithm"]
+            line = lines.setdefault(label, _Line(keys=[x_key], rows=[]))
+            line.rows.append(row)
+    return lines
+
+
+def _scattered_points(rows: Sequence[dict[str, Any]], swept_keys: list[list[str]]) -> dict[str, _Line]:
+    """Return one line per algorithm, with a gap after every point so that none are connected."""
+    lines: dict[str, _Line] = {}
+    for row, keys in zip(rows, swept_keys, strict=True):
+        line = lines.setdefault(row["algorithm"], _Line(keys=keys, rows=[]))
+        line.rows.extend([row, {}])  # An empty row is drawn as a gap.
+    return lines
+
+
+def _comparable_metrics(rows: Sequence[dict[str, Any]]) -> list[str]:
+    targets = {row.get("target") for row in rows}
+    incomparable = ("_minus_best", "_to_target") if len(targets) > 1 else ("_minus_best",)
+    metrics = [name for name in rows[0] if any(isinstance(row[name], dict) for row in rows)]
+    return [metric for metric in metrics if not metric.endswith(incomparable)]
+
+
+def _column(rows: Iterable[Mapping[str, Any]], metric: str, part: str) -> np.ndarray:
+    return np.array([(row.get(metric) or {}).get(part) for row in rows], float)

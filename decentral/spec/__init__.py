@@ -1,1 +1,0 @@
-"""Specs, which describe a run as TOML tables, and the objects that are built from them."""

@@ -1,0 +1,355 @@
+"""The durations, sizes and memory of an algorithm's steps for a model on real devices.
+
+The *job* is the cluster's workload. If it names a model, that model's costs replace those of the problem
+being trained. A *resolved* algorithm has all its step sizes. A *service* divides a gradient into computation
+before and after an optional request to an optical processing unit (OPU).
+
+A step's work and memory (``MethodCosts``) determine the fastest *layout*, which is the data, tensor and
+pipeline parallelism among the devices of one worker.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable, Sequence
+
+from decentral.algorithm import SGD, Algorithm, Optimizer
+from decentral.algorithm.base import optimizers_of, settings_of
+from decentral.algorithm.petra import PETRA, VARIANTS
+from decentral.cluster import Cluster, Job
+from decentral.cluster.compute import IndependentTimes
+from decentral.errors import Conflict, InvalidInput
+from decentral.executor.memory import size_of
+from decentral.optical.feedback import as_feedback
+from decentral.optical.sketch import Sketch
+from decentral.problem import Problem
+from decentral.problem.pipelining import required_stages
+from decentral.protocol import Environment, Pipeline, Protocol, StepCosts
+from decentral.protocol.service import Service
+from decentral.simulation.shapes import bytes_per_parameter, shapes_of, state_vectors
+from decentral.workload.models import ProjectionSize, StageWorkload, Transformer, Workload
+from decentral.workload.of_problem import computed_samples, projection_of, stage_workloads, workload_of
+from decentral.workload.step.estimate import PASSES, Estimate, optimizer_step_s
+from decentral.workload.step.method import OPTIMIZER_BYTES, MethodCosts
+from decentral.workload.step.network import Communicator, communicator
+from decentral.workload.step.optimizers import OptimizerCost
+from decentral.workload.step.stragglers import SlowestReplica
+from decentral.workload.step.worker import WorkerStep, worker_step
+
+STATE_BYTES = 4
+"""The size of one value of an algorithm's state, which is float32."""
+LEARNED_STATE_BYTES = 8
+"""The bytes per parameter that a learned optimizer's four moving averages need beyond Adam's two."""
+
+
+def with_optimizers(algorithm: Algorithm, change: Callable[[str, Optimizer], Optimizer]) -> Algorithm:
+    """Apply ``change(name, optimizer)`` to the optimizers of an algorithm."""
+    changed = {name: change(name, optimizer) for name, optimizer in optimizers_of(algorithm).items()}
+    return dataclasses.replace(algorithm, **changed)  # type: ignore[type-var]
+
+
+def optical_sketch(algorithm: Algorithm) -> Sketch | None:
+    """Return an algorithm's compressor if it needs an optical processing unit."""
+    compressor = settings_of(algorithm).get("compressor")
+    return compressor if isinstance(compressor, Sketch) and compressor.projector == "optical" else None
+
+
+def for_any_model(algorithm: Algorithm) -> Algorithm:
+    """Replace the parts of an algorithm that restrict the model, keeping its message sizes."""
+    sketch = optical_sketch(algorithm)
+    if sketch:
+        digital = dataclasses.replace(sketch, projector="gaussian")
+        algorithm = dataclasses.replace(algorithm, compressor=digital)  # type: ignore[type-var]
+    adam = Optimizer("adam", learning_rate=0.01)
+    return with_optimizers(
+        algorithm, lambda _, optimizer: adam if optimizer.cost else optimizer.without_groups()
+    )
+
+
+def optimizer_costs(algorithm: Algorithm) -> tuple[OptimizerCost | None, OptimizerCost | None]:
+    """Return the costs of the inner and the outer optimizer, each None unless it is learned."""
+    costs = {name: optimizer.cost for name, optimizer in optimizers_of(algorithm).items()}
+    return costs.get("optimizer"), costs.get("outer_optimizer")
+
+
+def with_model_sizes(costs: StepCosts, resolved: Algorithm, parameters: float, bits: float) -> StepCosts:
+    """Return the costs with the messages of a model of another size, at ``bits`` per uncompressed value."""
+    sizes = bytes_per_parameter(for_any_model(resolved), bits)
+    return dataclasses.replace(costs, **{name: round(size * parameters) for name, size in sizes.items()})
+
+
+def on_devices(
+    protocol: Protocol, algorithm: Algorithm, resolved: Algorithm, problem: Problem, environment: Environment
+) -> tuple[StepCosts, Cluster]:
+    """Derive every duration of an algorithm's steps from the cluster's hardware and workload.
+
+    ``resolved`` is ``algorithm`` with its step sizes. ``environment`` has the message sizes, but no durations yet.
+    """
+    cluster = environment.cluster_or_default
+    costs = environment.costs
+    n_workers = environment.topology.n
+    _check_hardware(cluster, n_workers)
+    job = cluster.workload or Job()
+    model = job.model or workload_of(problem)
+    if job.model is None:
+        priced_problem = problem
+        batch_size = computed_samples(problem)
+    else:
+        priced_problem = None  # The helpers below then take their sizes from the job's model.
+        # The default batch must divide evenly among the devices of every worker.
+        devices = math.lcm(*(worker.devices for worker in cluster.hardware))
+        batch_size = job.gradient_batch(devices, n_workers * algorithm.events_per_update)
+
+    # Describe the work and the memory that the algorithm needs from a worker.
+    service, projection = _feedback(algorithm, model, batch_size, priced_problem)
+    optimizer_cost, _ = optimizer_costs(algorithm)
+    has_global_model = bool({"gradient", "batches"} & set(environment.requirements.patterns))
+    method = MethodCosts(
+        optimizer_bytes=_optimizer_bytes(job, algorithm, resolved, problem),
+        state_shards=n_workers if getattr(protocol, "shards_state", False) else 1,
+        optimizer=optimizer_cost,
+        optimizer_steps=algorithm.optimizer_steps if has_global_model else 1 / algorithm.events_per_update,
+        gradient_share=1.0 if service is None else service.share,
+        projection=projection,
+    )
+    stages: Sequence[StageWorkload] = ()
+    if costs.stages:  # Each worker holds one stage of a pipeline.
+        stages = model.stages(len(costs.stages)) if job.model else stage_workloads(problem)
+        pipeline = protocol if isinstance(protocol, Pipeline) else Pipeline()
+        method, job = _as_stage(method, job, model, pipeline, algorithm, stages)
+        if job.model is None and not all(stage.is_reversible for stage in problem.stages.stages[1:-1]):
+            method = dataclasses.replace(method, is_reversible=False)
+        # Concurrent passes share the devices, so a batch occupies its stage for the sum of their times.
+        occupancy = pipeline.occupancy
+        if job.model is not None:
+            costs = _with_stage_sizes(costs, algorithm, model, batch_size, job.message_bits or 16)
+    else:
+        n_buffers = _message_buffers(protocol, environment)
+        method = dataclasses.replace(
+            method,
+            state_bytes=STATE_BYTES * _state_copies(_with_plain_sgd(resolved), priced_problem),
+            buffer_bytes=round(n_buffers * costs.message_bytes / float(model.trainable_parameters), 3),
+        )
+        occupancy = 1.0
+
+    # Find the worker's fastest layout, and divide its time between the gradient and the optimizer.
+    step = worker_step(cluster, job, model, batch_size, method)
+    if stages:
+        costs = dataclasses.replace(costs, stage_scales=_stage_scales(stages, step.estimate))
+    learned_optimizer_s = float(step.estimate.parts["optimizer"]) if optimizer_cost else 0.0
+    gradient_s = step.step_s - learned_optimizer_s
+    if has_global_model:  # The optimizer runs after the communication.
+        compute_s = gradient_s
+        costs = dataclasses.replace(costs, optimizer_s=learned_optimizer_s, replicas=_replicas(step.estimate))
+    elif costs.stages:
+        compute_s = gradient_s
+        # A pipeline adds the optimizer's share itself, relative to three forward passes.
+        three_passes_s = 3 * getattr(protocol, "forward", 1.0) * gradient_s / occupancy
+        costs = _with_local_optimizer(costs, algorithm, step.estimate, learned_optimizer_s / three_passes_s)
+    else:
+        compute_s = step.step_s
+        costs = _with_local_optimizer(costs, algorithm, step.estimate, learned_optimizer_s / gradient_s)
+    costs = _with_passes(costs, step, method, service, compute_s)
+    return costs, _with_compute_time(cluster, job, step, compute_s / occupancy)
+
+
+def _with_local_optimizer(costs: StepCosts, algorithm: Algorithm, best: Estimate, share: float) -> StepCosts:
+    """Add the optimizers' times for workers that each step a model of their own."""
+    _, outer_cost = optimizer_costs(algorithm)
+    outer_s = optimizer_step_s(outer_cost, best.step, best.layout, best.machine) if outer_cost else 0.0
+    return dataclasses.replace(
+        costs, optimizer_share=share, optimizer_s=float(outer_s), replicas=Communicator()
+    )
+
+
+def _with_passes(
+    costs: StepCosts, step: WorkerStep, method: MethodCosts, service: Service | None, compute_s: float
+) -> StepCosts:
+    """Add a worker's step, with the shares of ``compute_s`` before an OPU request and in the backward pass."""
+    best = step.estimate
+    stages = len(costs.stages) or 1
+    if service is not None and service.task is not None:
+        forward_s = sum(float(best.parts[name]) for name in PASSES) * service.before / service.share
+        before = forward_s / compute_s
+        costs = dataclasses.replace(costs, service=Service(service.task, before, 1 - before, stages=stages))
+    # Only the backward pass, which is two thirds of backpropagation, is shorter in feedback alignment.
+    backward_s = float(best.step.window_s) * method.stage_flops_share * (3 * method.gradient_share - 1) / 2
+    step = dataclasses.replace(step, stages=stages, uses_opus=costs.service is not None)
+    return dataclasses.replace(costs, backward_share=min(backward_s / compute_s, 1.0), worker_step=step)
+
+
+def _with_compute_time(cluster: Cluster, job: Job, step: WorkerStep, mean_s: float) -> Cluster:
+    compute = cluster.compute.with_mean(mean_s)
+    replicas = step.estimate.layout.dp
+    if job.has_stragglers and replicas > 1 and isinstance(compute, IndependentTimes):
+        compute = SlowestReplica(compute, replicas)
+    return dataclasses.replace(cluster, compute=compute).with_relative_speeds(1 / step.steps_s)
+
+
+def _replicas(best: Estimate) -> Communicator:
+    """Return the replicas of a worker that all-reduce their gradients together with those of other workers."""
+    layout = best.layout
+    if layout.sharding == "zero_3":  # Each device all-reduces its own shard with the other workers.
+        return Communicator()
+    replicas = communicator(best.step.held.ranks, max(best.machine.node_size / layout.tp, 1), best.machine)
+    # Each tensor-parallel rank of each stage reduces its part of the model at the same time.
+    replicas = replicas.with_bandwidth_factor(layout.tp * layout.pp)
+    return Communicator(*map(float, replicas))
+
+
+def _check_hardware(cluster: Cluster, workers: int) -> None:
+    if len(cluster.hardware) != workers:
+        raise Conflict(
+            "topology.n",
+            f"The topology has {workers} workers, but the cluster has {len(cluster.hardware)}. "
+            "Make topology.n and cluster.workers equal.",
+            workers,
+        )
+    if max(cluster.speeds) > 1:
+        advice = "A higher speed could exceed the peak FLOP/s. Divide all speeds by the largest one."
+        raise InvalidInput("cluster.speeds", cluster.speeds, "speeds of at most 1 on real devices", advice)
+
+
+def _feedback(
+    algorithm: Algorithm, model: Workload, batch: float, problem: Problem | None
+) -> tuple[Service | None, ProjectionSize | None]:
+    """Return the work of a gradient by feedback alignment, and the projection that no OPU takes over.
+
+    ``problem`` is None if the job names the model.
+    """
+    feedback = as_feedback(algorithm.feedback)
+    if feedback is None:
+        return None, None
+    if not feedback.is_random:  # There is no random matrix, and so no projection.
+        return feedback.service(None), None
+    if problem is not None:
+        # This raises an error unless the model can be split into layers.
+        required_stages(problem, f"The feedback {feedback.kind!r}")
+    projection = model.projection if problem is None else projection_of(problem)
+    if projection is None:
+        message = "Feedback alignment needs the widths of the model's layers. Name a transformer or a ResNet."
+        raise Conflict("cluster.model", message)
+    opu_task = feedback.optical_task(projection.inputs, projection.outputs, round(projection.vectors * batch))
+    if feedback.matrix in ("shared_slice", "uniform") and isinstance(model, Transformer):
+        # All layers read the same projected error, so it only needs the width of one layer.
+        projection = projection._replace(outputs=model.hidden)
+    local_projection = None if opu_task else projection
+    return feedback.service(opu_task), local_projection
+
+
+def _optimizer_bytes(job: Job, algorithm: Algorithm, resolved: Algorithm, problem: Problem) -> float:
+    """Return the bytes per parameter of the optimizer's state and of its float32 master copy of the model.
+
+    ``OPTIMIZER_BYTES`` is this size for Adam.
+    """
+    if job.optimizer_bytes is not None:
+        return job.optimizer_bytes
+    optimizer = optimizers_of(algorithm).get("optimizer", Optimizer())
+    if optimizer.cost:  # Only a learned optimizer has a cost.
+        return OPTIMIZER_BYTES + LEARNED_STATE_BYTES
+    # Plain SGD is the default of every algorithm, but the models that a cluster names are trained with Adam.
+    if job.model is not None and optimizer.kind == "sgd" and optimizer.arguments.get("momentum") is None:
+        return OPTIMIZER_BYTES
+    if job.model is None:
+        # The optimizer's state is what the algorithm stores in addition to its state with plain SGD.
+        state_copies = _state_copies(resolved, problem) - _state_copies(_with_plain_sgd(resolved), problem)
+    else:
+        # The job's model is never built, so the state is measured on a stand-in, with any learning rate.
+        if optimizer.has_groups:
+            optimizer = optimizers_of(resolved)["optimizer"]  # This one knows the sizes of its groups.
+        if optimizer.needs_learning_rate:
+            optimizer = optimizer.with_learning_rate(1.0)
+        state_copies = _state_copies(SGD(optimizer), problem=None)
+    return STATE_BYTES * (1 + round(state_copies, 2))  # The 1 is the master copy.
+
+
+def _with_plain_sgd(algorithm: Algorithm) -> Algorithm:
+    sgd = Optimizer("sgd", learning_rate=1.0)
+    return with_optimizers(algorithm, lambda name, optimizer: sgd if name == "optimizer" else optimizer)
+
+
+def _state_copies(resolved: Algorithm, problem: Problem | None) -> float:
+    """Return the size of a worker's state besides its parameters, in copies of the model."""
+    if problem is None:
+        return max(state_vectors(for_any_model(resolved)) - 1, 0.0)
+    shapes = shapes_of(problem, resolved)
+    return max(size_of(shapes.state) / size_of(shapes.params) - 1, 0.0)
+
+
+def _message_buffers(protocol: Protocol, environment: Environment) -> int:
+    """Return the number of messages that a worker holds while it computes."""
+    if getattr(protocol, "gossips_asynchronously", False):
+        return 2  # One is being sent while another is received.
+    return int(getattr(protocol, "buffers_message", False) or environment.requirements.delay_steps > 0)
+
+
+def _as_stage(
+    method: MethodCosts,
+    job: Job,
+    model: Workload,
+    protocol: Pipeline,
+    algorithm: Algorithm,
+    stages: Sequence[StageWorkload],
+) -> tuple[MethodCosts, Job]:
+    """Restrict a method to the largest of the stages, and fix the layout that the schedule implies."""
+    batches_in_flight = protocol.most_in_flight(len(stages))
+    # `reconstruct` is the time to restore activations that were not stored. By default, only PETRA does so.
+    if protocol.reconstruct is None:
+        recomputes = protocol.schedule == "petra"
+    else:
+        recomputes = protocol.reconstruct > 0
+    # With weight stashing, a stage keeps every version of its weights that a batch in flight has used.
+    keeps_weights = getattr(algorithm, "keep_weights", False)
+    if isinstance(algorithm, PETRA):
+        keeps_weights = VARIANTS[algorithm.variant].weights != "none" and protocol.schedule == "petra"
+    weight_versions = math.ceil(batches_in_flight / algorithm.events_per_update) if keeps_weights else 0
+    method = dataclasses.replace(
+        method,
+        stage_flops_share=max(stage.share for stage in stages),
+        stage_parameters_share=max(stage.parameters for stage in stages) / float(model.parameters),
+        stashed_batches=batches_in_flight,
+        is_reversible=recomputes and _rebuilds_inputs(algorithm),
+        state_bytes=2.0 * weight_versions,  # Each version has 16 bits per parameter.
+    )
+    parallelism = dict(job.parallelism) | {"pp": 1}  # A stage is not pipelined again within its worker.
+    if recomputes:
+        parallelism["recompute"] = "full"
+    return method, dataclasses.replace(job, parallelism=tuple(parallelism.items()))
+
+
+def _stage_scales(stages: Sequence[StageWorkload], largest: Estimate) -> tuple[float, ...]:
+    """Return each stage's time relative to the slowest."""
+    optimizer_s = float(largest.parts["optimizer"])
+    passes_s = float(sum(largest.parts.values())) - optimizer_s
+    most_parameters = max(stage.parameters for stage in stages)
+    times_s = [
+        passes_s * stage.share / largest.method.stage_flops_share
+        + optimizer_s * stage.parameters / most_parameters
+        for stage in stages
+    ]
+    return tuple(time_s / max(times_s) for time_s in times_s)
+
+
+def _rebuilds_inputs(algorithm: Algorithm) -> bool:
+    return isinstance(algorithm, PETRA) and VARIANTS[algorithm.variant].inputs == "rebuilt"
+
+
+def _with_stage_sizes(
+    costs: StepCosts, algorithm: Algorithm, model: Workload, batch: float, bits: float
+) -> StepCosts:
+    """Return the costs with the sizes of the activations, errors and stages of a model in a pipeline."""
+    stages = model.stages(len(costs.stages))
+    forward_bytes = [round(batch * stage.output_bytes * bits / 16) for stage in stages[:-1]]
+    # The reconstructed input travels back together with its gradient.
+    backward_copies = 2 if _rebuilds_inputs(algorithm) else 1
+    error_bytes = 0
+    if getattr(algorithm, "broadcasts_error", False) and model.projection is not None:
+        backward_copies = 0
+        error_bytes = round(batch * model.projection.vectors * model.projection.inputs * bits / 8)
+    return dataclasses.replace(
+        costs,
+        activation_bytes=tuple((size, backward_copies * size) for size in forward_bytes),
+        error_bytes=error_bytes,
+        message_bytes=round(model.trainable_parameters * bits / 8 / len(stages)),
+    )

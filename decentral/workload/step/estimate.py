@@ -1,0 +1,180 @@
+"""The closed-form time and memory of one synchronous step."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from decentral.workload.models import Workload
+from decentral.workload.step import network
+from decentral.workload.step.checks import Numeric
+from decentral.workload.step.communication import reduced_behind
+from decentral.workload.step.kernels import Constants, product
+from decentral.workload.step.layout import Layout
+from decentral.workload.step.machine import MEMORY_FRACTION, Machine
+from decentral.workload.step.memory import Memory, memory
+from decentral.workload.step.method import BACKPROPAGATION, MethodCosts
+from decentral.workload.step.mfu import applicable, flops_per_token, utilization
+from decentral.workload.step.model import CONSTANTS, Step, step
+from decentral.workload.step.optical import GENERATED_PER_S
+from decentral.workload.step.optimizers import OptimizerCost
+
+PASSES = ("peak", "ceiling", "shape", "attention", "memory-bound", "quantization", "launches")
+"""The parts of a step that make up the forward and the backward pass."""
+COMPUTE = (*PASSES, "recompute", "routing", "optimizer", "projection")
+"""The parts of a step during which a device draws its full power."""
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """The time and memory of one synchronous step, as returned by :func:`estimate`.
+
+    If numeric settings of the model, the layout or the machine are arrays, the results are arrays too.
+
+    Attributes:
+        model: The model that is trained.
+        layout: The split of the model and the batch over the devices.
+        machine: The devices and their network.
+        method: The training method.
+        step: The step of the whole model with backpropagation and Adam.
+        memory: The peak memory of the device that needs the most.
+        parts: The seconds of the method's step by cause, such as "optimizer". They add up to ``step_s``.
+    """
+
+    model: Workload
+    layout: Layout
+    machine: Machine
+    method: MethodCosts
+    step: Step
+    memory: Memory
+    parts: dict[str, Numeric]
+
+    @property
+    def step_s(self) -> Numeric:
+        """The mean duration of a training step in seconds.
+
+        In one step, all devices together process ``layout.global_batch`` samples.
+        """
+        return sum(self.parts.values())
+
+    @property
+    def samples_per_s(self) -> Numeric:
+        """The throughput of all devices together, in sequences (or images, or samples) per second."""
+        return np.asarray(self.layout.global_batch, float) / self.step_s
+
+    @property
+    def tokens_per_s(self) -> Numeric:
+        """The throughput of all devices together in tokens per second, or in samples per second if the model has no tokens."""
+        if self.model.tokens_per_sample is None:
+            return self.samples_per_s
+        return self.samples_per_s * self.model.tokens_per_sample
+
+    @property
+    def mfu(self) -> Numeric:
+        """The model FLOPs utilization (MFU): the FLOP/s that the model requires, divided by the devices' 16-bit peak.
+
+        The FLOPs of masked attention scores, of the input embedding and of recomputed activations are not counted.
+        """
+        return self.step.model_flops * self._share / (self.step_s * self.machine.peak_flops)
+
+    @property
+    def hfu(self) -> Numeric:
+        """The hardware FLOPs utilization (HFU): the FLOP/s that the devices execute, divided by their 16-bit peak.
+
+        Unlike ``mfu``, it also counts recomputed activations, attention scores that are computed and then masked, and the padding
+        of experts' inputs.
+        """
+        return self.step.hardware_flops * self._share / (self.step_s * self.machine.peak_flops)
+
+    def mfu_in(self, convention: str) -> Numeric:
+        """Return the model FLOPs utilization (MFU) with FLOPs counted by one of the formulas in the literature.
+
+        Args:
+            convention: The name of the formula, which is a key of ``CONVENTIONS`` such as ``"6N"`` or ``"6N+causal"``.
+
+        Returns:
+            The utilization as a fraction of the 16-bit peak FLOP/s. If the formula counts recomputed activations, this is a
+            hardware FLOPs utilization.
+        """
+        flops = flops_per_token(
+            self.model, convention, embedding=False, recomputed=self.layout.recompute == "full"
+        )
+        return utilization(self.tokens_per_s, flops, self.machine.devices, self.machine.peak_flops)
+
+    def conventions(self) -> dict[str, Numeric]:
+        """Return the model FLOPs utilization under each published way of counting FLOPs that applies to the model.
+
+        Returns:
+            A dictionary from the name of the convention, such as ``"6N"``, to the utilization. It is empty unless the model is a
+            transformer.
+        """
+        known = applicable(self.model, recomputed=self.layout.recompute == "full")
+        return {name: self.mfu_in(name) for name in known}
+
+    @property
+    def busy(self) -> Numeric:
+        """The fraction of the step time that a device spends computing rather than waiting, from 0 to 1."""
+        return sum(self.parts.get(name, 0.0) for name in COMPUTE) / self.step_s
+
+    @property
+    def _share(self) -> float:
+        return self.method.gradient_share * self.method.stage_flops_share
+
+
+def estimate(
+    model: Workload,
+    layout: Layout,
+    machine: Machine,
+    method: MethodCosts = BACKPROPAGATION,
+    constants: Constants = CONSTANTS,
+) -> Estimate:
+    """Estimate the time, the model FLOPs utilization (MFU) and the memory of one synchronous step.
+
+    If the layout has several workers, they all-reduce their gradients. The layout is not checked; see
+    ``decentral.workload.step.layout_rules.problems``.
+
+    Args:
+        model: The model that is trained, such as a :class:`Transformer`.
+        layout: The split of the model and the batch over the devices. Numeric attributes may be arrays.
+        machine: The devices and their network, for example from :func:`of_device`.
+        method: The training method.
+        constants: The empirical constants of the performance model.
+    """
+    plain_step = step(model, layout, machine, constants)
+    # The plain step is backpropagation with Adam. The method scales or replaces its parts.
+    parts = plain_step.parts | {name: plain_step.parts[name] * method.gradient_share for name in PASSES}
+    if method.optimizer is not None:
+        steps = method.optimizer_steps / method.state_shards
+        parts["optimizer"] = steps * optimizer_step_s(method.optimizer, plain_step, layout, machine)
+    if method.projection is not None:
+        inputs, outputs, vectors = method.projection
+        rows = vectors * layout.global_batch / layout.devices
+        # The matrix is drawn again for each gradient, so it takes no memory.
+        draws_s = inputs * outputs / GENERATED_PER_S
+        parts["projection"] = draws_s + product(rows, inputs, outputs, machine, constants).products_s
+    parts["between workers"] = _all_reduce_s(plain_step, layout, machine, method.message_bits, constants)
+    parts = {name: seconds * method.stage_flops_share for name, seconds in parts.items()}
+    peak_memory = memory(model, layout, machine, method, constants)
+    return Estimate(model, layout, machine, method, plain_step, peak_memory, parts)
+
+
+def optimizer_step_s(cost: OptimizerCost, plain_step: Step, layout: Layout, machine: Machine) -> Numeric:
+    """Return the seconds in which a worker's devices apply an optimizer to the whole model."""
+    held = plain_step.held.trainable
+    parameters = held.whole if layout.sharding == "none" else held.shard
+    flops_per_s = machine.peak_flops * machine.efficiency if machine.efficiency else machine.ceiling_flops
+    return cost.seconds(parameters, flops_per_s, machine.memory_bytes_per_s * MEMORY_FRACTION)
+
+
+def _all_reduce_s(
+    plain_step: Step, layout: Layout, machine: Machine, bits: float, constants: Constants
+) -> Numeric:
+    """Return the seconds that the all-reduce between the workers of a layout adds to a step."""
+    workers = layout.n_workers
+    per_node = np.clip(np.floor(machine.node_size / (layout.devices / workers)), 1, workers)
+    size_bytes = plain_step.held.trainable.shard * bits / 8
+    busy_s = network.all_reduce_s(size_bytes, workers, per_node, machine)
+    if not layout.overlap:
+        return busy_s
+    return reduced_behind(plain_step.window_s, busy_s, size_bytes, constants.interference)

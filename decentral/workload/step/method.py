@@ -1,0 +1,49 @@
+"""The ways in which a training method changes the time and the memory of a worker's step."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from decentral.workload.models import ProjectionSize
+from decentral.workload.step.optimizers import OptimizerCost
+
+OPTIMIZER_BYTES = 12
+"""The optimizer's bytes per parameter: Adam's two moments and a master copy, all in float32."""
+
+
+@dataclasses.dataclass(frozen=True)
+class MethodCosts:
+    """What a training method needs from a worker. The defaults describe backpropagation with Adam.
+
+    Attributes:
+        state_bytes: The algorithm's own state per trainable parameter, such as an outer momentum.
+        buffer_bytes: The bytes per trainable parameter of messages that are in flight during a gradient.
+        state_shards: The number of workers that divide the state and the optimizer among them, as in ACCO.
+        optimizer_bytes: The optimizer's bytes per trainable parameter, including a float32 master copy.
+        message_bits: The bits per value of the all-reduce between the workers of a layout.
+        optimizer: The cost of a learned optimizer's step, or None for Adam.
+        optimizer_steps: The steps of that learned optimizer per gradient.
+        gradient_share: The work of a gradient relative to backpropagation, such as 2/3 in feedback alignment.
+        projection: The random projection that the worker's own devices compute, or None.
+        stage_flops_share: The largest share of the model's FLOPs on a worker that is a pipeline stage.
+        stage_parameters_share: The largest share of the model's parameters on such a worker.
+        stashed_batches: The number of batches whose activations a stage stores, or 0 outside a pipeline.
+        is_reversible: Whether activations are reconstructed instead of stored, as in PETRA.
+    """
+
+    state_bytes: float = 0.0
+    buffer_bytes: float = 0.0
+    state_shards: int = 1
+    optimizer_bytes: float = OPTIMIZER_BYTES
+    message_bits: float = 16
+    optimizer: OptimizerCost | None = None
+    optimizer_steps: float = 1.0
+    gradient_share: float = 1.0
+    projection: ProjectionSize | None = None
+    stage_flops_share: float = 1.0
+    stage_parameters_share: float = 1.0
+    stashed_batches: int = 0
+    is_reversible: bool = False
+
+
+BACKPROPAGATION = MethodCosts()

@@ -1,0 +1,178 @@
+"""The search for the fastest parallel layout of one worker that fits into memory.
+
+``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert
+parallelism. ``virtual`` is the number of interleaved pipeline stages per device. A *grid* is a layout whose
+numeric fields are arrays, with one element per candidate. ``fixed`` holds the fields that the user has set,
+which are not searched.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from decentral.errors import Conflict, InvalidInputs
+from decentral.workload.models import Transformer, Workload
+from decentral.workload.step.estimate import Estimate, estimate
+from decentral.workload.step.layout import Layout
+from decentral.workload.step.layout_rules import legal, problems
+from decentral.workload.step.machine import Machine
+from decentral.workload.step.memory import memory
+from decentral.workload.step.method import BACKPROPAGATION, MethodCosts
+
+LONG = 16384
+"""The shortest sequence length, in tokens, for which the search tries context parallelism."""
+_DEGREES = ("tp", "pp", "cp", "ep", "virtual", "dp", "micro_batch")
+
+
+class TooLarge(Conflict):
+    """The error for a model that does not fit into the memory of one worker."""
+
+
+def search(
+    model: Workload,
+    machine: Machine,
+    batch: int,
+    method: MethodCosts = BACKPROPAGATION,
+    fixed: Mapping[str, Any] | None = None,
+) -> Estimate:
+    """Return the estimate of the fastest layout of one worker that fits into memory.
+
+    The search tries all combinations of the following:
+
+    * Tensor parallelism within a node, expert parallelism and the micro-batch size in powers of two, and
+      context parallelism for sequences of at least 16,384 tokens.
+    * Numbers of pipeline stages that divide the layers, with or without the embedding and the output, under
+      the 1F1B, interleaved and zero-bubble schedules.
+    * ZeRO-1, ZeRO-2 and FSDP. No sharding is never cheaper than ZeRO-1.
+    * No, selective and full recomputation of activations.
+
+    If no layout fits, but the smallest exceeds the memory by less than the error of its estimate, that one is
+    returned.
+
+    Args:
+        model: The model that is trained. Its attributes must be scalars.
+        machine: The worker's devices.
+        batch: The sequences or samples in one gradient.
+        method: The training method, whose state counts toward the memory.
+        fixed: The values of those fields of :class:`Layout` that are not searched.
+
+    Raises:
+        TooLarge: No layout fits into memory.
+        InvalidInputs: No layout is valid with this batch and these fixed values.
+    """
+    fixed = fixed or {}
+    # Each group of candidates contributes its fastest layout that fits, and its smallest one as a fallback.
+    fastest: list[tuple[float, Layout]] = []
+    smallest: list[tuple[float, Layout]] = []
+    for layouts in _candidates(model, machine, batch, fixed):
+        used = memory(model, layouts, machine, method)
+        smallest.append((used.total_bytes.min(), _take(layouts, used.total_bytes.argmin())))
+        if used.fits.any():
+            steps_s = np.where(used.fits, estimate(model, layouts, machine, method).step_s, np.inf)
+            fastest.append((steps_s.min(), _take(layouts, steps_s.argmin())))
+    _, layout = min(fastest or smallest, key=lambda candidate: candidate[0])
+    if layout.dp * layout.cp == 1 and getattr(model, "moe", None) is None:
+        # No two devices have the same parameters, so there is nothing to shard.
+        layout = replace(layout, sharding="none")
+    best = estimate(model, replace(_simplified(layout), **fixed), machine, method)
+    if best.memory.too_large:
+        raise TooLarge(
+            "cluster.model",
+            f"A model of {float(model.parameters):.3g} parameters with a batch of {batch} and the algorithm's "
+            f"state does not fit into the memory of a worker with {machine.devices} x {machine.device.name}. "
+            f"The smallest layout needs {best.memory.total_bytes / 1e9:.0f} of "
+            f"{best.memory.available_bytes / 1e9:.0f} GB. Use fewer, larger workers, or raise cluster.devices.",
+        )
+    return best
+
+
+def _valid_grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> Layout:
+    """Return the valid combinations of degrees as one layout of arrays, or say why there are none."""
+    base = Layout(workers=1, global_batch=batch, **{"schedule": "interleaved", **fixed})
+    grid = replace(base, **_grid(model, machine, batch, fixed))
+    grid = _take(grid, legal(model, grid, machine.devices))
+    if not grid.dp.size:
+        # Report the errors of the simplest layout that has the fixed values.
+        replicas = max(machine.devices // max(base.devices, 1), 1)
+        grid = replace(base, dp=fixed.get("dp", replicas))
+    errors = problems(model, grid, machine.devices)
+    if errors:
+        messages = [f"cluster.{error.replace('global_batch', 'batch')}" for error in errors]
+        raise InvalidInputs("cluster", messages)
+    return grid
+
+
+def _candidates(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> Iterator[Layout]:
+    """Yield the valid layouts in groups, within which only the numeric fields differ."""
+    grid = _valid_grid(model, machine, batch, fixed)
+    recomputes = ["none", "full"]
+    if isinstance(model, Transformer):
+        recomputes.insert(1, "selective" if model.flash else "attention")
+        # Sequence parallelism costs nothing, and changes nothing without tensor parallelism.
+        splits_sequence_evenly = bool(np.all(model.sequence % (grid.tp * grid.cp) == 0))
+        grid = replace(grid, sequence_parallel=fixed.get("sequence_parallel", splits_sequence_evenly))
+    # Pipelines without interleaving are also tried with the zero-bubble schedule.
+    grids = [grid]
+    is_plain_pipeline = (grid.pp > 1) & (grid.virtual == 1)
+    if "schedule" not in fixed and is_plain_pipeline.any():
+        grids.append(replace(_take(grid, is_plain_pipeline), schedule="zero_bubble"))
+    shardings = ["zero_1", "zero_2", "zero_3"] if machine.devices > 1 else ["none"]
+    for layouts, sharding, recompute in itertools.product(
+        grids, _choices(fixed, "sharding", shardings), _choices(fixed, "recompute", recomputes)
+    ):
+        yield replace(layouts, sharding=sharding, recompute=recompute)
+
+
+def _grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an array for each numeric field of a layout, with one element per way of using all devices."""
+    candidate_degrees: dict[str, list[int]] = {name: [1] for name in ("tp", "pp", "cp", "ep", "virtual")}
+    if isinstance(model, Transformer):
+        layers = int(model.layers)
+        candidate_degrees["tp"] = _powers_of_two(machine.node_size)
+        # The embedding and the output may count as two more layers.
+        candidate_degrees["pp"] = [
+            pp for pp in range(1, layers + 3) if layers % pp == 0 or (layers + 2) % pp == 0
+        ]
+        # Context parallelism is tried only for long sequences.
+        candidate_degrees["cp"] = _powers_of_two(64 if model.sequence >= LONG else 1)
+        candidate_degrees["ep"] = _powers_of_two(model.moe.experts if model.moe else 1)
+        candidate_degrees["virtual"] = _powers_of_two(8)
+    choices = [_choices(fixed, name, values) for name, values in candidate_degrees.items()]
+    combinations = []
+    for tp, pp, cp, ep, virtual in itertools.product(*choices):
+        dp = fixed.get("dp", machine.devices // max(tp * pp * cp, 1))
+        if dp * tp * pp * cp == machine.devices and batch % dp == 0:
+            micro_batch_sizes = _choices(
+                fixed, "micro_batch", sorted({*_powers_of_two(batch // dp), batch // dp})
+            )
+            combinations += [(tp, pp, cp, ep, virtual, dp, size) for size in micro_batch_sizes]
+    columns = np.array(combinations, float).reshape(-1, len(_DEGREES)).T
+    return dict(zip(_DEGREES, columns, strict=True))
+
+
+def _choices(fixed: Mapping[str, Any], name: str, values: list) -> list:
+    return [fixed[name]] if name in fixed else values
+
+
+def _powers_of_two(most: float) -> list[int]:
+    return [2**exponent for exponent in range(int(most).bit_length())]
+
+
+def _take(layouts: Layout, index: Any) -> Layout:
+    return replace(layouts, **{name: getattr(layouts, name)[index] for name in _DEGREES})
+
+
+def _simplified(layout: Layout) -> Layout:
+    """Return a single layout with integer degrees, and without the options that have no effect on it."""
+    degrees: dict[str, Any] = {name: int(getattr(layout, name)) for name in _DEGREES}
+    return replace(
+        layout,
+        **degrees,
+        sequence_parallel=layout.sequence_parallel and degrees["tp"] > 1,
+        schedule="1f1b" if layout.schedule == "interleaved" and layout.virtual == 1 else layout.schedule,
+    )

@@ -1,0 +1,250 @@
+"""The gradient of a worker on real devices, and the throughput, energy and price that follow from its rate."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from functools import lru_cache
+
+import numpy as np
+
+from decentral.cluster.cluster import Cluster
+from decentral.cluster.hardware import Hardware
+from decentral.cluster.job import Job
+from decentral.workload.models import Workload
+from decentral.workload.step.energy import JOULES_PER_KWH, LOAD_OVER_TDP, power_w
+from decentral.workload.step.estimate import Estimate
+from decentral.workload.step.layout import Layout
+from decentral.workload.step.layout_rules import ineffective_settings
+from decentral.workload.step.machine import machine_of
+from decentral.workload.step.memory import Memory
+from decentral.workload.step.method import MethodCosts
+from decentral.workload.step.search import TooLarge as TooLarge
+from decentral.workload.step.search import search
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class WorkerStep:
+    """The layout, time and memory of one gradient, without communication between workers.
+
+    Attributes:
+        estimate: The estimate of the fastest worker. In a pipeline, it is that of the largest stage.
+        steps_s: The seconds of a gradient on each worker's devices, shape ``(workers,)``.
+        memory: The memory of the fullest device.
+        batch: The sequences or samples in one gradient.
+        peak_flops: The 16-bit peak FLOP/s of all devices together.
+        layout_text: A description of the layout within a worker.
+        warnings: The warnings about that layout.
+        stages: The number of workers that form one pipeline, or 1.
+        uses_opus: Whether the method uses the cluster's optical processing units.
+    """
+
+    estimate: Estimate
+    steps_s: np.ndarray
+    memory: Memory
+    batch: float
+    peak_flops: float
+    layout_text: str
+    warnings: tuple[str, ...]
+    stages: int = 1
+    uses_opus: bool = False
+
+    @property
+    def step_s(self) -> float:
+        """The seconds of a gradient on the fastest worker."""
+        return float(self.steps_s.min())
+
+    @property
+    def sequence(self) -> float | None:
+        """The tokens per sample, or None if the model has no tokens."""
+        return self.estimate.model.tokens_per_sample
+
+    @property
+    def tokens(self) -> float:
+        """The tokens in one gradient, or the samples if the model has no tokens."""
+        return self.batch * (self.sequence or 1)
+
+    @property
+    def unit(self) -> str:
+        """What ``tokens`` counts: ``"tokens"`` or ``"samples"``."""
+        return "tokens" if self.sequence else "samples"
+
+    @property
+    def flops(self) -> float:
+        """The FLOPs that the method requires for one gradient, without recomputation and projections."""
+        return float(self.batch * self.estimate.model.gradient_flops * self.estimate.method.gradient_share)
+
+
+def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, method: MethodCosts) -> WorkerStep:
+    """Choose a layout for each kind of worker in a cluster, and return the resulting step."""
+    estimates = {
+        hardware: _best_estimate(hardware, job, model, batch, method)
+        for hardware in dict.fromkeys(cluster.hardware)
+    }
+    if job.data is not None:
+        # All workers share the storage. Reading overlaps with the step, so only its excess adds time.
+        read_bytes_per_s = min(job.data.read_bytes_per_s, job.data.node_read_bytes_per_s * cluster.nodes)
+        # The stages of a pipeline read a batch only once, so each counts with its share of the model.
+        readers = len(cluster.hardware) * method.stage_flops_share
+        read_s = readers * batch * job.data.sample_bytes / read_bytes_per_s
+        estimates = {
+            hardware: dataclasses.replace(best, parts=best.parts | {"data": max(read_s - best.step_s, 0.0)})
+            for hardware, best in estimates.items()
+        }
+    steps_s = {hardware: float(best.step_s) for hardware, best in estimates.items()}
+    fastest = min(estimates.values(), key=lambda best: best.step_s)
+    fullest = max(
+        (best.memory for best in estimates.values()), key=lambda used: used.total_bytes / used.available_bytes
+    )
+    # Warn about ineffective settings only if the user chose them.
+    fixed_keys = tuple(f"parallelism.{name} " for name, _ in job.parallelism)
+    messages = [
+        f"cluster.{line}"
+        for line in ineffective_settings(model, fastest.layout)
+        if line.startswith(fixed_keys)
+    ]
+    if not fullest.fits:
+        messages.append(f"cluster.parallelism: the layout may run out of memory ({fullest.verdict}).")
+    return WorkerStep(
+        estimate=fastest,
+        steps_s=np.array([steps_s[hardware] for hardware in cluster.hardware]),
+        memory=fullest,
+        batch=batch,
+        peak_flops=sum(
+            hardware.devices * estimates[hardware].machine.peak_flops for hardware in cluster.hardware
+        ),
+        layout_text="; ".join(dict.fromkeys(_layout_text(best.layout) for best in estimates.values())),
+        warnings=tuple(messages),
+    )
+
+
+@lru_cache(maxsize=256)  # Seeds and tuning repeat the same search.
+def _best_estimate(
+    hardware: Hardware, job: Job, model: Workload, batch: float, method: MethodCosts
+) -> Estimate:
+    fixed = {"precision": hardware.precision, **dict(job.parallelism)}
+    if job.model is None:  # The problem sets the batch, so some devices may get padding.
+        replicas = fixed.get("dp", hardware.devices)
+        batch = math.ceil(batch / float(replicas)) * float(replicas)
+    return search(model, machine_of(hardware, str(fixed["precision"])), round(batch), method, fixed)
+
+
+def _layout_text(layout: Layout) -> str:
+    words = [
+        f"{name} {getattr(layout, name):g}"
+        for name in ("dp", "tp", "pp", "cp", "ep")
+        if getattr(layout, name) > 1
+    ]
+    if layout.pp > 1:
+        words.append(layout.schedule)
+    if layout.sharding != "none":
+        words.append(layout.sharding)
+    if layout.recompute != "none":
+        words.append(f"recompute {layout.recompute}")
+    return ", ".join([*words, f"micro-batch {layout.micro_batch:g}"])
+
+
+@dataclasses.dataclass(frozen=True)
+class Performance:
+    """The throughput, memory, power and price of a method on real devices. Unknown values are None.
+
+    Attributes:
+        samples_per_s: The sequences or samples that all workers process per second.
+        tokens_per_s: The tokens per second, or None if the model has no tokens.
+        mfu: The model FLOPs utilization: the required FLOP/s, with causal attention and without recomputation,
+            divided by the 16-bit peak of all devices.
+        memory_bytes: The peak memory of the fullest device, including the algorithm's state.
+        memory_capacity_bytes: The capacity of that device.
+        waiting: The share of the time in which workers do not work on a gradient.
+        devices: The number of devices, without optical processing units (OPUs).
+        power_w: The mean power of the devices, their nodes, the OPUs in use and the facility.
+        money_per_hour: The price of the devices and the OPUs in use.
+        kg_co2_per_hour: The emissions.
+        batch: The sequences or samples in one gradient.
+        sequence: The tokens per sequence.
+        layout: A description of the layout within a worker.
+    """
+
+    samples_per_s: float
+    tokens_per_s: float | None
+    mfu: float
+    memory_bytes: float
+    memory_capacity_bytes: float
+    waiting: float
+    devices: int
+    power_w: float | None
+    money_per_hour: float | None
+    kg_co2_per_hour: float | None
+    batch: float
+    sequence: float | None
+    layout: str
+
+    def totals(self, seconds: float) -> dict[str, float | None]:
+        """Return the ``tokens`` (or samples), ``device_hours``, ``kwh``, ``money`` and ``kg_co2`` of a duration."""
+        hours = seconds / 3600
+        return {
+            "tokens": (self.tokens_per_s or self.samples_per_s) * seconds,
+            "device_hours": self.devices * hours,
+            "kwh": _product(self.power_w, seconds / JOULES_PER_KWH),
+            "money": _product(self.money_per_hour, hours),
+            "kg_co2": _product(self.kg_co2_per_hour, hours),
+        }
+
+
+def performance(step: WorkerStep, cluster: Cluster, gradients_per_s: float) -> Performance:
+    """Convert the gradient rate of all workers together to throughput, MFU, power and price.
+
+    A batch that passes through a pipeline counts once. A result is None if one of its factors is unknown.
+    """
+    prices = cluster.prices
+    workers = len(cluster.hardware)
+    # The workers work for the share of the time that is the achieved gradient rate divided by their rate
+    # without waiting. total_speed is the sum of their relative speeds.
+    total_speed = workers * cluster.gradient_rate(workers) * cluster.compute.mean_s
+    # In step_s, a pipeline stage computes only its share of a gradient. Outside a pipeline, that share is 1.
+    ideal_gradients_per_step = step.estimate.method.stage_flops_share * total_speed
+    working_share = min(gradients_per_s * step.step_s / ideal_gradients_per_step, 1.0)
+    optical_units = cluster.optical_units if step.uses_opus else ()
+    load_w = _load_w(cluster)
+    watts = None
+    if load_w is not None:
+        # Even a working device computes only for the share `busy` of its step. The power usage effectiveness
+        # (PUE) adds the overhead of the facility.
+        devices_w = float(power_w(load_w, min(working_share * step.estimate.busy, 1.0)))
+        watts = prices.pue * (devices_w + sum(unit.hardware.power_w for unit in optical_units))
+    money_per_hour = prices.of_devices(3600.0)
+    if optical_units and money_per_hour is not None:
+        money_per_hour = (
+            None if prices.opu_hour is None else money_per_hour + prices.opu_hour * len(optical_units)
+        )
+    return Performance(
+        samples_per_s=gradients_per_s * step.batch,
+        tokens_per_s=_product(gradients_per_s, step.batch, step.sequence),
+        mfu=gradients_per_s * step.flops / step.peak_flops,
+        memory_bytes=float(step.memory.total_bytes),
+        memory_capacity_bytes=float(step.memory.available_bytes),
+        waiting=1 - working_share,
+        devices=sum(worker.devices for worker in cluster.hardware),
+        power_w=watts,
+        money_per_hour=money_per_hour,
+        kg_co2_per_hour=_product(watts, 1e-3, prices.kg_co2_per_kwh),
+        batch=step.batch,
+        sequence=step.sequence,
+        layout=step.layout_text,
+    )
+
+
+def _load_w(cluster: Cluster) -> float | None:
+    """Return the power of all devices and their nodes under load, if it is known."""
+    loads_w = []
+    for worker in cluster.hardware:
+        device_w = cluster.prices.load_power_w or _product(worker.device.power_w, LOAD_OVER_TDP)
+        if device_w is None:
+            return None
+        loads_w.append(device_w * worker.devices)
+    return float(np.sum(loads_w))
+
+
+def _product(*factors: float | None) -> float | None:
+    """Multiply numbers, or return None if one of them is unknown."""
+    return None if None in factors else float(np.array(factors, float).prod())
