@@ -25,6 +25,8 @@ from pathlib import Path
 import models
 import numpy as np
 
+from decentral._internal.ranks import all_gather, barrier
+
 MAX_MEMORY_RATIO = 0.65
 MIN_SPEEDUP = 1.6
 MIN_EFFICIENCY = {"a2cid2": 0.7, "diloco": 0.85}
@@ -45,13 +47,12 @@ class Measurement:
 
 
 def measure(run: Callable) -> Measurement:
-    from decentral import ranks
     from decentral._internal.host_memory import release_unused_memory
 
     release_unused_memory()
     Path("/proc/self/clear_refs").write_text("5")  # This resets VmHWM.
     before_mib = models.resident_mib("VmRSS")
-    ranks.barrier("the start of the measurement")
+    barrier("the start of the measurement")
     start_s = time.perf_counter()
     start_cpu_s = time.process_time()
     result = run()
@@ -136,7 +137,7 @@ def run_rank(options: argparse.Namespace) -> None:
 
     ranks.initialize()
     train = train_transformer if options.part == "scaling" else train_with_sleeps
-    measurements = ranks.all_gather(asdict(train(options)))
+    measurements = all_gather(asdict(train(options)))
     if ranks.is_first():
         print(json.dumps(measurements))
 

@@ -28,8 +28,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from decentral import ranks
-from decentral._internal import files, untrusted
+from decentral._internal import files, ranks, untrusted
 from decentral.errors import InvalidInput, MissingExtra, check_choice, warn
 from decentral.results.folder import LOGS, claim, no_link
 from decentral.results.result import Evaluation

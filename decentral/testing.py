@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.arrays import unwrap_keys
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
+import re
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput
 
 
@@ -117,3 +120,25 @@ def default_device() -> Any:
     if chosen is None or isinstance(chosen, str):
         return jax.local_devices(backend=chosen)[0]
     return chosen
+
+
+ADDRESS = re.compile(r"0x[0-9a-f]+")
+
+
+def array_digest(tree: PyTree) -> str:
+    """Return a hash of the structure and the values of a pytree of arrays."""
+    leaves, structure = jax.tree.flatten(unwrap_keys(tree))
+    digest = hashlib.sha256(ADDRESS.sub("", str(structure)).encode())
+    for leaf in leaves:
+        digest.update(np.ascontiguousarray(leaf).reshape(-1).view(np.uint8).data)
+    return digest.hexdigest()
+
+
+def share_of(weight: Any, total: Any) -> jax.Array:
+    """Return ``weight / total``, or zero if both are zero."""
+    return weight / jnp.where(total == 0, 1, total)
+
+
+def zero_if_weightless(tree: PyTree, weight: Any) -> PyTree:
+    """Replace a loss or a gradient with zeros if its weight is zero, because a mean over nothing may be NaN."""
+    return jax.tree.map(lambda leaf: jnp.where(weight == 0, jnp.zeros_like(leaf), leaf), tree)

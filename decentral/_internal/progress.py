@@ -7,7 +7,7 @@ import sys
 import warnings
 from typing import Any
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral.errors import printable
 
 DELAY_S = 2.0

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum
 from functools import partial
+from typing import Any
 
 import jax
 import jax.numpy as jnp
+
+from decentral._internal.pytrees import PyTree
 
 
 class Draw(IntEnum):
@@ -36,3 +39,13 @@ def worker_keys(roots: Sequence[jax.Array], n: int) -> jax.Array:
     replica_keys = jax.vmap(jax.random.fold_in, (0, None))(jnp.stack(roots), 1)
     of_workers = jax.vmap(jax.random.fold_in, (None, 0))
     return jax.vmap(of_workers, (0, None))(replica_keys, jnp.arange(n)).reshape(-1)
+
+
+def micro_batch_key(key: jax.Array, index: Any) -> jax.Array:
+    """Derive a micro-batch's key from its gradient's. Micro-batch 0 uses ``key`` itself."""
+    return jnp.where(index == 0, key, jax.random.fold_in(key, index))
+
+
+def stage_key(key: jax.Array, streams: PyTree) -> PyTree:
+    """Derive a stage's random key from that of the batch and from its entry of ``Stages.streams``."""
+    return jax.tree.map(lambda stream: jax.random.fold_in(key, stream), streams)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 
 class Unit(NamedTuple):
@@ -46,3 +46,10 @@ def format_number(value: float, quantity: str = "short count") -> str:
     rounded = float(f"{value / unit.size:.3g}")
     separator = "" if quantity == "short count" else " "
     return f"{rounded:,.12g}{separator}{unit.name}".rstrip()
+
+
+Numeric: TypeAlias = Any
+"""A number, or an array with one value per configuration. All such arrays broadcast together.
+
+A union would force every caller that passes only scalars, or only arrays, to narrow the results.
+"""

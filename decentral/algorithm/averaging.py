@@ -132,7 +132,7 @@ def theory_learning_rate(optimizer: Optimizer, problem: Any, chi: float | None) 
         return optimizer
     smoothness = known(
         "problem.L",
-        getattr(problem, "L", None),
+        None if problem is None else problem.L,
         "The default learning rate depends on this smoothness constant. Set optimizer.learning_rate.",
     )
     chi = known(

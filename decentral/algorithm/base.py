@@ -8,25 +8,27 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from numbers import Real
 from types import FunctionType
-from typing import Any, ClassVar, NamedTuple, Self, TypeVar
+from typing import Any, ClassVar, NamedTuple, Self, TypeVar, runtime_checkable
+from typing import Protocol as TypingProtocol
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal import names
 from decentral._internal.config.kinds import function_of, made, split_table
+from decentral._internal.names import Kinds
 from decentral._internal.pytrees import PyTree
 from decentral._internal.pytrees import pytree as pytree
 from decentral._internal.pytrees import static as static
 from decentral.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice
-from decentral.optical.feedback import as_feedback
 from decentral.optimizer.base import Optimizer, as_optimizer, given_optimizer, with_scaled_steps
 from decentral.optimizer.iterates import is_evaluated_elsewhere
 from decentral.optimizer.support import check_no_own_iterate
 from decentral.optimizer.torch_groups import is_from_torch
 from decentral.protocol.base import Environment, Protocol, Requirements
-from decentral.protocol.defaults import USUAL_PROTOCOLS
+from decentral.protocol.defaults import PROTOCOLS, USUAL_PROTOCOLS
 from decentral.topology import named
 
 Own = TypeVar("Own", bound="Algorithm")
@@ -35,8 +37,42 @@ STEP_SIZES = ("cluster", "paper")
 """The values of an algorithm's ``step_sizes``: adapted to the cluster's delays and speeds, or the paper's constants."""
 OPTIMIZERS = ("optimizer", "outer_optimizer")
 """The fields of an algorithm that hold optimizers."""
-ALGORITHMS: dict[str, Any] = {}
-"""The class of every algorithm by its ``kind`` in a spec. The package adds its own, and ``decentral.register`` adds yours."""
+ALGORITHMS = Kinds.of(
+    "decentral.algorithm",
+    gossip="Gossip",
+    a2cid2="A2CiD2",
+    dadao="DADAO",
+    sgd="SGD",
+    dpsgd="DPSGD",
+    adpsgd="ADPSGD",
+    sgp="SGP",
+    local_sgd="LocalSGD",
+    diloco="DiLoCo",
+    sparse_loco="SparseLoCo",
+    demo="DeMo",
+    streaming_diloco="StreamingDiLoCo",
+    noloco="NoLoCo",
+    gasloc="GASLoC",
+    async_local_sgd="AsyncLocalSGD",
+    momentum_look_ahead="MomentumLookAhead",
+    fedbuff="FedBuff",
+    halos="HALoS",
+    decoupled_diloco="DecoupledDiLoCo",
+    ringleader="Ringleader",
+    choco="CHOCO",
+    msda="MSDA",
+    adom="ADOM",
+    continuized="Continuized",
+    extra="EXTRA",
+    d2="D2",
+    gradient_tracking="GradientTracking",
+    petra="PETRA",
+    dfa="DFA",
+    acco="ACCO",
+    dpu="DPU",
+    wp="WP",
+)
+"""The class of every algorithm by its ``kind`` in a spec. ``decentral.register`` adds yours."""
 NAMED_METHODS: dict[str, dict[str, Any]] = {
     "all_reduce": {"kind": "sgd"},
     "mulo": {
@@ -49,6 +85,22 @@ NAMED_METHODS: dict[str, dict[str, Any]] = {
     },
 }
 """The methods that are settings of another algorithm. Their names are accepted wherever a ``kind`` is."""
+
+
+@runtime_checkable
+class Feedback(TypingProtocol):
+    """The interface of an alternative to backpropagation. ``decentral.optical.feedback`` implements it."""
+
+    def oracle(self, problem: Any) -> Callable:
+        """Return the function that replaces a problem's gradient."""
+        ...
+
+    def check(self, oracle: object, algorithm: str, problem: Any) -> None:
+        """Raise ``InvalidInput`` unless the algorithm with this name and oracle can train the problem with this feedback."""
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the table that describes the feedback in a spec."""
+        ...
 
 
 def expand_method(table: Mapping[str, Any]) -> dict[str, Any]:
@@ -76,8 +128,8 @@ def with_objects(arguments: Mapping[str, Any]) -> dict[str, Any]:
         value = arguments.get(name)
         if isinstance(value, Mapping | str | Real | FunctionType | partial) or is_from_torch(value):
             arguments[name] = as_optimizer(arguments[name], name)
-    if "feedback" in arguments:
-        arguments["feedback"] = as_feedback(arguments["feedback"])
+    if arguments.get("feedback") is not None:
+        arguments["feedback"] = names.as_feedback(arguments["feedback"])
     return arguments
 
 
@@ -309,7 +361,7 @@ class Algorithm:
         graph = named("ring", n=min(n_workers, 16))
         requirements = self.requirements(Environment(graph))
         pattern = check_choice("requirements.patterns", requirements.patterns[0], USUAL_PROTOCOLS)
-        return USUAL_PROTOCOLS[pattern]
+        return made("protocol", USUAL_PROTOCOLS[pattern], PROTOCOLS, ())
 
     def resolve(self, problem: Any, environment: Environment | None) -> Algorithm:
         """Return a copy of the algorithm in which every unset (``None``) hyperparameter has its default value.

@@ -10,25 +10,27 @@ from typing import Any
 import jax
 
 from decentral._internal.config.kinds import made
+from decentral._internal.names import Kinds
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.compressor import Compressor, Encoded, Ordered
 from decentral.algorithm.quantizers import E3M0, BFloat16, Float16, Sign, StochasticInt4, StochasticInt8
 from decentral.algorithm.sparsifiers import BlockTopK, RandomK, TopK
-from decentral.model.layouts import Labels
-from decentral.optical.sketch import Sketch
+from decentral.problem.layouts import Labels
 
-COMPRESSORS: dict[str, type[Compressor]] = {
-    "top_k": TopK,
-    "random_k": RandomK,
-    "block_top_k": BlockTopK,
-    "sign": Sign,
-    "fp16": Float16,
-    "bf16": BFloat16,
-    "int8": StochasticInt8,
-    "int4": StochasticInt4,
-    "e3m0": E3M0,
-    "sketch": Sketch,
-}
+COMPRESSORS = Kinds(
+    {
+        "top_k": TopK,
+        "random_k": RandomK,
+        "block_top_k": BlockTopK,
+        "sign": Sign,
+        "fp16": Float16,
+        "bf16": BFloat16,
+        "int8": StochasticInt8,
+        "int4": StochasticInt4,
+        "e3m0": E3M0,
+        "sketch": "decentral._internal.names:Sketch",
+    }
+)
 """The class of every compressor by its ``kind`` in a spec."""
 
 

@@ -19,7 +19,7 @@ from decentral.errors import (
     InvalidInput,
     check_number,
 )
-from decentral.model.layouts import Labels, Layout, layouts_like
+from decentral.problem.layouts import Labels, Layout, layouts_like
 
 
 class Compressor:
@@ -44,6 +44,11 @@ class Compressor:
 
         It does not hold for sparse messages, whose sum has more nonzero entries than each message.
         """
+        return False
+
+    @property
+    def needs_opu(self) -> bool:
+        """Whether an optical processing unit compresses the messages, which takes simulated time. The default is False."""
         return False
 
     def encode(self, leaf: jax.Array, key: jax.Array) -> tuple[jax.Array, ...]:

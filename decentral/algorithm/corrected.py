@@ -54,7 +54,7 @@ class Corrected(Algorithm):
 def with_rate(algorithm: Own, smooth: float | None, problem: Any, share: float) -> Own:
     """Return a copy of the algorithm with the learning rate ``share / L``, where L is ``smooth`` or the problem's."""
     if smooth is None:
-        smooth = getattr(problem, "L", None)
+        smooth = None if problem is None else problem.L
     smooth = known(
         "L",
         smooth,

@@ -9,10 +9,10 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.arrays import share_of
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import WithOptimizer, choose, pytree, static
 from decentral.errors import check_integer, warn
-from decentral.model.losses import share_of
 from decentral.problem.stage_pass import StagePass, add_weighted
 from decentral.protocol.base import Environment
 

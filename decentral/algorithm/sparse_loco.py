@@ -12,7 +12,7 @@ from decentral.algorithm.compressor import Encoded
 from decentral.algorithm.diloco import DiLoCo, DiLoCoState
 from decentral.algorithm.sparsifiers import BlockTopK
 from decentral.errors import InvalidInput
-from decentral.model.layouts import layouts_like
+from decentral.problem.layouts import layouts_like
 
 
 @pytree

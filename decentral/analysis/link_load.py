@@ -19,6 +19,7 @@ from decentral.analysis.events import members, slots_of, where
 from decentral.cluster.sharing import NO_RESOURCE
 from decentral.cluster.transport import LinkTable
 from decentral.protocol import Environment, NodeProtocol, Protocol
+from decentral.protocol.base import setting_of
 from decentral.protocol.synchronous.collectives import collective_order
 from decentral.topology import neighbors
 from decentral.trace.ops import EXCHANGE, FETCH, MIX, RELAY, SERVER, UNKNOWN
@@ -157,7 +158,7 @@ def traffic_routes(
 
 def _collective_routes(n: int, protocol: Protocol, environment: Environment) -> tuple[np.ndarray, ...]:
     """Return the equally loaded links of a collective's ring or binomial tree."""
-    kind = "gather" if environment.requirements.gathered else getattr(protocol, "collective", "ring")
+    kind = "gather" if environment.requirements.gathered else setting_of(protocol, "collective", "ring")
     order = collective_order(environment.cluster_or_default.links, np.arange(n), kind)
     if n > 1 and kind == "tree":
         ranks = np.arange(1, n)

@@ -21,6 +21,7 @@ from typing import Any, TextIO
 
 from decentral import ranks
 from decentral._internal.cache import enable_compilation_cache
+from decentral._internal.ranks import require_one_process
 from decentral._internal.untrusted import ignore_local_configuration, safe_path
 from decentral.cli import clusters, doctor, listing, meta_training, results, runs, sweeps
 from decentral.errors import DecentralError, Interrupted, InvalidInput, RunFailed, printable
@@ -111,7 +112,7 @@ def _run_command(arguments: list[str]) -> int:
     options = parser().parse_args(arguments)
     options.command_line = ["decentral", *arguments]
     if options.function not in (runs.run, runs.resume):
-        ranks.require_one_process(f"The command 'decentral {arguments[0]}'")
+        require_one_process(f"The command 'decentral {arguments[0]}'")
     # safe_path keeps child processes from importing files in the working directory. Every command needs it,
     # because libraries start processes too: on macOS, even a progress bar does.
     with interruption.interruptible(), warnings.catch_warnings(), safe_path():

@@ -8,7 +8,7 @@ import os
 import sys
 from typing import TYPE_CHECKING
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral.cli.arguments import Commands, add_command, add_imports, add_launcher, add_overrides, add_spec
 from decentral.cli.meta_training import print_meta_training
 from decentral.errors import Conflict, quoted

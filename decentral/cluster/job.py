@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from typing import Any
 
 from decentral.errors import Conflict, InvalidInput
-from decentral.workload.models import Workload
 
 TOKENS_PER_DEVICE = 16384
 """The default number of tokens that one device contributes to a gradient."""
@@ -69,7 +69,7 @@ class Job:
         InvalidInput: Both ``batch`` and ``global_batch`` are given.
     """
 
-    model: Workload | None = None
+    model: Any = None
     batch: int | None = None
     global_batch: int | None = None
     parallelism: tuple[tuple[str, float | str], ...] = ()

@@ -13,12 +13,14 @@ from decentral.cost.throughput import measure, with_faults
 from decentral.errors import Conflict, InvalidInput, check_integer, check_number, collected_warnings
 from decentral.problem import Problem
 from decentral.protocol import Environment, Pipeline, Protocol, Recorded
+from decentral.protocol.base import traits_of
 from decentral.protocol.cluster_protocol import ClusterProtocol
-from decentral.simulation.environment import environment_of, with_learning_rates
+from decentral.simulation.environment import environment_of
 from decentral.simulation.tables import Table, as_cluster, as_topology, protocol_for, uses_cluster_graph
 from decentral.topology import DirectedTopology, Topology, named
 from decentral.workload.models import Measured
 from decentral.workload.step.worker import Performance, performance
+from decentral.workload.timing import with_learning_rates
 
 MOST_COMPLETE = 256
 """The largest number of workers for which asynchronous gossip defaults to the complete graph."""
@@ -173,7 +175,7 @@ def _with_model_size(cluster: Cluster, parameters: float | None, message_bits: f
 def _default_graph(protocol: Protocol, workers: int) -> Topology:
     if isinstance(protocol, Pipeline):
         return named("complete", n=workers)
-    if getattr(protocol, "gossips_asynchronously", False):
+    if traits_of(protocol).gossips_asynchronously:
         if workers.bit_count() == 1:
             return named("exponential", n=workers)
         if workers <= MOST_COMPLETE:

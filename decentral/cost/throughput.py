@@ -28,6 +28,7 @@ from decentral.cluster.transport import LinkTable
 from decentral.cost.outages import RescaledFaults, mean_uptime_s, rescale_faults
 from decentral.errors import Conflict, collected_warnings
 from decentral.protocol import Environment, Federated, NodeProtocol, Protocol, Rounds, StepCosts, StopAtTime
+from decentral.protocol.base import setting_of, traits_of
 from decentral.protocol.simulator import Simulator
 from decentral.trace.ops import EXCHANGE, FETCH, SERVER, Op
 from decentral.trace.trace import Trace
@@ -209,7 +210,7 @@ def _with_rescaled_faults(
     if horizon_s < 0.7 * rounds * round_s:
         horizon_s = rounds * round_s
     faults = environment.cluster_or_default.faults
-    has_barriers = getattr(protocol, "waits", False)
+    has_barriers = traits_of(protocol).waits
     rescaled = rescale_faults(faults, environment.topology.n, horizon_s, round_s, has_barriers)
     # Scheduled faults determine the horizon by the time that they span.
     if rescaled.span_s:
@@ -346,7 +347,7 @@ def _is_noisy(environment: Environment, seed: int) -> bool:
 
 
 def _local_steps(protocol: Protocol, environment: Environment) -> int:
-    return getattr(protocol, "local_steps", None) or environment.requirements.local_steps
+    return setting_of(protocol, "local_steps") or environment.requirements.local_steps
 
 
 def _with_merged_steps(protocol: Protocol, environment: Environment) -> tuple[Protocol, Environment, int]:

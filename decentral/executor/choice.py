@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from decentral import ranks
+from decentral._internal import ranks
+from decentral._internal.names import Kinds
 from decentral.errors import Conflict, check_choice
 from decentral.executor.devices import Devices
+from decentral.executor.memory import parameters_of
 from decentral.problem import Problem
-from decentral.workload.of_problem import parameters_of
 
-EXECUTORS = ("auto", "batched", "sequential")
+EXECUTOR_CLASSES = Kinds(
+    batched="decentral.executor.batched.executor:BatchedExecutor",
+    sequential="decentral.executor.sequential.executor:SequentialExecutor",
+)
+EXECUTORS = ("auto", *EXECUTOR_CLASSES)
 LARGE_PARAMETERS = 2**20
 """The number of parameters at or above which a model counts as large, so that the sequential executor is preferred.
 

@@ -11,7 +11,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.arrays import default_device, unwrap_keys
 from decentral._internal.config.kinds import made
 from decentral.errors import InvalidInput, check_integer, check_number

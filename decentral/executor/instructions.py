@@ -16,7 +16,7 @@ import jax.numpy as jnp
 from decentral._internal.arrays import as_inexact
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import Draw
-from decentral.model.state import (
+from decentral.problem.model_state import (
     ModelTensors,
     as_summand,
     rebased_on_server,

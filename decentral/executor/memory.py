@@ -11,6 +11,7 @@ from decentral._internal.arrays import default_device
 from decentral._internal.host_memory import require_memory
 from decentral.errors import Conflict
 from decentral.executor.devices import free_device_bytes
+from decentral.problem.base import Problem
 from decentral.problem.stage_pass import WithLoss
 
 COPIES = 3
@@ -50,3 +51,8 @@ def size_of(tree: Any) -> int:
     """Return the total size in bytes of a tree of arrays or shapes."""
     tree = tree.message if isinstance(tree, WithLoss) else tree
     return int(sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(tree)))
+
+
+def parameters_of(problem: Problem) -> int:
+    """Return the number of trainable parameters of a problem's model."""
+    return sum(leaf.size for leaf in jax.tree.leaves(jax.eval_shape(problem.initial, jax.random.key(0))))

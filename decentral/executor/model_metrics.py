@@ -11,8 +11,7 @@ import numpy as np
 from decentral._internal.cache import KEPT_PROGRAMS
 from decentral._internal.pytrees import PyTree
 from decentral.executor.base import RunLayout
-from decentral.executor.sequential.runner import jit_between_calls
-from decentral.model.state import BatchLog, TrainingState
+from decentral.problem.model_state import BatchLog, TrainingState
 from decentral.problem.pipelining import example_batch
 from decentral.problem.stacked import AT_ONCE
 
@@ -60,4 +59,7 @@ def alignments(layout: RunLayout, replica: int, params: PyTree, state: PyTree) -
 
 @lru_cache(maxsize=KEPT_PROGRAMS)
 def _alignment(feedback: Any, stages: Any) -> Callable:
+    # Runs without a feedback should not wait for the import of the sequential executor.
+    from decentral.executor.sequential.runner import jit_between_calls
+
     return jit_between_calls(partial(feedback.alignment, stages))

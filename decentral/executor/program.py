@@ -18,11 +18,7 @@ from decentral.algorithm import Algorithm
 from decentral.errors import Conflict
 from decentral.executor.edge_weights import EdgeWeights
 from decentral.executor.instructions import INSTRUCTIONS, STAGE_INSTRUCTIONS, Actor
-from decentral.model.state import (
-    ModelStateRule,
-    WithModelState,
-    scaled,
-)
+from decentral.problem.model_state import StateRule, scaled
 from decentral.problem.stage_pass import StagePass, for_problem, read_batches
 from decentral.trace.ops import COPY, Op, Operand
 
@@ -92,7 +88,7 @@ class Program:
     per_replica: bool
     n_workers: int
     persistent: tuple[str, ...] = ("worker", "server")
-    model_state: ModelStateRule | None = None
+    model_state: StateRule | None = None
     readers: tuple[Any, ...] = ()
 
     @property
@@ -114,9 +110,7 @@ class Program:
         if self.model_state is None:
             return algorithm
         algorithm = for_problem(algorithm, self.problem, kind)
-        return WithModelState(
-            algorithm, self.model_state, jax.tree.map(lambda leaf: leaf[replica], context.model_state)
-        )
+        return self.model_state.wrap(algorithm, jax.tree.map(lambda leaf: leaf[replica], context.model_state))
 
     def actor(
         self, context: ExecutionContext, state, worker, elapsed, count, kind: str = "", replica=None

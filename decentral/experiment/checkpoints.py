@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.files import LazyArrays
 from decentral.errors import Conflict, InvalidInput
 from decentral.executor.sequential.checkpoint import is_sequential

@@ -17,8 +17,8 @@ from typing import Any
 
 import numpy as np
 
-from decentral import loggers, ranks
-from decentral._internal import files
+from decentral import loggers
+from decentral._internal import files, ranks
 from decentral._internal.config.plugins import flags
 from decentral.errors import Conflict, InvalidInput, quoted, warn
 from decentral.experiment.checkpoints import CHECKPOINT_EVERY_S, Checkpoints

@@ -17,7 +17,8 @@ from typing import Any, Protocol
 
 import jax
 
-from decentral import loggers, ranks
+from decentral import loggers
+from decentral._internal import ranks
 from decentral._internal.config.overrides import overridden, read_tables
 from decentral._internal.config.plugins import flags
 from decentral.errors import Conflict, InvalidInput, RunFailed, quoted

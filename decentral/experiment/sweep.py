@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.config.overrides import changed
 from decentral._internal.config.plugins import named_in
 from decentral._internal.progress import bar, write_line

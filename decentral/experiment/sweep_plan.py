@@ -17,7 +17,7 @@ from typing import Any
 
 import jax
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.config.grid import Point, points_of
 from decentral._internal.config.overrides import changed, check_not_tuned, read_tables
 from decentral.analysis.tables import comparison_table

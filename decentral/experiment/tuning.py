@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.config.grid import Point, on_edge, points
 from decentral.analysis.statistics import missing_and_mean, time_to_target
 from decentral.errors import Conflict, GridEdgeWarning, RunFailed, collected_warnings

@@ -21,8 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from decentral import ranks
-from decentral._internal import files
+from decentral._internal import files, ranks
 from decentral._internal.host_memory import available_bytes
 from decentral._internal.progress import bar
 from decentral.algorithm import Algorithm

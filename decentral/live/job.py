@@ -16,6 +16,7 @@ import numpy as np
 from decentral.cluster import Cluster
 from decentral.cluster.limits import LONGEST_NS
 from decentral.protocol import Environment, Stop, StopAtTime
+from decentral.protocol.base import traits_of
 
 Tensors = list[np.ndarray]
 """The leaves of a state, a gradient or a message."""
@@ -107,7 +108,7 @@ class Job:
     @property
     def completes_rounds(self) -> bool:
         """Whether the communication after the last gradient still takes place."""
-        return getattr(self.protocol, "completes_rounds", False)
+        return traits_of(self.protocol).completes_rounds
 
     @cached_property
     def cluster(self) -> Cluster:

@@ -27,7 +27,7 @@ from decentral.executor.instructions import INSTRUCTIONS, Actor, apply_live_grad
 from decentral.executor.program import ExecutionContext, Program
 from decentral.experiment.packing import pack, unpack
 from decentral.live.job import Code, Function, Part, Tensors
-from decentral.model.state import as_summand, state_leaves
+from decentral.problem.model_state import as_summand, state_leaves
 from decentral.trace.ops import EVALUATE, GRADIENT_COMMIT, PULL, PUSH, RESET, SEND, Op, Operand
 
 _DECODED = Operand("decoded", writes=False)

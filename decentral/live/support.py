@@ -13,7 +13,7 @@ from decentral.protocol import (
     StopAtTime,
 )
 from decentral.simulation.setup import Setup
-from decentral.simulation.shapes import flows, model_state_rule
+from decentral.simulation.shapes import flows
 from decentral.trace.trace import Trace
 
 
@@ -34,7 +34,7 @@ def _check_outages(run: Setup) -> None:
             f"live: a worker of {run.name} keeps its model after an outage, whereas a simulated one downloads the server's. "
             "To make the two agree, set cluster.faults.on_return = 'keep'."
         )
-    rule = model_state_rule(run.problems[0])
+    rule = run.problems[0].state_rule()
     if has_outages and rule is not None and rule.local_parameters is not None:
         raise Conflict(
             "problem.local",

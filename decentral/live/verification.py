@@ -21,8 +21,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from decentral import ranks
-from decentral._internal import files
+from decentral._internal import files, ranks
 from decentral.errors import Conflict, InvalidInput, RunFailed, warn
 from decentral.experiment.experiment import checked_setups
 from decentral.experiment.hashing import hash_of

@@ -10,7 +10,7 @@ from typing import Any
 
 import tomli_w
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.progress import bar
 from decentral.errors import (
     Conflict,

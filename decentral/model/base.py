@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import abc
-import hashlib
-import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
@@ -12,15 +10,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral._internal.arrays import unwrap_keys
 from decentral._internal.jaxpr.packing import Packed
 from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput
 from decentral.model.flops import Operations
-from decentral.model.layouts import Layout, Observation, leaf_names
+from decentral.model.layouts import Observation, leaf_names
 from decentral.model.stages import Stages
-
-ADDRESS = re.compile(r"0x[0-9a-f]+")
+from decentral.problem.layouts import Layout
 
 
 class Model(abc.ABC):
@@ -238,11 +234,6 @@ def scaled(params: PyTree, factors: PyTree) -> PyTree:
     return jax.tree.map(product, params, factors)
 
 
-def micro_batch_key(key: jax.Array, index: Any) -> jax.Array:
-    """Derive a micro-batch's key from its gradient's. Micro-batch 0 uses ``key`` itself."""
-    return jnp.where(index == 0, key, jax.random.fold_in(key, index))
-
-
 def check_compute_dtype(value: Any) -> np.dtype | None:
     """Validate the precision of the passes. None stands for the parameters' dtype."""
     if value is None:
@@ -252,12 +243,3 @@ def check_compute_dtype(value: Any) -> np.dtype | None:
         advice = "float16 needs loss scaling, which is not implemented." if name == "float16" else ""
         raise InvalidInput("problem.compute_dtype", value, "'bfloat16', 'float32' or None", advice)
     return jnp.dtype(name)
-
-
-def array_digest(tree: PyTree) -> str:
-    """Return a hash of the structure and the values of a pytree of arrays."""
-    leaves, structure = jax.tree.flatten(unwrap_keys(tree))
-    digest = hashlib.sha256(ADDRESS.sub("", str(structure)).encode())
-    for leaf in leaves:
-        digest.update(np.ascontiguousarray(leaf).reshape(-1).view(np.uint8).data)
-    return digest.hexdigest()

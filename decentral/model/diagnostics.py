@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
 
 import jax
 import jax.numpy as jnp
@@ -13,29 +13,63 @@ import optax.contrib
 from decentral.algorithm import Algorithm, DiLoCo
 from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.model.base import Model
+from decentral.model.evaluation import PASSES_PER_GRADIENT
 from decentral.model.state import ModelStateRule
 from decentral.optimizer.iterates import nodes_of
 from decentral.optimizer.torch_groups import TorchGroups
-from decentral.problem import Problem
-from decentral.simulation.shapes import model_state_rule
 from decentral.trace.ops import RECEIVE, SEND
 from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
 
+if TYPE_CHECKING:
+    from decentral.simulation.diagnostics.after_run import Ending
+    from decentral.simulation.setup import Setup
+
+COST_RATIO = 3
+"""The ratio of evaluation cost to training cost at which a warning is issued, provided that evaluation is also slow."""
 _LEAST_PACE = 0.75
 """The share of their normal pace below which running statistics count as lagging."""
 _EXAMINED_EVENTS = 100_000
 
 
-def model_warnings(
-    problem: Problem, algorithm: Algorithm, events: Trace | Stream, elements: Mapping[str, Any]
-) -> list[str]:
-    """Return the warnings about a finished run, given the shapes of its states in ``elements``."""
-    model = problem.model
-    rule = model_state_rule(problem)
-    if model is None or rule is None:
-        return []
-    return _statistics_warnings(model, rule, events, elements) + _optimizer_warnings(model, rule, algorithm)
+def slow_evaluation(setup: Setup) -> Iterator[str]:
+    """Find an evaluation that would take far longer than training.
+
+    It counts samples instead of timing them, so it is the same on every machine.
+    """
+    problem: Any = setup.problems[0]
+    record = setup.record
+    events: Any = setup.events
+    if not record.evaluate:
+        return
+    # If any event involves a server, its single model takes the place of the workers' models.
+    has_server_model = any(
+        operand.bank == "server" for op in events.ops if events.counts[op.name] for operand in op.operands
+    )
+    worker_models = min(record.evaluated_workers(problem), 1 if has_server_model else problem.n_workers)
+    models = 1 + worker_models  # The average model is always evaluated.
+    evaluated_samples = len(setup.seeds) * record.number * models * problem.samples_per_evaluation
+    trained_samples = float(events.gradients_of_workers.sum()) * problem.samples_per_gradient
+    # Both costs are counted in forward passes of one sample.
+    if not 0 < COST_RATIO * PASSES_PER_GRADIENT * trained_samples <= evaluated_samples:
+        return
+    if not problem.is_slow_to_evaluate(evaluated_samples):
+        return
+    cost_ratio = evaluated_samples / (PASSES_PER_GRADIENT * trained_samples)
+    yield (
+        f"evaluation will take about {cost_ratio:,.0f} times as long as training, because "
+        f"{record.number} records evaluate {evaluated_samples:,} samples in total and the run trains on "
+        f"{trained_samples:,.0f}. Use fewer records, as in Record(count=10), or give the problem a smaller "
+        "eval_samples."
+    )
+
+
+def unexpected_training(ending: Ending) -> Iterator[str]:
+    """Find ways in which a run treated a model differently than an ordinary training loop would."""
+    problem: Any = ending.setup.problems[0]
+    rule = problem.state_rule()
+    yield from _statistics_warnings(problem.model, rule, ending.trace, ending.run.elements)
+    yield from _optimizer_warnings(problem.model, rule, ending.setup.algorithms[0])
 
 
 def _statistics_warnings(

@@ -18,14 +18,14 @@ import jax.core
 import jax.numpy as jnp
 import numpy as np
 
-from decentral import ranks
-from decentral._internal.arrays import unwrap_keys, wrap_keys
+from decentral._internal import ranks
+from decentral._internal.arrays import share_of, unwrap_keys, wrap_keys
 from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
 from decentral._internal.pytrees import PyTree
 from decentral.data.shards import Shard
 from decentral.model.base import Model
 from decentral.model.jax_adapter import JaxModel
-from decentral.model.losses import LOG_PERPLEXITY, WeightedMean, share_of
+from decentral.model.losses import LOG_PERPLEXITY, WeightedMean
 from decentral.problem.evaluation import Evaluator, Models, stacked_metrics, with_worker_metrics
 from decentral.problem.stacked import chunk_rows, signature
 

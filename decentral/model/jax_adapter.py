@@ -13,16 +13,17 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import make_single_device_sharding
 
-from decentral._internal.arrays import is_key
+from decentral._internal.arrays import ADDRESS, array_digest, is_key, share_of, zero_if_weightless
 from decentral._internal.jaxpr.kernel import Kernel, shapes_like
 from decentral._internal.jaxpr.packing import Packed
 from decentral._internal.pytrees import PyTree
+from decentral._internal.random_keys import micro_batch_key
 from decentral.errors import Conflict, InvalidInput, warn
 from decentral.model import jax_observation, losses
-from decentral.model.base import ADDRESS, Model, array_digest, check_compute_dtype, micro_batch_key, scaled
+from decentral.model.base import Model, check_compute_dtype, scaled
 from decentral.model.flops import Operations, gradient_operations
 from decentral.model.layouts import Observation
-from decentral.model.losses import WeightedMean, share_of, zero_if_weightless
+from decentral.model.losses import WeightedMean
 from decentral.model.stages import Stages
 from decentral.problem.checks import check_dtype
 from decentral.problem.stacked import in_chunks

@@ -16,7 +16,8 @@ from jax.extend import core
 
 from decentral._internal.pytrees import PyTree
 from decentral.model.flops import scan_carries
-from decentral.model.layouts import Attention, Layout, Observation, Use
+from decentral.model.layouts import Attention, Observation, Use
+from decentral.problem.layouts import Layout
 
 _CALLS = ("jit", "pjit", "closed_call", "checkpoint", "remat2", "custom_jvp_call", "custom_vjp_call")
 _KEEP_AXES = ("convert_element_type", "copy", "rev", "slice", "split", "sharding_constraint")

@@ -15,13 +15,14 @@ from jax.extend.core import ClosedJaxpr, Var, jaxpr_as_fun
 from jax.extend.random import define_prng_impl, threefry_prng_impl
 from jax.interpreters.partial_eval import dce_jaxpr
 
+from decentral._internal.arrays import zero_if_weightless
 from decentral._internal.jaxpr.external import needed_equations, rewired
 from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput
 from decentral.model.flops import Operations, count_operations
 from decentral.model.jax_adapter import JaxModel
-from decentral.model.losses import sample_count, weighted, zero_if_weightless
+from decentral.model.losses import sample_count, weighted
 from decentral.model.stages import (
     AbstractStage,
     OutputError,

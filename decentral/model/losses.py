@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from decentral._internal.pytrees import PyTree
@@ -58,16 +57,6 @@ def weighted_metrics(metrics: Mapping[str, Any], default_weight: Any) -> dict[st
 def sample_count(batch: PyTree) -> int:
     """Return the number of samples in a batch, which is the default weight of its loss."""
     return next((np.shape(leaf)[0] for leaf in jax.tree.leaves(batch) if np.shape(leaf)), 1)
-
-
-def zero_if_weightless(tree: PyTree, weight: Any) -> PyTree:
-    """Replace a loss or a gradient with zeros if its weight is zero, because a mean over nothing may be NaN."""
-    return jax.tree.map(lambda leaf: jnp.where(weight == 0, jnp.zeros_like(leaf), leaf), tree)
-
-
-def share_of(weight: Any, total: Any) -> jax.Array:
-    """Return ``weight / total``, or zero if both are zero."""
-    return weight / jnp.where(total == 0, 1, total)
 
 
 def warn_about_ignored_labels(batch: PyTree) -> None:

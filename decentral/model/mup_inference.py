@@ -22,7 +22,8 @@ import numpy as np
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, warn
 from decentral.model.base import Model
-from decentral.model.layouts import Attention, Layout, Observation, Use, leaf_names, observed_layouts
+from decentral.model.layouts import Attention, Observation, Use, leaf_names, observed_layouts
+from decentral.problem.layouts import Layout
 from decentral.problem.roles import Role
 
 _STANDARD_EXPONENTS = {"input": 0.0, "hidden": -0.5, "output": -0.5}

@@ -18,6 +18,7 @@ import numpy as np
 from decentral._internal.arrays import unwrap_keys
 from decentral._internal.jaxpr.kernel import shapes_like
 from decentral._internal.pytrees import PyTree
+from decentral._internal.random_keys import stage_key
 from decentral.errors import Conflict, InvalidInput, warn
 from decentral.model.flops import Operations
 from decentral.trace.ops import StageShape
@@ -478,11 +479,6 @@ def among_zeros(shapes: PyTree, indices: PyTree, values: PyTree) -> PyTree:
         by_index[index] if index in by_index else jnp.zeros(leaf.shape, leaf.dtype)
         for index, leaf in enumerate(leaves)
     )
-
-
-def stage_key(key: jax.Array, streams: PyTree) -> PyTree:
-    """Derive a stage's random key from that of the batch and from its entry of ``Stages.streams``."""
-    return jax.tree.map(lambda stream: jax.random.fold_in(key, stream), streams)
 
 
 def key_shape() -> jax.ShapeDtypeStruct:

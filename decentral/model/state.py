@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from functools import cached_property, reduce
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import jax
@@ -16,69 +16,21 @@ import jax.numpy as jnp
 import optax
 from jax.extend.core import get_opaque_trace_state
 
-from decentral._internal.arrays import unwrap_keys, wrap_keys
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, warn
 from decentral.model.local_parameters import LocalParameters, LocalState, join
-
-MODEL_ORACLE = "model"
-"""The name of the gradient oracle whose input and output are :class:`ModelTensors`, which include non-trainable state."""
-
-
-class ModelTensors(NamedTuple):
-    """A model's parameters or their gradient, together with its non-trainable state, such as BatchNorm statistics.
-
-    A gradient computation takes one such object with parameters, and returns one with the gradient. Because both have the same
-    structure, the gradient can be stored in place of the parameters.
-
-    Attributes:
-        tensors: The trainable parameters, or their gradient.
-        model_state: The non-trainable state. It is the state before the forward pass if ``tensors`` holds parameters, and the
-            state after the forward pass if ``tensors`` holds a gradient.
-        loss: The mini-batch loss if ``tensors`` is a gradient, and 0 otherwise.
-        weight: The total weight if this is a weighted sum of gradients, and 1 otherwise.
-        start: The non-trainable state before the forward pass while the object is stored between two events, and otherwise None.
-    """
-
-    tensors: PyTree
-    model_state: PyTree
-    loss: Any
-    weight: Any
-    start: PyTree = None
-
-    @classmethod
-    def at(cls, params: PyTree, model_state: PyTree, dtype: Any) -> ModelTensors:
-        """Bundle parameters and a non-trainable model state into the input of a gradient computation."""
-        return cls(params, model_state, jnp.zeros((), dtype), jnp.ones((), dtype))
-
-
-class BatchLog(NamedTuple):
-    """The mini-batch loss and the gradient norm of a worker's latest update.
-
-    The flag ``is_set`` shows whether these two values have been recorded yet.
-    """
-
-    loss: Any
-    gradient_norm: Any
-    is_set: Any
-
-
-class TrainingState(NamedTuple):
-    """The state of a worker, or of a single global model, that trains a :class:`~decentral.problem.ModelProblem`.
-
-    Attributes:
-        algorithm: The algorithm's own state.
-        model_state: The non-trainable state of the model.
-        log: The loss and the gradient norm of the latest update.
-        synchronized: The averaged arrays of ``model_state`` at the last contact with the server, or None without a server.
-        local: The parameters that stay on the worker, or None if all are shared.
-    """
-
-    algorithm: Any
-    model_state: PyTree
-    log: BatchLog
-    synchronized: list | None = None
-    local: LocalState | None = None
+from decentral.problem.model_state import (
+    MODEL_ORACLE,
+    BatchLog,
+    ModelTensors,
+    StateMessage,
+    StateSum,
+    TrainingState,
+    is_counter,
+    is_floating,
+    latest,
+    within,
+)
 
 
 class Progress(NamedTuple):
@@ -113,18 +65,6 @@ class AggregatorState(NamedTuple):
     synchronized: list
 
 
-class StateMessage(NamedTuple):
-    """An algorithm's message (``payload``), together with the sender's non-trainable model state.
-
-    ``model_state`` lists the floating-point arrays of that state, such as BatchNorm statistics. It is empty if the run does not
-    average them. Only a message to a server has a ``progress``.
-    """
-
-    payload: PyTree
-    model_state: list
-    progress: Progress | None = None
-
-
 class StateReply(NamedTuple):
     """A server's reply (``payload``), together with the server's non-trainable model state, such as BatchNorm statistics.
 
@@ -133,20 +73,6 @@ class StateReply(NamedTuple):
 
     payload: PyTree
     model_state: list
-
-
-class StateSum(NamedTuple):
-    """The weighted sum of messages in an all-reduce or a mixing step, for a model with non-trainable state.
-
-    Attributes:
-        payload: The weighted sum of the algorithm's messages.
-        model_state: The weighted sum of the senders' non-trainable states, such as BatchNorm statistics.
-        weight: The sum of the weights, which need not be 1 (as in push-sum). The receiver divides ``model_state`` by it.
-    """
-
-    payload: PyTree
-    model_state: list
-    weight: Any
 
 
 class ModelStateRule(NamedTuple):
@@ -165,6 +91,10 @@ class ModelStateRule(NamedTuple):
     local_parameters: LocalParameters | None = None
     local_state: tuple[int, ...] = ()
     is_live: bool = False
+
+    def wrap(self, algorithm: Any, initial: PyTree) -> WithModelState:
+        """Return an algorithm that follows this rule, and whose workers start with the model state ``initial``."""
+        return WithModelState(algorithm, self, initial)
 
     def shares(self, index: int) -> bool:
         """Return whether a leaf of the model state may leave its worker."""
@@ -223,10 +153,10 @@ class WithModelState:
 
     def sent_state(self, model_state: PyTree) -> list:
         """Return the arrays of a model's non-trainable state that are attached to each message and averaged."""
-        return list(self._shared_leaves(model_state, _is_floating).values())
+        return list(self._shared_leaves(model_state, is_floating).values())
 
     def _counters(self, model_state: PyTree) -> list:
-        return list(self._shared_leaves(model_state, _is_counter).values())
+        return list(self._shared_leaves(model_state, is_counter).values())
 
     def _shared_leaves(self, model_state: PyTree, is_selected: Callable) -> dict[int, Any]:
         leaves = enumerate(jax.tree.leaves(model_state))
@@ -317,7 +247,7 @@ class WithModelState:
                 return theirs / jnp.where(message.weight == 0, 1, message.weight)
             rate = weight / 2 if isinstance(message, StateMessage) else 1
             mixed = (1 - rate) * sent + rate * theirs
-            return _within(mixed + (current - sent), current, theirs, sent)
+            return within(mixed + (current - sent), current, theirs, sent)
 
         averaged = jax.tree.map(
             merged, self.sent_state(state.model_state), message.model_state, mine.model_state
@@ -326,7 +256,7 @@ class WithModelState:
             state = state._replace(synchronized=message.model_state)
         return state._replace(
             algorithm=self.inner.receive(state.algorithm, message.payload, mine.payload, weight),
-            model_state=self._with_leaves(state.model_state, _is_floating, averaged),
+            model_state=self._with_leaves(state.model_state, is_floating, averaged),
         )
 
     def serve(self, server, message, key):  # noqa: D102
@@ -346,13 +276,13 @@ class WithModelState:
     def _collected(self, server: AggregatorState, message: StateMessage) -> AggregatorState:
         assert message.progress is not None
         counters = jax.tree.map(
-            _latest,
+            latest,
             self._counters(server.model_state),
             message.progress.counters,
             self._counters(self.initial),
         )
         return server._replace(
-            model_state=self._with_leaves(server.model_state, _is_counter, counters),
+            model_state=self._with_leaves(server.model_state, is_counter, counters),
             collected=jax.tree.map(jnp.add, server.collected, message.model_state),
             change=jax.tree.map(jnp.add, server.change, message.progress.change),
             count=server.count + 1,
@@ -363,12 +293,12 @@ class WithModelState:
     ) -> tuple[AggregatorState, StateReply]:
         def advanced(current, total, change):
             mean = total / jnp.maximum(server.count, 1)
-            return _within(current + change / jnp.maximum(server.count, self.rule.senders), current, mean)
+            return within(current + change / jnp.maximum(server.count, self.rule.senders), current, mean)
 
         averaged = jax.tree.map(
             advanced, self.sent_state(server.model_state), server.collected, server.change
         )
-        model_state = self._with_leaves(server.model_state, _is_floating, averaged)
+        model_state = self._with_leaves(server.model_state, is_floating, averaged)
         server = _emptied(server)._replace(algorithm=algorithm, model_state=model_state)
         return server, StateReply(reply, averaged)
 
@@ -420,148 +350,15 @@ def _emptied(server: AggregatorState) -> AggregatorState:
     return server._replace(collected=zeros, change=zeros, count=jnp.zeros_like(server.count))
 
 
-def _within(value: jax.Array, *bounds: jax.Array) -> jax.Array:
-    """Clip each entry to the range of the given arrays, because delayed changes can overshoot."""
-    return jnp.clip(value, reduce(jnp.minimum, bounds), reduce(jnp.maximum, bounds))
-
-
-def _latest(current: jax.Array, arrived: jax.Array, start: jax.Array) -> jax.Array:
-    """Return the counter or flag that has moved on from ``start``, or the larger one if both have."""
-    return jnp.select([current == start, arrived == start], [arrived, current], jnp.maximum(current, arrived))
-
-
 def _trained(state: TrainingState, algorithm: Any, gradient: ModelTensors) -> TrainingState:
     """Return a worker's state with the statistics, the loss and the norm of a gradient."""
     # The weight is 0 in the padding of a batch of events.
     weight = jnp.where(gradient.weight == 0, 1, gradient.weight)
     model_state = jax.tree.map(
-        lambda leaf: leaf / weight if _is_floating(leaf) else leaf, gradient.model_state
+        lambda leaf: leaf / weight if is_floating(leaf) else leaf, gradient.model_state
     )
     # The norm has no derivative at zero, which would spoil the gradient of a whole run.
     leaves = jax.lax.stop_gradient(jax.tree.leaves(gradient.tensors))
     norm = jnp.sqrt(sum(jnp.vdot(leaf, leaf) for leaf in leaves))
     log = BatchLog(gradient.loss / weight, norm, jnp.asarray(True))
     return state._replace(algorithm=algorithm, model_state=model_state, log=log)
-
-
-def with_start(value: PyTree, point: PyTree) -> PyTree:
-    """Record in a point or a gradient that its forward pass starts from the model state of ``point``."""
-    return value._replace(start=point.model_state) if isinstance(value, ModelTensors) else value
-
-
-def without_start(value: PyTree) -> PyTree:
-    """Undo :func:`with_start`."""
-    return value._replace(start=None) if isinstance(value, ModelTensors) else value
-
-
-def state_leaves(gradient: PyTree) -> slice:
-    """Return the positions of the model state among the leaves of a gradient or a point."""
-    if not isinstance(gradient, ModelTensors):
-        return slice(0, 0)
-    first = len(jax.tree.leaves(gradient.tensors))
-    return slice(first, first + len(jax.tree.leaves(gradient.model_state)))
-
-
-def _rebased(gradient: PyTree, state: PyTree, combine: Callable) -> PyTree:
-    """Merge a gradient's model state into one that has changed since, with ``combine(current, arrived, start)``."""
-    if not isinstance(gradient, ModelTensors):
-        return gradient
-
-    def merged(current, arrived, start):
-        if _is_floating(current):
-            return combine(current, arrived, start)
-        return _latest(current, arrived, start) if _is_counter(current) else arrived
-
-    return gradient._replace(
-        model_state=jax.tree.map(merged, state.model_state, gradient.model_state, gradient.start)
-    )
-
-
-def rebased_on_server(gradient: PyTree, state: PyTree, algorithm: Any) -> PyTree:
-    """Let a stale gradient add its share to the server's statistics, instead of replacing them with older ones."""
-
-    def combine(current, arrived, start):
-        return _within(current + (arrived - start) / algorithm.rule.senders, current, arrived)
-
-    return _rebased(gradient, state, combine)
-
-
-def rebased_on_worker(gradient: PyTree, state: PyTree) -> PyTree:
-    """Add the averaging that took place during a live worker's forward pass to the statistics that the pass returned."""
-
-    def combine(current, arrived, start):
-        total = arrived + (current - start)
-        # Two decreases of a variance must not add up to a change of its sign.
-        overshoots = (current * arrived >= 0) & (total * (current + arrived) <= 0)
-        return jnp.where(overshoots, arrived, total)
-
-    return _rebased(gradient, state, combine)
-
-
-def largest(stacked: jax.Array) -> jax.Array:
-    """Combine the workers' counters, flags or keys, which cannot be averaged, by their maximum over the first axis."""
-    return wrap_keys(unwrap_keys(stacked).max(0), stacked)
-
-
-def accumulated_gradients(
-    oracle: Callable, point: PyTree, senders: jax.Array, counts: jax.Array, is_real: jax.Array, n_workers: int
-) -> Any:
-    """Return the stacked gradients ``oracle(point, sender, count)`` that enter one all-reduce.
-
-    ``senders``, ``counts`` and ``is_real`` have one entry per gradient: its worker, its index among that
-    worker's gradients, and False if it is padding. A worker's forward passes update its model state in
-    sequence, and all of its gradients carry the state after the last one.
-    """
-    if not isinstance(point, ModelTensors) or not jax.tree.leaves(point.model_state):
-        # Without a model state, the gradients are independent of each other.
-        return jax.vmap(oracle, (None, 0, 0))(point, senders, counts)
-
-    def select(worker_states, index):
-        return jax.tree.map(lambda leaf: leaf[index], worker_states)
-
-    def accumulate(worker_states, term):
-        sender, count, destination = term
-        gradient = oracle(point._replace(model_state=select(worker_states, sender)), sender, count)
-        worker_states = jax.tree.map(
-            lambda leaf, new: leaf.at[destination].set(new, mode="drop"), worker_states, gradient.model_state
-        )
-        return worker_states, gradient._replace(model_state=None)
-
-    worker_states = jax.tree.map(
-        lambda leaf: jnp.broadcast_to(leaf, (n_workers, *leaf.shape)), point.model_state
-    )
-    # Padding writes its state beyond the last worker, where mode="drop" discards it.
-    destinations = jnp.where(is_real, senders, n_workers)
-    worker_states, gradients = jax.lax.scan(accumulate, worker_states, (senders, counts, destinations))
-    # Padding borrows the first sender's state.
-    state_owners = jnp.where(is_real, senders, senders[0])
-    return gradients._replace(model_state=select(worker_states, state_owners))
-
-
-def with_current_model_state(point: PyTree, state: PyTree) -> PyTree:
-    """Give a stale point the worker's current statistics, so that no averaging is undone."""
-    if not isinstance(point, ModelTensors):
-        return point
-    return point._replace(model_state=state.model_state, start=None)
-
-
-def as_summand(message: PyTree, dtype: Any) -> PyTree:
-    """Attach a unit weight to a message with statistics, so that their sum can be normalized."""
-    if not isinstance(message, StateMessage):
-        return message
-    return StateSum(message.payload, message.model_state, jnp.ones((), dtype))
-
-
-def scaled(gradient: PyTree, factor: jax.Array) -> PyTree:
-    """Multiply a gradient by a factor, but not the loss or the state that accompany it."""
-    if isinstance(gradient, ModelTensors):
-        return gradient._replace(tensors=scaled(gradient.tensors, factor))
-    return jax.tree.map(lambda leaf: leaf * factor.astype(leaf.dtype), gradient)
-
-
-def _is_counter(leaf: Any) -> bool:
-    return jnp.issubdtype(leaf.dtype, jnp.integer) or leaf.dtype == bool
-
-
-def _is_floating(leaf: Any) -> bool:
-    return jnp.issubdtype(leaf.dtype, jnp.floating)

@@ -18,12 +18,12 @@ import numpy as np
 import torch
 
 from decentral._internal import compat
-from decentral._internal.arrays import default_device
+from decentral._internal.arrays import array_digest, default_device
 from decentral._internal.jaxpr.packing import Packed, Packing
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, warn
 from decentral.model import conventions, torch_devices, torch_losses, torch_observation, torch_profile
-from decentral.model.base import Model, array_digest, check_compute_dtype, scaled
+from decentral.model.base import Model, check_compute_dtype, scaled
 from decentral.model.flops import Operations
 from decentral.model.layouts import Observation
 from decentral.model.losses import LOG_PERPLEXITY, WeightedMean, warn_about_ignored_labels

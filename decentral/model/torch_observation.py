@@ -16,8 +16,9 @@ import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from decentral._internal import compat
-from decentral.model.layouts import Attention, Layout, Observation, Use
+from decentral.model.layouts import Attention, Observation, Use
 from decentral.model.torch_profile import PRODUCTS, address
+from decentral.problem.layouts import Layout
 
 _INPUTS_FIRST = {"Embedding", "EmbeddingBag", "Conv1D", "LayerNorm", "RMSNorm"}
 """The layers whose weights are in standard form. ``Conv1D`` is the linear layer of Hugging Face's GPT-2."""

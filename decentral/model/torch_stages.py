@@ -17,14 +17,13 @@ import numpy as np
 import torch
 
 from decentral._internal import compat
-from decentral._internal.arrays import default_device
+from decentral._internal.arrays import array_digest, default_device
 from decentral._internal.jaxpr.external import external_call
 from decentral._internal.jaxpr.kernel import shapes_like
 from decentral._internal.jaxpr.packing import Packing
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 from decentral.model import layer_lists, torch_profile
-from decentral.model.base import array_digest
 from decentral.model.flops import Operations
 from decentral.model.losses import IGNORED_LABEL, WeightedMean
 from decentral.model.stages import (

@@ -18,6 +18,7 @@ import jax.core
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.arrays import array_digest
 from decentral._internal.jaxpr.external import external_call
 from decentral._internal.jaxpr.packing import Packed
 from decentral._internal.pytrees import PyTree
@@ -25,9 +26,11 @@ from decentral._internal.random_keys import Draw, worker_keys
 from decentral.data.batch_sizes import SizeClass, size_classes
 from decentral.data.batches import BatchReader, model_key
 from decentral.data.datasets import Dataset, as_dataset
+from decentral.data.prefetch import Prefetcher
 from decentral.data.shards import Shard, make_shards, merged
 from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, check_integer
-from decentral.model.base import Model, array_digest
+from decentral.model.base import Model
+from decentral.model.diagnostics import slow_evaluation, unexpected_training
 from decentral.model.evaluation import (
     ALL_TRAINING,
     LONG_BATCHES,
@@ -43,8 +46,9 @@ from decentral.model.layouts import observed_layouts
 from decentral.model.mup_inference import convert_to_mup
 from decentral.model.sharing import local_arrays
 from decentral.model.stages import Stages
-from decentral.model.state import MODEL_ORACLE, ModelTensors
+from decentral.model.state import ModelStateRule
 from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
+from decentral.problem.model_state import MODEL_ORACLE, ModelTensors
 from decentral.problem.pipelining import pipeline_lengths, pipeline_stages
 from decentral.problem.roles import check_roles
 from decentral.problem.sampling import SAMPLINGS
@@ -127,10 +131,12 @@ class ModelProblem(Problem):
         InvalidInput: An argument is invalid, or the model cannot be trained on a batch of the data.
     """
 
-    model: Model  # pyright: ignore[reportIncompatibleVariableOverride]
+    model: Model
     stages_error: str = ""
     """The reason why the layers of a ``Sequential`` model are not usable as stages."""
     _unpipelined: ModelProblem | None = None
+    event_checks = (slow_evaluation,)
+    run_checks = (unexpected_training,)
     mu: Any = None
     L: Any = None
     optimum: Any = None
@@ -163,7 +169,7 @@ class ModelProblem(Problem):
         seed: int = 0,
         name: str = "model",
     ) -> None:
-        self.model = model  # pyright: ignore[reportIncompatibleVariableOverride]
+        self.model = model
         self.name = name
         self.dtype = model.dtype
         self.model_state = check_choice("problem.model_state", model_state, MODEL_STATES)
@@ -282,7 +288,14 @@ class ModelProblem(Problem):
             f"{self.samples_per_epoch:,} samples>"
         )
 
+    def state_rule(self, servers: int = 1, *, is_live: bool = False) -> ModelStateRule:  # noqa: D102
+        # In a hierarchy, the smaller of the two levels' numbers of senders keeps either level from lagging behind.
+        regions = servers - 1
+        senders = max(1, min(regions, self.n_workers // regions)) if regions else self.n_workers
+        return ModelStateRule(self.model_state == "average", senders, *self.local_arrays, is_live)
+
     def begin_run(self) -> None:  # noqa: D102
+        Prefetcher.invalidate_all()
         for dataset in self._datasets():
             dataset.require_unchanged()
         if self.model.used_parameters:
@@ -883,7 +896,8 @@ class ModelProblem(Problem):
         """The total number of training and validation samples that one evaluation of the model processes."""
         return sum(source.samples for split in self.evaluated_splits() for source in self._sources[split])
 
-    def is_slow_to_evaluate(self, samples: int) -> bool:  # noqa: D102
+    def is_slow_to_evaluate(self, samples: int) -> bool:
+        """Return whether evaluating ``samples`` samples is so slow that the user should choose fewer."""
         if self.exact_loss:
             return False
         forward_flops = self.first_batch_flops / self.samples_per_gradient / PASSES_PER_GRADIENT

@@ -1,6 +1,7 @@
 """A simulated optical processing unit (OPU), digital random projections, and the methods that are built on them."""
 
 from decentral.optical.camera import IDEAL, Camera
+from decentral.optical.catalog import PROJECTIONS
 from decentral.optical.encoders import BitPlanes, Thermometer
 from decentral.optical.projection import CountSketch, Dense, Fastfood, Hadamard, Projection
 from decentral.optical.unit import NotCalibrated, OpticalUnit
@@ -19,12 +20,3 @@ __all__ = [
     "Projection",
     "Thermometer",
 ]
-
-PROJECTIONS: dict[str, type[Projection]] = {
-    "gaussian": Dense,
-    "hadamard": Hadamard,
-    "count_sketch": CountSketch,
-    "fastfood": Fastfood,
-    "optical": OpticalUnit,
-}
-"""The classes of random projections by name. Each takes the arguments ``key``, ``inputs`` and ``outputs``."""

@@ -29,17 +29,17 @@ import jax
 import jax.numpy as jnp
 from jax.flatten_util import ravel_pytree
 
+from decentral._internal.arrays import share_of
 from decentral._internal.config.kinds import made
 from decentral._internal.pytrees import PyTree
+from decentral._internal.random_keys import micro_batch_key, stage_key
 from decentral.cluster import optical_unit
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
-from decentral.model.base import micro_batch_key
-from decentral.model.losses import share_of
-from decentral.model.stages import Stages, feedback_widths, floats, is_float, shown, stage_key
-from decentral.model.state import ModelTensors
+from decentral.model.stages import Stages, feedback_widths, floats, is_float, shown
 from decentral.optical.projection import Dense, fold, words_of
 from decentral.optical.unit import OpticalUnit
 from decentral.problem import Problem
+from decentral.problem.model_state import ModelTensors
 from decentral.problem.pipelining import required_stages
 from decentral.problem.stage_pass import add_weighted, read_batches, scan_batches
 from decentral.protocol.service import Service
@@ -159,6 +159,23 @@ class Feedback:
     def auxiliary_weight(self) -> float:
         """The factor of the layers' auxiliary losses. It is 0 for ``"shallow"``, whose hidden layers must not learn."""
         return float(self.kind != "shallow")
+
+    def check(self, oracle: object, algorithm: str, problem: Problem) -> None:
+        """Raise :class:`~decentral.InvalidInput` unless this feedback suits an algorithm and a problem.
+
+        Args:
+            oracle: The kind of gradient that the algorithm asks for.
+            algorithm: The algorithm's name, for the message.
+            problem: The problem, whose model must have layers.
+        """
+        if oracle != self:
+            message = (
+                f"The setting feedback.kind = {self.kind!r} changes how gradients of the loss are computed, but {algorithm} "
+                f"does not use such gradients (its oracle is {oracle!r}). "
+                "Remove the feedback, or choose a gradient-based algorithm."
+            )
+            raise Conflict("feedback", message, self.kind)
+        _checked_stages(self, problem)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the settings that are not None as a dict, as they are written under ``feedback`` in an experiment file."""
@@ -510,17 +527,6 @@ def as_feedback(value: object) -> Feedback | None:
     if isinstance(value, Mapping):
         value = {"kind": "dfa", **value}
     return None if value is None else made("feedback", value, FEEDBACKS, Feedback)
-
-
-def check_feedback(feedback: Feedback, oracle: object, algorithm: str, problem: Problem) -> None:
-    """Check that a feedback suits a problem and the ``oracle`` that an algorithm asks for."""
-    if oracle != feedback:
-        message = (
-            f"The setting feedback.kind = {feedback.kind!r} changes how gradients of the loss are computed, but {algorithm} "
-            f"does not use such gradients (its oracle is {oracle!r}). Remove the feedback, or choose a gradient-based algorithm."
-        )
-        raise Conflict("feedback", message, feedback.kind)
-    _checked_stages(feedback, problem)
 
 
 def _checked_stages(feedback: Feedback, problem: Problem) -> Stages:

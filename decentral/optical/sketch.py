@@ -19,8 +19,9 @@ from decentral.errors import (
     check_flag,
     check_integer,
 )
-from decentral.optical import PROJECTIONS, NotCalibrated, OpticalUnit, Projection
-from decentral.optical.projection import counters, fold, signs, threefry, words_of
+from decentral.optical.catalog import PROJECTIONS
+from decentral.optical.projection import Projection, counters, fold, signs, threefry, words_of
+from decentral.optical.unit import NotCalibrated, OpticalUnit
 
 SKETCHES = ("gaussian", "hadamard", "count_sketch", "optical")
 """The random projections that :class:`Sketch` supports, which are those with a known contraction factor."""
@@ -120,6 +121,10 @@ class Sketch(Fractional):
     def reducible(self) -> bool:
         """Whether all workers use the same matrix, so that an all-reduce can sum their sketches."""
         return self.refresh == "none"
+
+    @property
+    def needs_opu(self) -> bool:
+        return self.projector == "optical"
 
     def kept(self, size: int) -> int:
         return min(super().kept(size), size)

@@ -16,7 +16,6 @@ import optax.contrib
 
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_choice, shown, suggest, warn
-from decentral.model.layouts import Labels, Layout, layouts_like
 from decentral.optimizer.binding import Binding, contents, in_mup, in_standard_form, needs_layouts
 from decentral.optimizer.catalog import CONTRIBUTED, check_argument, learned_arguments, optimizers
 from decentral.optimizer.groups import (
@@ -35,9 +34,8 @@ from decentral.optimizer.schedules import as_schedule
 from decentral.optimizer.support import REJECTED, check_no_own_iterate, trial_state
 from decentral.optimizer.torch_groups import TorchGroups, is_from_torch, torch_groups
 from decentral.optimizer.weight_decay import check_decay, matrices, with_weight_decay
+from decentral.problem.layouts import Labels, Layout, layouts_like
 from decentral.problem.roles import PARAMETRIZATIONS, check_mup, roles_of
-from decentral.workload.step.optimizers import OptimizerCost
-from decentral.workload.step.optimizers import learned as learned_cost
 
 if TYPE_CHECKING:
     from decentral.problem.base import Problem
@@ -182,14 +180,6 @@ class Optimizer(Recipe):
     def _decays_matrices(self) -> bool:
         decay = self.arguments.get("decay")
         return isinstance(decay, str) and decay == "matrices"
-
-    @property
-    def cost(self) -> OptimizerCost | None:
-        """The computational cost of one step of a learned optimizer, which the simulator uses to time that step.
-
-        It is None for all other optimizers, whose steps are assumed to be included in the time of a gradient.
-        """
-        return learned_cost(self.arguments["meta_parameters"].hidden) if self.kind == "learned" else None
 
     def with_learning_rate(self, learning_rate: float) -> Optimizer:
         """Return a copy of the optimizer with the given learning rate."""

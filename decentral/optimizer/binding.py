@@ -15,7 +15,7 @@ import optax.contrib
 
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
-from decentral.model.layouts import Labels, Layout, layouts_like
+from decentral.problem.layouts import Labels, Layout, layouts_like
 
 _ORIENTED = {
     "muon",

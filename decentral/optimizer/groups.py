@@ -11,8 +11,8 @@ import jax.numpy as jnp
 import optax
 
 from decentral._internal.pytrees import PyTree
-from decentral.model.layouts import Labels
 from decentral.optimizer.binding import contents
+from decentral.problem.layouts import Labels
 
 _SELECTORS = ("mask", "param_labels", "dimension_numbers")
 """The endings of the names of optax's arguments that have one entry per tensor."""

@@ -14,12 +14,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.arrays import ADDRESS, array_digest
 from decentral._internal.compat import separate_conversions_by_precision
+from decentral._internal.names import Kinds
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_choice
-from decentral.model.base import ADDRESS, Model, array_digest
-from decentral.model.sharing import LocalArrays
 from decentral.problem.evaluation import Evaluator, ObjectiveEvaluator
+from decentral.problem.model_state import StateRule
 from decentral.problem.stacked import pad
 
 # A later JAX that lacks these private names must still be usable.
@@ -29,7 +30,20 @@ with contextlib.suppress(ImportError, AttributeError):
 INITIAL = ("zeros", "common", "per_worker")
 WEIGHTS = ("workers", "samples")
 """The ways to weight the objective: all workers equally, or all samples equally (each worker by its number of samples)."""
-PROBLEMS: dict[str, Callable[..., Problem]] = {}
+PROBLEMS = Kinds.of(
+    "decentral.problem",
+    quadratic="quadratic",
+    least_squares="least_squares",
+    logistic="logistic",
+    breast_cancer="breast_cancer",
+    digits="digits",
+    language_model="language_model",
+    image_classifier="image_classifier",
+    mlp="mlp",
+    transformer="transformer",
+    moe="moe",
+    revnet="revnet",
+)
 """The function that builds each problem, by its ``kind`` in a spec. Use ``decentral.register`` to add your own."""
 PROBED_SAMPLES = 256
 """The largest number of samples in ``layer_outputs``. They are validation samples if possible, or else the first worker's."""
@@ -74,9 +88,10 @@ class Problem(abc.ABC):
         tokens_per_sample: The number of tokens in a sample, or None if the problem does not count tokens.
         model: The :class:`Model` that is trained on mini-batches, or None if the objective is given directly.
         model_state: How workers treat the model's non-trainable state, or None if there is no model.
-        local_arrays: The parameters and statistics that each worker keeps to itself.
         weights: Whether all ``"workers"`` or all ``"samples"`` have the same weight in the objective.
         evaluated_workers: The number of workers whose own models a run evaluates by default.
+        event_checks: Further diagnostics of a run whose events are known, which yield messages given its setup.
+        run_checks: Further diagnostics of a finished run, which yield messages given how it ended.
 
     Example:
         >>> import jax
@@ -100,11 +115,12 @@ class Problem(abc.ABC):
     layouts: PyTree | None = None
     stages: Any = None
     tokens_per_sample: int | None = None
-    model: Model | None = None
+    model: Any = None
     model_state: str | None = None
-    local_arrays: LocalArrays = LocalArrays()
     weights: str = "workers"
     evaluated_workers: int = 16
+    event_checks: tuple[Callable, ...] = ()
+    run_checks: tuple[Callable, ...] = ()
 
     @property
     def untraceable_reason(self) -> str:
@@ -115,11 +131,6 @@ class Problem(abc.ABC):
     def has_costly_gradient(self) -> bool:
         """Whether a gradient takes so long that computing several at once saves no time."""
         return False
-
-    @property
-    def samples_per_evaluation(self) -> int | None:
-        """The number of samples on which a model is evaluated, or None if that number cannot be chosen."""
-        return None
 
     def evaluator(self, problems: Sequence[Problem], *, gradient_norm: bool) -> Evaluator:
         """Return the object with which a run computes the metrics that need data.
@@ -132,13 +143,18 @@ class Problem(abc.ABC):
         """
         return ObjectiveEvaluator(problems, gradient_norm)
 
+    def state_rule(self, servers: int = 1, *, is_live: bool = False) -> StateRule | None:
+        """Return the rule by which workers share the model's non-trainable state, or None if there is no model.
+
+        Args:
+            servers: The run's number of servers.
+            is_live: Whether the events were measured on real processes.
+        """
+        return None
+
     def begin_run(self) -> None:
         """Check that what the problem has cached is still valid, and forget what it observed in earlier runs."""
         return
-
-    def is_slow_to_evaluate(self, samples: int) -> bool:
-        """Return whether evaluating ``samples`` samples is so slow that the user should choose fewer."""
-        return False
 
     def working_bytes(self, device: Any) -> float:
         """Return the memory in bytes that gradients need on a JAX device outside the simulator's compiled code."""

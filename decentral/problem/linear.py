@@ -14,8 +14,6 @@ import numpy as np
 from decentral._internal.arrays import precise_matmul
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_number
-from decentral.model.zoo.layers import accuracy as classification_accuracy
-from decentral.model.zoo.layers import cross_entropy
 from decentral.problem.base import starting_point
 from decentral.problem.checks import check_dtype
 from decentral.problem.conversion import as_array, leading_shape
@@ -82,7 +80,7 @@ def softmax_loss(params: jax.Array, sample: PyTree, l2: float) -> jax.Array:
 
 def softmax_accuracy(params: jax.Array, sample: PyTree) -> jax.Array:
     """Return the fraction of one sample's labels that are predicted correctly."""
-    return jnp.mean(classification_accuracy(precise_matmul(sample["features"], params), sample["target"]))
+    return jnp.mean(accuracy(precise_matmul(sample["features"], params), sample["target"]))
 
 
 def least_squares_from_arrays(features: Arrays, targets: Arrays, **options: Any) -> FiniteSum:
@@ -292,3 +290,23 @@ def gram_eigenvalues(features: Iterable[np.ndarray]) -> tuple[np.ndarray, np.nda
 def with_intercept(features: np.ndarray) -> np.ndarray:
     """Append a constant feature of 1 to an array ``(samples, d)``."""
     return np.concatenate([features, np.ones((len(features), 1), features.dtype)], axis=1)
+
+
+def accuracy(scores: jax.Array, labels: jax.Array) -> jax.Array:
+    """Return the top-1 accuracy of logits ``(..., classes)`` for labels ``(...)``. Labels of -1 are ignored."""
+    right = jax.lax.argmax(scores, scores.ndim - 1, jnp.int32).astype(labels.dtype) == labels
+    return _mean_of_labeled(right.astype(scores.dtype), labels)
+
+
+def cross_entropy(scores: jax.Array, labels: jax.Array) -> jax.Array:
+    """Return the mean cross-entropy in nats of logits ``(..., classes)`` and labels ``(...)``. Labels of -1 are ignored."""
+    # A mask replaces indexing, whose derivative is a scatter operation that is slow in XLA on CPU.
+    of_label = jnp.sum(scores * jax.nn.one_hot(labels, scores.shape[-1], dtype=scores.dtype), axis=-1)
+    return _mean_of_labeled(jax.nn.logsumexp(scores, axis=-1) - of_label, labels)
+
+
+def _mean_of_labeled(values: jax.Array, labels: jax.Array) -> jax.Array:
+    if labels.ndim == 0:
+        return values
+    mask = (labels >= 0).astype(values.dtype)
+    return jnp.sum(values * mask) / jnp.sum(mask)

@@ -13,7 +13,9 @@ import numpy as np
 
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
-from decentral.model.stages import Stages
+
+Stages = Any
+"""A model as a sequence of stages, which ``Problem.stages`` provides. ``decentral.problem.Stages`` describes it."""
 
 
 def required_stages(problem: Any, method: str) -> Stages:

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.arrays import share_of, zero_if_weightless
 from decentral._internal.jaxpr.external import external_call
 from decentral._internal.pytrees import PyTree
-from decentral.model.base import micro_batch_key
-from decentral.model.losses import share_of, zero_if_weightless
-from decentral.model.stages import Stages, stage_key
-from decentral.model.state import BatchLog, TrainingState
+from decentral._internal.random_keys import micro_batch_key, stage_key
+from decentral.problem.model_state import BatchLog, TrainingState
+from decentral.problem.pipelining import Stages
 
 
 class WithLoss(NamedTuple):

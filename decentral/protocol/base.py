@@ -12,11 +12,13 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Any, ClassVar
 from typing import Protocol as TypingProtocol
 
 import numpy as np
 
 from decentral.cluster.cluster import Cluster
+from decentral.cluster.communicator import Communicator
 from decentral.cluster.faults import Faults
 from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.errors import Conflict, check_choice
@@ -26,8 +28,6 @@ from decentral.protocol.stop import Stop
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 from decentral.trace.ops import StageShape
 from decentral.trace.trace import Replica, Trace
-from decentral.workload.step.network import Communicator
-from decentral.workload.step.worker import WorkerStep
 
 COMMUNICATION_PATTERNS = {
     "exchange": "pairwise exchanges between neighbors",
@@ -279,7 +279,7 @@ class StepCosts:
     optimizer_s: float = 0.0
     state_bytes: int = 0
     backward_share: float = 0.0
-    worker_step: WorkerStep | None = dataclasses.field(default=None, compare=False, repr=False)
+    worker_step: Any = dataclasses.field(default=None, compare=False, repr=False)
     replicas: Communicator | None = None
     stage_scales: tuple[float, ...] = ()
 
@@ -379,7 +379,7 @@ class Environment:
         return self.cluster_or_default.optical_units
 
     @property
-    def worker_step(self) -> WorkerStep | None:
+    def worker_step(self) -> Any:
         """The layout, time and memory of a gradient on real devices, or None on other clusters."""
         return self.costs.worker_step
 
@@ -563,3 +563,47 @@ class Protocol(TypingProtocol):
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of simulated events per gradient, from which the memory of a run is estimated."""
         ...
+
+
+class ProtocolTraits:
+    """What a protocol may declare about itself, by deriving from this class and overriding these defaults.
+
+    Attributes:
+        waits: Whether workers wait for each other, so that the number of gradients cannot be estimated in advance.
+        gossips_asynchronously: Whether workers exchange models with their neighbors while they compute.
+        shards_state: Whether each worker holds only its share of the optimizer's state.
+    """
+
+    waits: ClassVar[bool] = False
+    gossips_asynchronously: ClassVar[bool] = False
+    shards_state: ClassVar[bool] = False
+
+    @property
+    def buffers_message(self) -> bool:
+        """Whether a worker keeps a copy of its message, so that it can compute during a synchronization."""
+        return False
+
+    @property
+    def completes_rounds(self) -> bool:
+        """Whether a run that is limited to a number of gradients still finishes the communication of its last round.
+
+        If False, the run ends with its last gradient. If a subclass returns True, its method :meth:`run` must:
+
+        * stop computing after ``environment.gradient_budget`` gradients, and simulate the remaining communication;
+        * raise :class:`~decentral.protocol.horizon.RoundIncomplete` if the simulated time ends before that communication does.
+          The caller then tries again with a later end time.
+        """
+        return False
+
+
+def traits_of(protocol: Protocol) -> ProtocolTraits:
+    """Return what a protocol declares about itself, or the defaults."""
+    return protocol if isinstance(protocol, ProtocolTraits) else ProtocolTraits()
+
+
+def setting_of(protocol: Protocol, name: str, default: Any = None) -> Any:
+    """Return a protocol's setting, or ``default`` if it declares no field of that name."""
+    is_declared = dataclasses.is_dataclass(protocol) and any(
+        field.name == name for field in dataclasses.fields(protocol)
+    )
+    return getattr(protocol, name) if is_declared else default

@@ -14,7 +14,7 @@ import numpy as np
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.limits import check_draws, to_ns
 from decentral.errors import ProtocolError, warn
-from decentral.protocol.base import Environment, Requirements, StepCosts, kind_of
+from decentral.protocol.base import Environment, ProtocolTraits, Requirements, StepCosts, kind_of
 from decentral.protocol.horizon import until
 from decentral.protocol.service import gradient_rate
 from decentral.protocol.stop import Stop, StopAtGradients
@@ -32,7 +32,7 @@ def horizon_of(horizon_s: float) -> int:
     return horizon_ns - (horizon_ns / 1e9 > horizon_s)
 
 
-class ClusterProtocol:
+class ClusterProtocol(ProtocolTraits):
     """Base class of protocols whose timing follows from the compute times, links and faults of a :class:`~decentral.Cluster`.
 
     A subclass is a frozen dataclass of settings. It only has to implement :meth:`run`, which simulates up to a given time. From
@@ -42,22 +42,11 @@ class ClusterProtocol:
     Attributes:
         pattern: The communication pattern that the protocol offers to algorithms, a key of
             :data:`~decentral.protocol.COMMUNICATION_PATTERNS`.
-        waits: Whether workers wait for each other, so that the number of gradients cannot be estimated in advance.
-        gossips_asynchronously: Whether workers exchange models with their neighbors while they compute.
-        shards_state: Whether each worker holds only its share of the optimizer's state.
         has_server: Whether workers communicate through a parameter server.
     """
 
     pattern: ClassVar[str] = "push"
-    waits: ClassVar[bool] = False
-    gossips_asynchronously: ClassVar[bool] = False
-    shards_state: ClassVar[bool] = False
     has_server: ClassVar[bool] = False
-
-    @property
-    def buffers_message(self) -> bool:
-        """Whether a worker keeps a copy of its message, so that it can compute during a synchronization."""
-        return False
 
     def exchange_rate(self, requirements: Requirements) -> float:
         """Return the requested number of pairwise exchanges per worker and time unit, or 0 if the protocol requests none."""
@@ -79,18 +68,6 @@ class ClusterProtocol:
         On real devices, this communication slows the computation down (see :mod:`decentral.protocol.overlap`).
         """
         return 0.0
-
-    @property
-    def completes_rounds(self) -> bool:
-        """Whether a run that is limited to a number of gradients still finishes the communication of its last round.
-
-        If False, the run ends with its last gradient. If a subclass returns True, its method :meth:`run` must:
-
-        * stop computing after ``environment.gradient_budget`` gradients, and simulate the remaining communication;
-        * raise :class:`~decentral.protocol.horizon.RoundIncomplete` if the simulated time ends before that communication does.
-          The caller then tries again with a later end time.
-        """
-        return False
 
     def environment(
         self,

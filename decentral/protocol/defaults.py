@@ -4,31 +4,40 @@ from __future__ import annotations
 
 import dataclasses
 
+from decentral._internal.names import Kinds
 from decentral.protocol.base import Protocol
-from decentral.protocol.federated import Federated
-from decentral.protocol.mailbox import Mailbox
-from decentral.protocol.pipeline import Pipeline
-from decentral.protocol.poisson import Poisson
-from decentral.protocol.synchronous.all_reduce import AllReduce
-from decentral.protocol.synchronous.overlapped import Overlapped
-from decentral.protocol.synchronous.rounds import Rounds
 
 _Scalar = int | float | str | None
 
-USUAL_PROTOCOLS: dict[str, Protocol] = {
-    "exchange": Poisson(),
-    "dual_exchange": Poisson(),
-    "mix": Rounds(),
-    "push_sum": Rounds(),
-    "average": Rounds(),
-    "pairs": Rounds(),
-    "push": Mailbox(),
-    "sync": Federated(),
-    "quorum": Federated(),
-    "gradient": AllReduce(),
-    "batches": Overlapped(),
-    "stages": Pipeline(),
-    "feedback": Pipeline(schedule="dfa"),
+PROTOCOLS = Kinds.of(
+    "decentral.protocol",
+    poisson="Poisson",
+    rendezvous="Rendezvous",
+    rounds="Rounds",
+    all_reduce="AllReduce",
+    overlapped="Overlapped",
+    pipeline="Pipeline",
+    mailbox="Mailbox",
+    server="Server",
+    spanning_tree="SpanningTree",
+    federated="Federated",
+    recorded="Recorded",
+)
+"""The protocol classes, by the value of ``protocol.kind`` in a spec."""
+USUAL_PROTOCOLS = {
+    "exchange": "poisson",
+    "dual_exchange": "poisson",
+    "mix": "rounds",
+    "push_sum": "rounds",
+    "average": "rounds",
+    "pairs": "rounds",
+    "push": "mailbox",
+    "sync": "federated",
+    "quorum": "federated",
+    "gradient": "all_reduce",
+    "batches": "overlapped",
+    "stages": "pipeline",
+    "feedback": {"kind": "pipeline", "schedule": "dfa"},
 }
 """The protocols from which ``Algorithm.default_protocol`` chooses, by communication pattern."""
 

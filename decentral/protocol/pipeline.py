@@ -19,12 +19,12 @@ from decentral.cluster.transport import LinkTable
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context
+from decentral.protocol.feedback_times import dfa_times
 from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.service import optical_loads
 from decentral.protocol.stage import BackpropagationStage, FeedbackStage, StagePlan
 from decentral.topology import DirectedTopology, Topology
 from decentral.trace.ops import Op, StageShape, feedback_ops, pipeline_ops
-from decentral.workload.step.pipeline import dfa_times
 
 SCHEDULES = ("petra", "gpipe", "1f1b", "backprop", "dfa")
 MAX_WINDOW = 1_000_000_000

@@ -5,13 +5,18 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections import Counter
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.errors import Conflict, check_number
 from decentral.topology import DirectedTopology, Topology
-from decentral.workload.step.optical import RandomProjection, frame_requirements
+
+OpticalTask = Any
+"""A dataclass with the ``inputs``, ``outputs``, ``mode``, ``batch`` and ``planes`` of a projection, and a method ``frames_on``.
+
+Feedbacks and sketches provide it as a ``decentral.workload.step.optical.RandomProjection``.
+"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -28,7 +33,7 @@ class Service:
         stages: The workers in a pipeline, whose last stage sends the requests to the OPUs of all stages.
     """
 
-    task: RandomProjection | None = None
+    task: OpticalTask | None = None
     before: float = 1 / 3
     after: float = 1 / 3
     every: int = 1
@@ -76,10 +81,10 @@ class RequestCost(NamedTuple):
         return max(self.request_s, self.serve_s, self.reply_s)
 
 
-def request_cost(task: RandomProjection, unit: OpticalUnitNode) -> RequestCost:
+def request_cost(task: OpticalTask, unit: OpticalUnitNode) -> RequestCost:
     """Return the cost of a request, whose frames are processed once all of it has arrived."""
     hardware = unit.hardware
-    needed = frame_requirements(task, hardware)
+    needed = task.frames_on(hardware)
     if not needed.possible:
         raise Conflict(
             "cluster.optical_units",
@@ -107,7 +112,7 @@ class OpticalLoad(NamedTuple):
     """The workers that send requests to one OPU, and the projection and cost of each request."""
 
     clients: list[int]
-    task: RandomProjection
+    task: OpticalTask
     cost: RequestCost
 
 

@@ -14,17 +14,7 @@ Example:
     ranks: 1
 """
 
-from decentral._internal.launch import launched_count as launched_count
-from decentral.ranks.group import all_gather as all_gather
-from decentral.ranks.group import barrier as barrier
-from decentral.ranks.group import broadcast as broadcast
-from decentral.ranks.group import count as count
-from decentral.ranks.group import devices as devices
-from decentral.ranks.group import first_only as first_only
-from decentral.ranks.group import initialize as initialize
-from decentral.ranks.group import is_first as is_first
-from decentral.ranks.group import on_first as on_first
-from decentral.ranks.group import rank as rank
-from decentral.ranks.group import require_one_process as require_one_process
+from decentral._internal.ranks import count, is_first, rank
+from decentral.ranks.group import initialize
 
 __all__ = ["count", "initialize", "is_first", "rank"]

@@ -14,8 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
-from decentral import ranks
-from decentral._internal import files
+from decentral._internal import files, ranks
 from decentral._internal.files import LazyArrays
 from decentral.errors import Conflict
 from decentral.results import folder as folders

@@ -16,7 +16,6 @@ import numpy as np
 
 from decentral._internal import files
 from decentral.errors import Conflict, InvalidInput, quoted, suggest, warn
-from decentral.plotting.metrics import plot_metric
 from decentral.results import folder as folders
 from decentral.results.result import Result, RunFolder, details_html
 from decentral.results.saving import save_results
@@ -24,9 +23,8 @@ from decentral.results.sweep import Sweep, is_sweep
 from decentral.results.table import own_name, renamed, table
 
 if TYPE_CHECKING:
+    from matplotlib.figure import Figure
     from pandas import DataFrame
-
-    from decentral.plotting.figure import ShownFigure
 
 
 class Comparison:
@@ -184,7 +182,7 @@ class Comparison:
         names: Mapping[str, str] | None = None,
         title: str = "",
         venue: str | None = None,
-    ) -> ShownFigure:
+    ) -> Figure:
         """Plot a metric with one line per result, which shows the mean over the seeds and its 95% confidence interval.
 
         Args:
@@ -214,7 +212,9 @@ class Comparison:
             raise InvalidInput("names", unknown[0], "the name of a result", suggest(unknown[0], known))
         labels = {name: renamed(name, result, names) for name, result in self.results.items()}
         labels = {name: label for name, label in labels.items() if label != name or name in names}
-        return plot_metric(self.metrics, metric, against, title=title, log=log, names=labels, venue=venue)
+        return names.plot_metric(
+            self.metrics, metric, against, title=title, log=log, names=labels, venue=venue
+        )
 
     def to_dataframe(self) -> DataFrame:
         """Return all metrics as a pandas data frame with one row per algorithm, seed and record (evaluation point).

@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral.results.arithmetic import arithmetic_settings
 from decentral.version import __version__
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import copy
+import dataclasses
 import os
 import pickle
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,25 +15,23 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from decentral._internal import files
+from decentral._internal import files, names
 from decentral._internal.metrics import require_direction, require_recorded
 from decentral.analysis.html import element, facts, folded
 from decentral.analysis.statistics import axis_metric, final_metrics, mean_interval, time_to_target
 from decentral.analysis.tables import comparison_table
 from decentral.errors import InvalidInput, MissingExtra, NotHeld
-from decentral.plotting.metrics import plot_metric
 from decentral.results import folder as folders
 from decentral.results.checkpoint import read_checkpoint
 from decentral.results.model import FinalModels
 from decentral.results.saving import save_results
 
 if TYPE_CHECKING:
+    from matplotlib.figure import Figure
     from pandas import DataFrame
 
     from decentral.analysis.optical_units import OpticalUnitUsage
-    from decentral.plotting.figure import ShownFigure
     from decentral.trace.trace import Trace
-    from decentral.workload.step.worker import Performance
 
 
 class Evaluation(NamedTuple):
@@ -405,9 +404,7 @@ class Result:
                 ones. The model is then left unchanged.
             NotHeld: The result has no final model, see :meth:`model`.
         """
-        from decentral.model.adapters import load_into
-
-        return load_into(model, self.model(worker, seed=seed), self.model_state(worker, seed=seed))
+        return names.load_into(model, self.model(worker, seed=seed), self.model_state(worker, seed=seed))
 
     @cached_property
     def final_models(self) -> FinalModels | None:
@@ -502,17 +499,17 @@ class Result:
         return tuple(self.info.get("diverged_seeds", ()))
 
     @property
-    def performance(self) -> Performance | None:
+    def performance(self) -> Any:
         """The tokens or samples per second, MFU, memory and power, as means over the seeds.
 
-        It is None unless the run derived its times from real devices.
+        It is a :class:`~decentral.cost.Performance`, or None unless the run derived its times from real devices.
         """
-        from decentral.workload.step.worker import Performance
-
         cost = self.info.get("cost", {})
         if "samples_per_s" not in cost:
             return None
-        return Performance(**{name: cost[name] for name in Performance.__dataclass_fields__})
+        return names.Performance(
+            **{field.name: cost[field.name] for field in dataclasses.fields(names.Performance)}
+        )
 
     @property
     def optical_units(self) -> tuple[tuple[OpticalUnitUsage, ...], ...]:
@@ -638,9 +635,7 @@ class Result:
         columns |= {key: [value] * (seeds * records) for key, value in settings.items() if key not in columns}
         return pandas.DataFrame(columns)
 
-    def plot(
-        self, metric: str | None = None, against: str = "seconds", *, log: bool | None = None
-    ) -> ShownFigure:
+    def plot(self, metric: str | None = None, against: str = "seconds", *, log: bool | None = None) -> Figure:
         """Plot the mean of a metric over the seeds, with its 95% confidence interval as a band.
 
         Args:
@@ -664,7 +659,7 @@ class Result:
             >>> axes.get_xlabel(), axes.get_yscale()
             ('bytes sent', 'log')
         """
-        return plot_metric({self.name: self.metrics}, metric, against, log=log)
+        return names.plot_metric({self.name: self.metrics}, metric, against, log=log)
 
     def _repr_html_(self) -> str:
         final = final_metrics(self.metrics)
@@ -706,7 +701,7 @@ def details_html(results: Sequence[Result]) -> str:
     ]
     metrics = {result.name: result.metrics for result in results}
     if any(values.size for recorded in metrics.values() for values in recorded.values()):
-        content, size = plot_metric(metrics)._repr_png_()
+        content, size = names.plot_metric(metrics)._repr_png_()
         caption = f"Metrics of {' and '.join(metrics)} against simulated time"
         source = f"data:image/png;base64,{base64.b64encode(content).decode()}"
         parts.append(element("img", src=source, alt=caption, style="max-width:100%;height:auto", **size))

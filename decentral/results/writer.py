@@ -11,9 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral.errors import Conflict, RunWarning, described, warning_kind
-from decentral.ranks import watchdog
 from decentral.results import folder as folders
 from decentral.results.checkpoint import write_checkpoint
 from decentral.results.provenance import provenance
@@ -126,7 +125,7 @@ class RunWriter:
     def recording_status(self) -> Iterator[None]:
         """Record in the manifest whether the block finished, failed or was interrupted."""
         try:
-            with watchdog.on_failure(self._record_failure):
+            with ranks.on_failure(self._record_failure):
                 yield
         except (Exception, KeyboardInterrupt) as error:
             is_interrupt = isinstance(error, KeyboardInterrupt)
@@ -141,7 +140,7 @@ class RunWriter:
         self.end("finished")
         folders.tidy(self.path)
 
-    def _record_failure(self, failure: watchdog.Failure) -> str:
+    def _record_failure(self, failure: Any) -> str:
         with contextlib.suppress(OSError):
             self.end("interrupted" if failure.is_signal else "failed", str(failure))
         return ""

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import jax
 
-from decentral import ranks
+from decentral._internal import ranks
+from decentral._internal.arrays import array_digest
 from decentral.errors import Conflict
-from decentral.model.base import array_digest
 from decentral.simulation.fingerprint import tree_hash
 from decentral.simulation.setup import Setup
 from decentral.version import __version__

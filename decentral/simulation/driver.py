@@ -6,10 +6,9 @@ from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.progress import bar
 from decentral.errors import InvalidInput, collected_warnings
-from decentral.ranks import watchdog
 from decentral.results.result import Callback, Evaluation, Result, without_large_state
 from decentral.simulation.common_target import with_target
 from decentral.simulation.diagnostics.divergence import Diverged, remedy
@@ -61,14 +60,14 @@ def run_to_end(
     ranks.barrier(f"step {simulation.position} of {simulation.name}")
     # In a collective block, an error on one rank ends the job, since the others would wait for it forever.
     # Diverged is exempt below, because all ranks raise it together.
-    with watchdog.collective(), collected_warnings() as noticed:
+    with ranks.collective(), collected_warnings() as noticed:
         simulation.warm_up()
     simulation.warnings += noticed
     issue(simulation.warnings)
     bar_format = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
     total_s = simulation.trace.horizon_s
     with (
-        watchdog.collective(Diverged),
+        ranks.collective(Diverged),
         bar(
             shown=progress, total=total_s, desc=simulation.name, mininterval=0.2, bar_format=bar_format
         ) as progress_bar,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,10 +9,9 @@ import jax
 import numpy as np
 
 from decentral.algorithm import Algorithm, Compressor, Optimizer
-from decentral.algorithm.base import settings_of
+from decentral.algorithm.base import Feedback, settings_of
 from decentral.algorithm.compression import compressor_table, with_layouts
 from decentral.errors import InvalidInput
-from decentral.optical.feedback import Feedback, as_feedback, check_feedback
 from decentral.optimizer.base import bound_to
 from decentral.problem import Problem
 from decentral.protocol import Environment
@@ -71,7 +69,6 @@ def resolved(algorithm: Algorithm, problem: Problem, environment: Environment | 
         raise InvalidInput("algorithm", algorithm, "an instance of decentral.Algorithm")
     check_trains_model(problem, algorithm)
     if algorithm.feedback is not None:
-        algorithm = dataclasses.replace(algorithm, feedback=as_feedback(algorithm.feedback))
-        check_feedback(algorithm.feedback, algorithm.oracle, type(algorithm).__name__, problem)
+        algorithm.feedback.check(algorithm.oracle, type(algorithm).__name__, problem)
     algorithm = algorithm.resolve(problem, environment)
     return with_layouts(bound_to(algorithm, problem), problem)

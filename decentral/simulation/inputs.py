@@ -10,6 +10,7 @@ from typing import Any, Self
 
 import numpy as np
 
+from decentral._internal import names
 from decentral._internal.host_memory import require_memory
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import Algorithm, as_algorithm, method_name
@@ -36,7 +37,7 @@ from decentral.simulation.budgets import resolved_stop
 from decentral.simulation.diagnostics import before_events
 from decentral.simulation.diagnostics.findings import findings_of, issue, named, with_warnings
 from decentral.simulation.diagnostics.unused_settings import unused_settings
-from decentral.simulation.environment import environment_of, with_gradient_time
+from decentral.simulation.environment import environment_of
 from decentral.simulation.hyperparameters import resolve_all
 from decentral.simulation.pipelines import arranged_for
 from decentral.simulation.setup import Setup, checked_executor, one_per_seed
@@ -317,7 +318,9 @@ def _setup(
     problems = [arranged_for(algorithm, problem, topologies[0]) for problem in problems]
     executor = checked_executor(inputs.executor, problems, inputs.record, inputs.devices)
     stop = resolved_stop(inputs.stop, problems, algorithm)
-    cluster = with_gradient_time(inputs.cluster, problems[0])
+    cluster = inputs.cluster
+    if cluster is not None and cluster.compute.needs_problem:
+        cluster = names.with_gradient_time(cluster, problems[0])
     if starts_differ(problems, inputs.initial):
         algorithm = for_unequal_starts(algorithm)
     # Seeds that share their graph and problem share this work, for which JAX has to trace the algorithm.

@@ -13,6 +13,7 @@ from decentral.errors import Conflict, check_integer
 from decentral.executor.memory import COPIES, require_device_memory, size_of
 from decentral.problem import Problem
 from decentral.protocol import Environment, Protocol, Recorded, Stop, StopAtTime
+from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.results.record import Record
 from decentral.trace.stream import window_events
 
@@ -34,7 +35,7 @@ class Size(NamedTuple):
 def can_stream(protocol: Protocol, record: Record, environment: Environment) -> bool:
     """Return whether a run can do without holding all its events in memory."""
     # The utilization of optical units is computed from the whole trace.
-    return not record.trace and environment.costs.service is None and hasattr(protocol, "stream")
+    return not record.trace and environment.costs.service is None and isinstance(protocol, ClusterProtocol)
 
 
 def expected_events(protocol: Protocol, stop: Stop, environment: Environment, n: int) -> float:

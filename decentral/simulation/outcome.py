@@ -27,6 +27,7 @@ from decentral.results.model import FinalModels
 from decentral.results.result import KEPT_STATE_BYTES, Info, Result, Session
 from decentral.simulation.diagnostics import after_run
 from decentral.simulation.diagnostics.findings import findings_of, named
+from decentral.simulation.environment import has_learned_optimizer
 from decentral.simulation.extension import ExtendedRecord
 from decentral.simulation.fingerprint import Fingerprint, problem_hash
 from decentral.simulation.graph_constants import GRAPH_CONSTANTS, graph_constants, has_graph_constants
@@ -38,8 +39,6 @@ from decentral.trace.ops import EXCHANGE, FETCH
 from decentral.trace.slots import assign_slots
 from decentral.trace.stream import Stream, count_events
 from decentral.trace.trace import Trace
-from decentral.workload.device_costs import optimizer_costs
-from decentral.workload.step.worker import performance
 
 
 class RunOutcome:
@@ -294,7 +293,7 @@ class RunOutcome:
             constants["assumed_per_worker_and_s"] = self._assumed_rates(environment)
             constants |= self._hardware_entries(environment)
         # Only learned optimizers have costs.
-        if any(optimizer_costs(self.algorithms[0])):
+        if has_learned_optimizer(self.algorithms[0]):
             costs = StepCosts() if environment is None else environment.costs
             constants["optimizer"] = {  # The values are zero if the optimizer's time is not simulated.
                 "share_of_gradient": costs.optimizer_share,
@@ -349,7 +348,7 @@ class RunOutcome:
             return {}
         cluster = environment.cluster_or_default
         gradients = float(self.trace.gradients_of_workers.sum()) / len(self.trace.replicas)
-        achieved = performance(step, cluster, gradients / duration_s)
+        achieved = step.performance(cluster, gradients / duration_s)
         return {
             "cost": dataclasses.asdict(achieved) | achieved.totals(duration_s),
             "gradient_s": step.step_s if step.stages > 1 else cluster.compute.mean_s,

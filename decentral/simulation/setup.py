@@ -203,7 +203,7 @@ def _check_compatible(problems: Sequence[Problem]) -> None:
 def _shared_settings(problem: Problem) -> dict[str, object]:
     settings: dict[str, object] = {"weights": problem.weights, "model_state": problem.model_state}
     if problem.model is not None:
-        settings["local arrays"] = problem.local_arrays
+        settings["local arrays"] = problem.state_rule()
         settings["parameters"] = shapes_like(jax.eval_shape(problem.initial, jax.random.key(0)))
         settings["state"] = shapes_like(problem.model.initial_state())
     return settings

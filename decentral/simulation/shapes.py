@@ -18,8 +18,8 @@ from decentral.errors import Conflict
 from decentral.executor import instructions
 from decentral.executor.instructions import Actor, Local, Pair
 from decentral.executor.memory import size_of
-from decentral.model.state import ModelStateRule, WithModelState, with_start
 from decentral.problem import Problem
+from decentral.problem.model_state import with_start
 from decentral.problem.stage_pass import StagePass, for_problem, read_batches, stage_banks
 
 
@@ -47,16 +47,6 @@ class Shapes(NamedTuple):
     message: PyTree
     server: PyTree = None
     reply: PyTree = None
-
-
-def model_state_rule(problem: Problem, servers: int = 1) -> ModelStateRule | None:
-    """Return the rule for a model's non-trainable state, or None if the problem has no model."""
-    if problem.model is None:
-        return None
-    # In a hierarchy, the smaller of the two levels' numbers of senders keeps either level from lagging behind.
-    regions = servers - 1
-    senders = max(1, min(regions, problem.n_workers // regions)) if regions else problem.n_workers
-    return ModelStateRule(problem.model_state == "average", senders, *problem.local_arrays)
 
 
 def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
@@ -99,7 +89,7 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     worker downloads after an outage.
     """
     key = jax.eval_shape(lambda: jax.random.key(0))
-    state_rule = model_state_rule(problem)
+    state_rule = problem.state_rule()
     params = jax.eval_shape(problem.initial, key)
     executed_algorithm: Any = algorithm
     if state_rule is None:  # The problem is not a ModelProblem.
@@ -112,9 +102,7 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
         ):
             _check_trains_local_parameters(algorithm, params, key)
         assert problem.model is not None
-        executed_algorithm = WithModelState(
-            for_problem(algorithm, problem), state_rule, problem.model.initial_state()
-        )
+        executed_algorithm = state_rule.wrap(for_problem(algorithm, problem), problem.model.initial_state())
         state = jax.eval_shape(executed_algorithm.init, params, key)
         point = jax.eval_shape(executed_algorithm.query_point, state)
         model = executed_algorithm.shared(params), executed_algorithm.sent_state(state.model_state)
@@ -137,7 +125,7 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
         server = jax.eval_shape(executed_algorithm.init_server, params, key)
         reply = jax.eval_shape(partial(_first_reply, executed_algorithm), server, message, key)
         return shapes._replace(message=message, server=server, reply=reply)
-    if hasattr(algorithm, "serve"):
+    if isinstance(algorithm, ServerAlgorithm):
         name = type(algorithm).__name__
         raise Conflict(
             "algorithm",
@@ -245,7 +233,9 @@ def _pipeline_elements(problem: Any, algorithm: Any, state: PyTree) -> dict[str,
     def actor(kind: str) -> Actor:
         """Return a stage as instructions see it, and add its gossip message to the elements."""
         stage_state = elements[f"stage:{kind}"]
-        wrapped = WithModelState(for_problem(algorithm, problem, kind), model_state_rule(problem), None)  # type: ignore[arg-type]
+        state_rule = problem.state_rule()
+        assert state_rule is not None
+        wrapped = state_rule.wrap(for_problem(algorithm, problem, kind), None)
         elements[f"message:{kind}"] = (
             wrapped.eval_params(stage_state),
             wrapped.sent_state(stage_state.model_state),

@@ -20,13 +20,12 @@ from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
 from decentral.errors import Conflict, collected_warnings
 from decentral.executor.base import Executor, RunLayout
-from decentral.executor.batched.executor import BatchedExecutor
+from decentral.executor.choice import EXECUTOR_CLASSES
 from decentral.executor.devices import as_devices
 from decentral.executor.edge_weights import EdgeWeights
 from decentral.executor.instructions import FromWorker, Pair
 from decentral.executor.memory import size_of
 from decentral.executor.program import ExecutionContext, Program, stack_algorithms
-from decentral.executor.sequential.executor import SequentialExecutor
 from decentral.executor.start import Start, initial_model_states
 from decentral.executor.targets import Targets, targets_of
 from decentral.problem import stack_shards
@@ -35,7 +34,7 @@ from decentral.simulation.agreement import require_same_on_ranks
 from decentral.simulation.feedback import feedback_keys
 from decentral.simulation.fingerprint import Fingerprint
 from decentral.simulation.setup import Setup, check_workers
-from decentral.simulation.shapes import Shapes, model_state_rule, slot_shapes
+from decentral.simulation.shapes import Shapes, slot_shapes
 from decentral.simulation.trace_checks import checked_shapes
 from decentral.simulation.weights import relative_rates, step_weights, with_objective_weights, worker_weights
 from decentral.simulation.worker_scales import worker_scales
@@ -64,7 +63,7 @@ class Simulation:
     def __init__(self, setup: Setup, *, tolerant: bool = False) -> None:
         unload_excess_programs()
         trace = setup.events
-        is_batched = setup.executor == BatchedExecutor.name
+        is_batched = setup.executor == "batched"
         assert trace is not None
         require_same_on_ranks(setup)
         check_workers(setup.problems, trace)
@@ -95,7 +94,7 @@ class Simulation:
         # These are the warnings of the executor and of the traced code.
         with collected_warnings() as self.warnings:
             layout = self._prepare(is_batched)
-            self.executor: Executor = BatchedExecutor(layout) if is_batched else SequentialExecutor(layout)
+            self.executor: Executor = EXECUTOR_CLASSES[setup.executor](layout)
             self._begin()
             with self._timed("compile"):
                 self.executor.allocate()
@@ -161,9 +160,7 @@ class Simulation:
         # Event types that never occur need no code, and neither do markers, which change no state.
         executed_ops = tuple(op.name for op in trace.ops if trace.counts[op.name] and not op.is_mark)
         # This rule says how non-trainable state, such as BatchNorm statistics, is averaged.
-        state_rule = model_state_rule(problem, trace.persistent["server"])
-        if state_rule is not None:
-            state_rule = state_rule._replace(is_live=self.setup.is_live)
+        state_rule = problem.state_rule(trace.persistent["server"], is_live=self.setup.is_live)
         seed_problems = ()
         uses_stages = trace.has_stages or self.algorithms[0].feedback is not None
         if self.per_problem and not is_batched and uses_stages:
@@ -412,7 +409,7 @@ class Simulation:
         with self._timed("compile"):
             self.executor.compile()
             # Evaluating a large model only in order to compile that code would take too long.
-            is_large = self.executor.name == SequentialExecutor.name or self.program.model_state is not None
+            is_large = self.executor.name == "sequential" or self.program.model_state is not None
             if is_large and not (is_start and self.times_s[0, 0] > 0):
                 return
             metrics = self.executor.measure(self._no_time, self.members_after(0))

@@ -13,10 +13,12 @@ from decentral.algorithm import Algorithm
 from decentral.cluster import Cluster, device
 from decentral.cluster.compute import DeviceTime
 from decentral.errors import Conflict
+from decentral.executor.memory import parameters_of
 from decentral.optical.feedback import PRECISION, as_feedback
 from decentral.optical.sketch import Sketch
 from decentral.problem import Problem
 from decentral.protocol import Poisson, Protocol, Recorded, Requirements, StepCosts
+from decentral.protocol.base import setting_of
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.service import Service, require_served
 from decentral.topology import DirectedTopology, Topology
@@ -24,7 +26,7 @@ from decentral.workload.device_costs import (
     optical_sketch,
     optimizer_costs,
 )
-from decentral.workload.of_problem import parameters_of, product_flops
+from decentral.workload.of_problem import product_flops
 from decentral.workload.step.machine import MEMORY_FRACTION
 from decentral.workload.step.optical import RandomProjection
 from decentral.workload.step.optimizers import OptimizerCost
@@ -110,7 +112,7 @@ def with_compute_costs(
 
 def needs_opus(protocol: Protocol, algorithm: Algorithm, cluster: Cluster) -> bool:
     """Return whether an algorithm sends requests to the optical processing units of a cluster."""
-    if getattr(protocol, "feedback_s", 0.0) and not (cluster.hardware or cluster.optical_units):
+    if setting_of(protocol, "feedback_s", 0.0) and not (cluster.hardware or cluster.optical_units):
         return False  # The pipeline states the time of its own OPU.
     feedback = as_feedback(algorithm.feedback)
     has_optical_feedback = feedback is not None and feedback.is_random and feedback.matrix == "optical"

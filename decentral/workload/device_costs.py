@@ -14,10 +14,11 @@ import dataclasses
 import math
 from collections.abc import Callable, Sequence
 
-from decentral.algorithm import SGD, Algorithm, Optimizer
+from decentral.algorithm import SGD, Algorithm, Optimizer, StageAlgorithm
 from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.algorithm.petra import PETRA, VARIANTS
 from decentral.cluster import Cluster, Job
+from decentral.cluster.communicator import Communicator
 from decentral.cluster.compute import IndependentTimes
 from decentral.errors import Conflict, InvalidInput
 from decentral.executor.memory import size_of
@@ -26,14 +27,15 @@ from decentral.optical.sketch import Sketch
 from decentral.problem import Problem
 from decentral.problem.pipelining import required_stages
 from decentral.protocol import Environment, Pipeline, Protocol, StepCosts
+from decentral.protocol.base import setting_of, traits_of
 from decentral.protocol.service import Service
 from decentral.simulation.shapes import bytes_per_parameter, shapes_of, state_vectors
 from decentral.workload.models import ProjectionSize, StageWorkload, Transformer, Workload
 from decentral.workload.of_problem import computed_samples, projection_of, stage_workloads, workload_of
 from decentral.workload.step.estimate import PASSES, Estimate, optimizer_step_s
 from decentral.workload.step.method import OPTIMIZER_BYTES, MethodCosts
-from decentral.workload.step.network import Communicator, communicator
-from decentral.workload.step.optimizers import OptimizerCost
+from decentral.workload.step.network import communicator
+from decentral.workload.step.optimizers import OptimizerCost, learned
 from decentral.workload.step.stragglers import SlowestReplica
 from decentral.workload.step.worker import WorkerStep, worker_step
 
@@ -52,7 +54,7 @@ def with_optimizers(algorithm: Algorithm, change: Callable[[str, Optimizer], Opt
 def optical_sketch(algorithm: Algorithm) -> Sketch | None:
     """Return an algorithm's compressor if it needs an optical processing unit."""
     compressor = settings_of(algorithm).get("compressor")
-    return compressor if isinstance(compressor, Sketch) and compressor.projector == "optical" else None
+    return compressor if isinstance(compressor, Sketch) and compressor.needs_opu else None
 
 
 def for_any_model(algorithm: Algorithm) -> Algorithm:
@@ -63,13 +65,17 @@ def for_any_model(algorithm: Algorithm) -> Algorithm:
         algorithm = dataclasses.replace(algorithm, compressor=digital)  # type: ignore[type-var]
     adam = Optimizer("adam", learning_rate=0.01)
     return with_optimizers(
-        algorithm, lambda _, optimizer: adam if optimizer.cost else optimizer.without_groups()
+        algorithm, lambda _, optimizer: adam if optimizer.kind == "learned" else optimizer.without_groups()
     )
 
 
 def optimizer_costs(algorithm: Algorithm) -> tuple[OptimizerCost | None, OptimizerCost | None]:
     """Return the costs of the inner and the outer optimizer, each None unless it is learned."""
-    costs = {name: optimizer.cost for name, optimizer in optimizers_of(algorithm).items()}
+    costs = {
+        name: learned(optimizer.arguments["meta_parameters"].hidden)
+        for name, optimizer in optimizers_of(algorithm).items()
+        if optimizer.kind == "learned"
+    }
     return costs.get("optimizer"), costs.get("outer_optimizer")
 
 
@@ -107,7 +113,7 @@ def on_devices(
     has_global_model = bool({"gradient", "batches"} & set(environment.requirements.patterns))
     method = MethodCosts(
         optimizer_bytes=_optimizer_bytes(job, algorithm, resolved, problem),
-        state_shards=n_workers if getattr(protocol, "shards_state", False) else 1,
+        state_shards=n_workers if traits_of(protocol).shards_state else 1,
         optimizer=optimizer_cost,
         optimizer_steps=algorithm.optimizer_steps if has_global_model else 1 / algorithm.events_per_update,
         gradient_share=1.0 if service is None else service.share,
@@ -145,7 +151,7 @@ def on_devices(
     elif costs.stages:
         compute_s = gradient_s
         # A pipeline adds the optimizer's share itself, relative to three forward passes.
-        three_passes_s = 3 * getattr(protocol, "forward", 1.0) * gradient_s / occupancy
+        three_passes_s = 3 * setting_of(protocol, "forward", 1.0) * gradient_s / occupancy
         costs = _with_local_optimizer(costs, algorithm, step.estimate, learned_optimizer_s / three_passes_s)
     else:
         compute_s = step.step_s
@@ -246,7 +252,7 @@ def _optimizer_bytes(job: Job, algorithm: Algorithm, resolved: Algorithm, proble
     if job.optimizer_bytes is not None:
         return job.optimizer_bytes
     optimizer = optimizers_of(algorithm).get("optimizer", Optimizer())
-    if optimizer.cost:  # Only a learned optimizer has a cost.
+    if optimizer.kind == "learned":
         return OPTIMIZER_BYTES + LEARNED_STATE_BYTES
     # Plain SGD is the default of every algorithm, but the models that a cluster names are trained with Adam.
     if job.model is not None and optimizer.kind == "sgd" and optimizer.arguments.get("momentum") is None:
@@ -279,9 +285,9 @@ def _state_copies(resolved: Algorithm, problem: Problem | None) -> float:
 
 def _message_buffers(protocol: Protocol, environment: Environment) -> int:
     """Return the number of messages that a worker holds while it computes."""
-    if getattr(protocol, "gossips_asynchronously", False):
+    if traits_of(protocol).gossips_asynchronously:
         return 2  # One is being sent while another is received.
-    return int(getattr(protocol, "buffers_message", False) or environment.requirements.delay_steps > 0)
+    return int(traits_of(protocol).buffers_message or environment.requirements.delay_steps > 0)
 
 
 def _as_stage(
@@ -300,7 +306,7 @@ def _as_stage(
     else:
         recomputes = protocol.reconstruct > 0
     # With weight stashing, a stage keeps every version of its weights that a batch in flight has used.
-    keeps_weights = getattr(algorithm, "keep_weights", False)
+    keeps_weights = settings_of(algorithm).get("keep_weights", False)
     if isinstance(algorithm, PETRA):
         keeps_weights = VARIANTS[algorithm.variant].weights != "none" and protocol.schedule == "petra"
     weight_versions = math.ceil(batches_in_flight / algorithm.events_per_update) if keeps_weights else 0
@@ -344,7 +350,7 @@ def _with_stage_sizes(
     # The reconstructed input travels back together with its gradient.
     backward_copies = 2 if _rebuilds_inputs(algorithm) else 1
     error_bytes = 0
-    if getattr(algorithm, "broadcasts_error", False) and model.projection is not None:
+    if isinstance(algorithm, StageAlgorithm) and algorithm.broadcasts_error and model.projection is not None:
         backward_copies = 0
         error_bytes = round(batch * model.projection.vectors * model.projection.inputs * bits / 8)
     return dataclasses.replace(

@@ -10,7 +10,7 @@ from functools import partial
 import jax
 import jax.numpy as jnp
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.pytrees import PyTree
 from decentral.model.training import ModelProblem
 from decentral.problem.base import Problem

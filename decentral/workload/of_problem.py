@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 
 from decentral.errors import InvalidInput, warn
+from decentral.executor.memory import parameters_of
 from decentral.model.flops import Operations, count_operations, gradient_operations
 from decentral.model.losses import sample_count
 from decentral.model.training import ModelProblem
@@ -34,11 +35,6 @@ VALUE_BYTES = 2
 """The size of an activation. Models are priced in 16-bit mixed precision, whatever the precision of the simulation."""
 CONFIG_TOLERANCE = 0.05
 """The relative difference in parameters or FLOPs above which a module is not the model that its configuration describes."""
-
-
-def parameters_of(problem: Problem) -> int:
-    """Return the number of trainable parameters of a problem's model."""
-    return sum(leaf.size for leaf in jax.tree.leaves(jax.eval_shape(problem.initial, jax.random.key(0))))
 
 
 def computed_samples(problem: Problem) -> float:

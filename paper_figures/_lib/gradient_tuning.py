@@ -13,7 +13,7 @@ import numpy as np
 import optax
 from jax.tree_util import KeyPath, keystr, tree_leaves_with_path, tree_map_with_path
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.metrics import require_direction, require_recorded
 from decentral.algorithm import Algorithm
 from decentral.cluster import Cluster

@@ -7,7 +7,7 @@ import dataclasses
 from functools import cache
 
 from decentral import Optimizer, problem
-from decentral.model.coordinate_check import coordinate_check
+from decentral.experiment.coordinate_check import coordinate_check
 from decentral.plotting.coordinate_check import coordinate_figure
 from paper_figures._lib.claims import Claims
 

@@ -3,7 +3,7 @@
 import jax
 import numpy as np
 
-from decentral.model.stages import stage_key
+from decentral._internal.random_keys import stage_key
 
 X = np.random.default_rng(0).normal(size=(64, 6)).astype(np.float32)
 DATA = (X, X[:, :3].argmax(1))

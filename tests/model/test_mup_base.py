@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import decentral as dc
-from decentral.model.coordinate_check import coordinate_check
+from decentral.experiment.coordinate_check import coordinate_check
 from decentral.problem import Role
 from tests.helpers.errors import raises_invalid
 

@@ -10,11 +10,12 @@ import pytest
 import decentral
 from decentral import Cluster, problem, topology
 from decentral.cluster.compute import Constant, DeviceTime
+from decentral.executor.memory import parameters_of
 from decentral.optimizer.base import Optimizer
 from decentral.optimizer.meta_parameters import initial_meta_parameters
 from decentral.protocol import PROTOCOLS, StopAtGradients
 from decentral.simulation.environment import environment_of
-from decentral.workload.of_problem import parameters_of, product_flops
+from decentral.workload.of_problem import product_flops
 from decentral.workload.step import optimizers as cost
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid

@@ -13,7 +13,7 @@ from scipy import stats
 
 import decentral
 from decentral import Optimizer
-from decentral.model.coordinate_check import coordinate_check
+from decentral.experiment.coordinate_check import coordinate_check
 from decentral.model.zoo import layers
 from decentral.model.zoo.mlp import MLP
 from decentral.plotting import plot_coordinate_check

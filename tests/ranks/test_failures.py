@@ -65,6 +65,7 @@ def test_one_rank_ends_all_with_one_message(statement, status, message):
     script = f"""
 import multiprocessing, sys, time
 from decentral import ranks
+from decentral._internal.ranks import barrier
 ranks.initialize()
 if ranks.rank() == 1:
     # A data loader terminates its forked workers, which must not stop the job.
@@ -76,7 +77,7 @@ if ranks.rank() == 1:
     child.terminate()
     child.join()
     {statement}
-ranks.barrier("the end")
+barrier("the end")
 """
     processes = run_ranks(2, ["-W", "ignore", "-c", script], check=False)
     output = "".join(process.stderr for process in processes)

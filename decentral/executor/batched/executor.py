@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
-from typing import Any, cast
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -48,7 +48,6 @@ from decentral.executor.model_metrics import alignments, batch_metrics, log_of
 from decentral.executor.program import stack_algorithms
 from decentral.executor.start import checked_states
 from decentral.executor.targets import Targets
-from decentral.model.state import WithModelState
 from decentral.problem.evaluation import Metrics, Models, stacked_metrics
 from decentral.problem.stage_pass import for_problem, stage_banks
 from decentral.results.model import FinalModels
@@ -329,7 +328,7 @@ class BatchedExecutor(Executor):
         like = shapes_like(states)
         rule = self.program.model_state
         if rule is not None:
-            algorithms = [cast(Algorithm, WithModelState(algorithm, rule, None)) for algorithm in algorithms]
+            algorithms = [rule.wrap(algorithm, None) for algorithm in algorithms]
         return lambda: final, partial(_final_models, algorithms, final, like, elapsed)
 
     def arrays(self) -> dict[str, np.ndarray]:  # noqa: D102

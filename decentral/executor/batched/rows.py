@@ -27,7 +27,7 @@ from decentral._internal.cache import KEPT_PROGRAMS
 from decentral._internal.random_keys import Draw
 from decentral.executor.instructions import communicate, reduce, step
 from decentral.executor.program import ExecutionContext, Program
-from decentral.model.state import accumulated_gradients, largest
+from decentral.problem.model_state import accumulated_gradients, largest
 from decentral.trace.ops import AVERAGE, Op
 
 Banks = dict[str, Any]

@@ -8,10 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.files import LazyArrays
 from decentral.algorithm import Algorithm
-from decentral.data.prefetch import Prefetcher
 from decentral.errors import warn
 from decentral.executor.base import (
     Executor,
@@ -71,7 +70,6 @@ class SequentialExecutor(Executor):
         plan = plan_memory(self.layout, self._trace, self.slots, self.devices)
         self.estimated_bytes = plan.peak_bytes
         store = guarded_store(self.layout, plan, self.devices)
-        Prefetcher.invalidate_all()
         self.interpreter = start_interpreter(self.layout, self._trace, store)
         self._reader = StateReader(self.layout, self.interpreter)
         self._is_reordered = False

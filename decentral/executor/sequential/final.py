@@ -9,8 +9,7 @@ from functools import partial
 import jax
 import numpy as np
 
-from decentral import ranks
-from decentral._internal import host_memory
+from decentral._internal import host_memory, ranks
 from decentral._internal.pytrees import PyTree
 from decentral.errors import warn
 from decentral.executor.base import whole_state

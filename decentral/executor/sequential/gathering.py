@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 import jax
 import numpy as np
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.arrays import is_key, unwrap_keys
 from decentral._internal.pytrees import PyTree
 from decentral.executor.sequential.store import Buffer, Element, Store

@@ -29,7 +29,7 @@ from decentral.executor.sequential.runner import Routine, supplied_gradient
 from decentral.executor.sequential.store import Buffer, Element
 from decentral.executor.sequential.sums import WeightedSum
 from decentral.executor.sequential.workspace import Workspace, scalars
-from decentral.model.state import state_leaves, without_start
+from decentral.problem.model_state import state_leaves, without_start
 from decentral.trace.ops import AVERAGE, Op
 
 

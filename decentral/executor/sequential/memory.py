@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.host_memory import require_memory
 from decentral._internal.jaxpr.kernel import Call, Kernel
 from decentral.errors import Conflict

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.pytrees import PyTree
 from decentral.executor.base import model_state_of
 from decentral.executor.evaluation import distance_metrics, over_workers

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral import ranks
+from decentral._internal import ranks
 from decentral._internal.cache import KEPT_PROGRAMS
 from decentral._internal.pytrees import PyTree
 from decentral.executor.sequential.runner import Routine, Runner

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from decentral._internal.jaxpr.packing import Packed, Packing
 from decentral.executor.sequential.store import Element
 from decentral.executor.sequential.workspace import Workspace, scalars
-from decentral.model.state import largest
+from decentral.problem.model_state import largest
 
 
 class WeightedSum:

@@ -27,7 +27,7 @@ from decentral.executor.sequential.clock import EventClock, GroupEvent
 from decentral.executor.sequential.placement import Placement
 from decentral.executor.sequential.runner import Routine, Runner, supplied_gradient
 from decentral.executor.sequential.store import Buffer, Element, Place, Store
-from decentral.model.state import ModelTensors
+from decentral.problem.model_state import ModelTensors
 from decentral.trace.ops import Op
 
 HostGradient = Callable[[Any, int, Any, Any, Any], Any]

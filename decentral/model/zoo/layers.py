@@ -251,23 +251,3 @@ def _by_head(mixed: jax.Array, heads: int) -> list[jax.Array]:
     Each of the three arrays has shape ``(batch, tokens, heads, head dimension)``.
     """
     return jnp.split(mixed.reshape(*mixed.shape[:-1], 3 * heads, -1), 3, axis=-2)
-
-
-def cross_entropy(scores: jax.Array, labels: jax.Array) -> jax.Array:
-    """Return the mean cross-entropy in nats of logits ``(..., classes)`` and labels ``(...)``. Labels of -1 are ignored."""
-    # A mask replaces indexing, whose derivative is a scatter operation that is slow in XLA on CPU.
-    of_label = jnp.sum(scores * jax.nn.one_hot(labels, scores.shape[-1], dtype=scores.dtype), axis=-1)
-    return _mean_of_labeled(jax.nn.logsumexp(scores, axis=-1) - of_label, labels)
-
-
-def accuracy(scores: jax.Array, labels: jax.Array) -> jax.Array:
-    """Return the top-1 accuracy of logits ``(..., classes)`` for labels ``(...)``. Labels of -1 are ignored."""
-    right = jax.lax.argmax(scores, scores.ndim - 1, jnp.int32).astype(labels.dtype) == labels
-    return _mean_of_labeled(right.astype(scores.dtype), labels)
-
-
-def _mean_of_labeled(values: jax.Array, labels: jax.Array) -> jax.Array:
-    if labels.ndim == 0:
-        return values
-    mask = (labels >= 0).astype(values.dtype)
-    return jnp.sum(values * mask) / jnp.sum(mask)

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput, check_integer
-from decentral.model.zoo.layers import accuracy, cross_entropy
+from decentral.problem.linear import accuracy, cross_entropy
 from decentral.problem.roles import Role
 
 

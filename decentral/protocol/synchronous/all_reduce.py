@@ -23,6 +23,7 @@ from decentral.errors import (
 )
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
+from decentral.protocol.overlap import INTERFERENCE, reduced_behind
 from decentral.protocol.synchronous.base import SynchronousRun, barrier
 from decentral.protocol.synchronous.collectives import (
     COLLECTIVES,
@@ -36,8 +37,6 @@ from decentral.protocol.synchronous.compute_times import count_started
 from decentral.topology import DirectedTopology, Topology
 from decentral.trace.ops import FETCH, STEP, WORK
 from decentral.trace.trace import Trace
-from decentral.workload.step.communication import reduced_behind
-from decentral.workload.step.model import CONSTANTS
 
 BATCHES = ("equal", "speed")
 
@@ -344,7 +343,7 @@ class _AllReduceRun(SynchronousRun):
         """Return the time that an all-reduce adds to a step, if it can overlap with ``window_ns`` of computation."""
         if self.costs.replicas is None:
             return collective_ns - round(min(collective_ns, window_ns))
-        return round(reduced_behind(window_ns, collective_ns, self.costs.model_bytes, CONSTANTS.interference))
+        return round(reduced_behind(window_ns, collective_ns, self.costs.model_bytes, INTERFERENCE))
 
     def _wait_for_workers(self, now_ns: int) -> Generator[int, None, int]:
         """Wait until returning workers have downloaded the state and some worker can compute, and return that time."""

@@ -7,12 +7,12 @@ from collections import deque
 import numpy as np
 
 from decentral.cluster import LinkModel, Links
+from decentral.cluster.communicator import Communicator
 from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.sharing import NO_RESOURCE
 from decentral.cluster.transport import LinkTable, finish_times_ns
 from decentral.errors import Needs, check_number
 from decentral.protocol.base import Environment
-from decentral.workload.step.network import Communicator
 
 COLLECTIVES = ("auto", "ring", "ring_by_rank", "tree")
 _FASTEST_TCP_BYTES_PER_S = 12.5e9

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import numpy as np
 
 from decentral.algorithm.base import settings_of
-from decentral.model.evaluation import PASSES_PER_GRADIENT
 from decentral.protocol.recorded import Recorded
+from decentral.simulation.diagnostics.findings import Finding, findings_of
 from decentral.simulation.diagnostics.poor_mixing import mixing_warning
 from decentral.simulation.graph_constants import has_graph_constants
 from decentral.simulation.hyperparameters import hyperparameters
@@ -18,8 +18,6 @@ from decentral.trace import ops
 from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
 
-COST_RATIO = 3
-"""The ratio of evaluation cost to training cost at which a warning is issued, provided that evaluation is also slow."""
 RATES_WARNING = 0.2
 """The relative difference between a realized and an assumed graph constant above which a warning is issued."""
 ENOUGH_EXCHANGES = 100
@@ -87,38 +85,6 @@ def seeds_without_communication(events: Trace | Stream) -> int:
     return int(np.count_nonzero(deliveries == 0))
 
 
-def slow_evaluation(setup: Setup) -> Iterator[str]:
-    """Find an evaluation that would take far longer than training.
-
-    It counts samples instead of timing them, so it is the same on every machine.
-    """
-    problem = setup.problems[0]
-    record = setup.record
-    events = _events(setup)
-    if problem.samples_per_evaluation is None or not record.evaluate:
-        return
-    # If any event involves a server, its single model takes the place of the workers' models.
-    has_server_model = any(
-        operand.bank == "server" for op in events.ops if events.counts[op.name] for operand in op.operands
-    )
-    worker_models = min(record.evaluated_workers(problem), 1 if has_server_model else problem.n_workers)
-    models = 1 + worker_models  # The average model is always evaluated.
-    evaluated_samples = len(setup.seeds) * record.number * models * problem.samples_per_evaluation
-    trained_samples = float(events.gradients_of_workers.sum()) * problem.samples_per_gradient
-    # Both costs are counted in forward passes of one sample.
-    if not 0 < COST_RATIO * PASSES_PER_GRADIENT * trained_samples <= evaluated_samples:
-        return
-    if not problem.is_slow_to_evaluate(evaluated_samples):
-        return
-    cost_ratio = evaluated_samples / (PASSES_PER_GRADIENT * trained_samples)
-    yield (
-        f"evaluation will take about {cost_ratio:,.0f} times as long as training, because "
-        f"{record.number} records evaluate {evaluated_samples:,} samples in total and the run trains on "
-        f"{trained_samples:,.0f}. Use fewer records, as in Record(count=10), or give the problem a smaller "
-        "eval_samples."
-    )
-
-
 def other_graph_constants(setup: Setup) -> Iterator[str]:
     """Find default step sizes that assume other constants than the first seed realized."""
     events = _events(setup)
@@ -148,6 +114,11 @@ def other_graph_constants(setup: Setup) -> Iterator[str]:
                 f"but the step sizes assume {assumed:.3g}. "
                 'To derive them from the realized value, set constants="realized".'
             )
+
+
+def of_problem(setup: Setup) -> Iterator[Finding]:
+    """Run the checks that the problem declares."""
+    yield from findings_of(setup, setup.problems[0].event_checks)
 
 
 def missing_time_unit(setup: Setup) -> Iterator[str]:
@@ -220,7 +191,7 @@ def _cumsum_per_worker(values: np.ndarray, sorted_workers: np.ndarray) -> np.nda
     return total - (total - values)[first_of_worker]
 
 
-CHECKS = (no_gradients, too_little_communication, slow_evaluation, other_graph_constants, missing_weights)
+CHECKS = (no_gradients, too_little_communication, of_problem, other_graph_constants, missing_weights)
 """The checks of events that a protocol has generated."""
 REPLAY_CHECKS = (no_gradients, missing_weights)
 """The checks of events that the user has passed."""

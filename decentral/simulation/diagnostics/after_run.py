@@ -9,9 +9,9 @@ from functools import cached_property
 import numpy as np
 
 from decentral.errors import DivergenceWarning
-from decentral.model.diagnostics import model_warnings
 from decentral.simulation.diagnostics.after_events import seeds_without_communication
 from decentral.simulation.diagnostics.divergence import HUGE, Growth, error_metrics, growth, remedy, worsening
+from decentral.simulation.diagnostics.findings import Finding, findings_of
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.trace.trace import Trace
@@ -140,11 +140,10 @@ def idle_server(ending: Ending) -> Iterator[str]:
         yield "the run ended before the global server's model had changed. Use a later stop, unless a step size is zero."
 
 
-def unexpected_training(ending: Ending) -> Iterator[str]:
-    """Find ways in which the run treated a model differently than an ordinary training loop would."""
+def of_problem(ending: Ending) -> Iterator[Finding]:
+    """Run the checks that the problem declares, unless the run is unfinished or has diverged."""
     if ending.run.done and not ending.diverged.any():
-        setup = ending.setup
-        yield from model_warnings(setup.problems[0], setup.algorithms[0], ending.trace, ending.run.elements)
+        yield from findings_of(ending, ending.setup.problems[0].run_checks)
 
 
-CHECKS = (divergence, worse_than_initially, idle_server, unexpected_training)
+CHECKS = (divergence, worse_than_initially, idle_server, of_problem)

@@ -12,8 +12,9 @@ from decentral.algorithm.a2cid2 import A2CiD2
 from decentral.algorithm.compression import is_coarse
 from decentral.algorithm.gossip import Gossip
 from decentral.errors import Conflict
+from decentral.protocol.base import setting_of
 from decentral.protocol.mailbox import Mailbox
-from decentral.protocol.pipeline import Pipeline
+from decentral.protocol.recorded import Recorded
 from decentral.simulation.setup import Setup
 from decentral.topology import Topology
 
@@ -39,10 +40,13 @@ def separate_pipelines(setup: Setup) -> Iterator[str]:
     environment = setup.environments[0]
     stages = len(environment.costs.stages)
     n = environment.topology.n
-    if not isinstance(setup.protocol, Pipeline) or stages == n:
+    if stages in (0, n) or isinstance(setup.protocol, Recorded):
         return
     ends = environment.undirected.edges % stages
-    if setup.protocol.gossip_every is None or len(set(ends[ends[:, 0] == ends[:, 1], 0])) < stages:
+    if (
+        setting_of(setup.protocol, "gossip_every") is None
+        or len(set(ends[ends[:, 0] == ends[:, 1], 0])) < stages
+    ):
         yield (
             f"the {n} workers form {n // stages} pipelines of {stages} stages, which train separate models whose average is "
             f"evaluated. Set protocol.gossip_every on the topology 'complete' or 'pipelines', or use {stages} workers."

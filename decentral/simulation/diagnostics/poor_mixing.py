@@ -20,7 +20,8 @@ from scipy.sparse.csgraph import connected_components
 from scipy.special import xlogy
 
 from decentral.cluster.transport import LinkTable
-from decentral.protocol import Environment, Poisson, Protocol, Recorded, Rounds
+from decentral.protocol import Environment, Poisson, Protocol, Recorded
+from decentral.protocol.base import setting_of, traits_of
 from decentral.topology import Topology, spectra
 from decentral.trace.ops import EXCHANGE, MIX
 from decentral.trace.stream import Stream
@@ -206,7 +207,7 @@ def _causes(environment: Environment, protocol: Protocol, seed: int) -> str:
             f"the loss of {faults.mean_loss:.0%} of all messages (reduce the losses in cluster.faults)"
         )
     # Edge clocks never wait, and rounds wait for everyone, so neither loses exchanges to slow links or workers.
-    if not isinstance(protocol, Poisson | Rounds):
+    if not isinstance(protocol, Poisson) and not traits_of(protocol).waits:
         causes += _slow_parts(environment, protocol, seed)
     if not causes:
         return "Check that the protocol uses every edge at the rate that its environment method declares."
@@ -226,7 +227,7 @@ def _slow_parts(environment: Environment, protocol: Protocol, seed: int) -> list
     delay_s = (links.latency_ns + links.transmission_ns) / 1e9
     # A link is slow if a round trip takes longer than a gradient, whose time is the time unit.
     if delay_s.max() > environment.time_unit_s / 2:
-        pairing = getattr(protocol, "pairing", None)
+        pairing = setting_of(protocol, "pairing")
         if pairing in ("greedy", "released") and delay_s.max() > 2 * delay_s.min():
             causes.append(
                 f'pairing="{pairing}", which locks workers into pairs across slow links (use the default pairing)'

@@ -3,18 +3,11 @@
 from __future__ import annotations
 
 import math
-from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.errors import InvalidInput
-
-Numeric: TypeAlias = Any
-"""A number, or an array with one value per configuration. All such arrays broadcast together.
-
-A union would force every caller that passes only scalars, or only arrays, to narrow the results.
-"""
 
 
 def check_numbers(

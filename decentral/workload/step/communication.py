@@ -17,9 +17,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral._internal.units import Numeric
+from decentral.protocol.overlap import reduced_behind
 from decentral.workload.models import Transformer
 from decentral.workload.step import network
-from decentral.workload.step.checks import Numeric
 from decentral.workload.step.kernels import Constants
 from decentral.workload.step.layout import Layout
 from decentral.workload.step.machine import Machine
@@ -28,13 +29,6 @@ from decentral.workload.step.shards import Held
 
 _VALUE_BYTES = 2
 """The size of a 16-bit parameter or gradient value."""
-BUCKET_BYTES = 25e6
-"""The size of a gradient bucket, in bytes. It approximates PyTorch's default of 25 MiB.
-
-That default is checked against ``DistributedDataParallel`` (https://github.com/pytorch/pytorch).
-
-A reduction cannot start before the first bucket is ready, and the last bucket cannot overlap with the backward pass.
-"""
 
 
 class Transfers(NamedTuple):
@@ -65,17 +59,6 @@ def overlapped(compute_s: Numeric, exchange_s: Numeric, interference: float) -> 
     """Return the exposed seconds of communication that runs during a computation and slows it."""
     slowed_s = compute_s + interference * np.minimum(compute_s, exchange_s)
     return np.maximum(slowed_s, exchange_s) - compute_s
-
-
-def reduced_behind(window_s: Numeric, busy_s: Numeric, size: Numeric, interference: float) -> Numeric:
-    """Return the exposed seconds of an all-reduce of ``size`` bytes during a backward pass.
-
-    On their own, the pass takes ``window_s`` and the all-reduce ``busy_s``. The last bucket cannot overlap.
-    """
-    bucket_share = np.minimum(1.0, BUCKET_BYTES / np.maximum(size, 1.0))
-    slowdown_s = interference * np.minimum(window_s, busy_s)
-    exposed_s = np.maximum(slowdown_s + bucket_share * busy_s, busy_s - (1 - bucket_share) * window_s)
-    return np.minimum(exposed_s, busy_s)
 
 
 def context_parallel(

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from decentral._internal.units import Numeric
+from decentral.protocol.overlap import reduced_behind
 from decentral.workload.models import Workload
 from decentral.workload.step import network
-from decentral.workload.step.checks import Numeric
-from decentral.workload.step.communication import reduced_behind
 from decentral.workload.step.kernels import Constants, product
 from decentral.workload.step.layout import Layout
 from decentral.workload.step.machine import MEMORY_FRACTION, Machine

@@ -16,8 +16,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral._internal.units import Numeric
+from decentral.protocol.overlap import INTERFERENCE
 from decentral.workload.models import MatrixProduct, Measured, ResNet, Transformer
-from decentral.workload.step.checks import Numeric
 from decentral.workload.step.layout import Layout
 from decentral.workload.step.machine import MEMORY_FRACTION, Machine
 from decentral.workload.step.moe import TILE
@@ -69,7 +70,7 @@ class Constants:
 
     sustained: float = 0.794
     sharding: float = 0.295
-    interference: float = 0.1
+    interference: float = INTERFERENCE
     flash: float = 0.45
     epilogue: float = 1.5
     eager: float = 1.6

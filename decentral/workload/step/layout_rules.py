@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral._internal.units import Numeric
 from decentral.workload.models import Transformer, Workload
-from decentral.workload.step.checks import Numeric
 from decentral.workload.step.layout import CUDA_GRAPHS, DISPATCHERS, PRECISIONS, RECOMPUTES, SHARDINGS, Layout
 from decentral.workload.step.pipeline import SCHEDULES
 

@@ -6,11 +6,11 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from decentral._internal.units import Numeric
 from decentral.cluster import Device
 from decentral.cluster.devices import BLOCK_SCALED, WIRE_FRACTION
 from decentral.cluster.hardware import SCALEUP_FRACTION, Hardware
 from decentral.errors import Conflict
-from decentral.workload.step.checks import Numeric
 from decentral.workload.step.layout import PAYLOAD_BYTES
 
 MEMORY_FRACTION = 0.8

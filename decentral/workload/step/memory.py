@@ -15,10 +15,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from decentral._internal.units import Numeric
 from decentral.cluster import DEVICES
 from decentral.cluster.devices import CHANGED, REPORTED_MIB
 from decentral.workload.models import Transformer, Workload
-from decentral.workload.step.checks import Numeric
 from decentral.workload.step.kernels import Constants
 from decentral.workload.step.layout import SHARDINGS, Layout
 from decentral.workload.step.machine import Machine

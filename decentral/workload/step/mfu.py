@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral._internal.units import Numeric
 from decentral.errors import Conflict, check_choice
 from decentral.workload.models import Transformer, Workload
-from decentral.workload.step.checks import Numeric
 
 
 class Convention(NamedTuple):

@@ -16,9 +16,9 @@ from functools import cache
 
 import numpy as np
 
+from decentral._internal.units import Numeric
 from decentral.workload.models import MatrixProduct, Measured, ResNet, Transformer, Workload
 from decentral.workload.step import kernels, network
-from decentral.workload.step.checks import Numeric
 from decentral.workload.step.communication import (
     between_stages,
     context_parallel,

@@ -17,10 +17,10 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral._internal.units import format_number
+from decentral._internal.units import Numeric, format_number
 from decentral.cluster import OpticalDevice
 from decentral.errors import Conflict, InvalidInput, check_choice
-from decentral.workload.step.checks import Numeric, check_numbers
+from decentral.workload.step.checks import check_numbers
 from decentral.workload.step.energy import power_w
 from decentral.workload.step.kernels import Constants, product
 from decentral.workload.step.machine import MEMORY_FRACTION, Machine
@@ -127,6 +127,10 @@ class RandomProjection:
             f"{'complex' if self.complex_rows else 'real'} rows, {self.bits} bit{'s' * (self.bits > 1)} {signs}, "
             f"{self.mode} mode ({linearity}; {frames} frame{'s' * (frames > 1)} per vector)"
         )
+
+    def frames_on(self, unit: OpticalDevice) -> FrameRequirements:
+        """Return the frames and bytes that one vector of this projection needs on an OPU."""
+        return frame_requirements(self, unit)
 
 
 @dataclass(frozen=True)

@@ -74,6 +74,10 @@ class WorkerStep:
         """The FLOPs that the method requires for one gradient, without recomputation and projections."""
         return float(self.batch * self.estimate.model.gradient_flops * self.estimate.method.gradient_share)
 
+    def performance(self, cluster: Cluster, gradients_per_s: float) -> Performance:
+        """Return the throughput, MFU, power and price if all workers together compute this many gradients per second."""
+        return performance(self, cluster, gradients_per_s)
+
 
 def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, method: MethodCosts) -> WorkerStep:
     """Choose a layout for each kind of worker in a cluster, and return the resulting step."""

@@ -20,10 +20,10 @@ import numpy as np
 from decentral._internal.pytrees import PyTree
 from decentral.data.prefetch import Prefetcher
 from decentral.errors import Conflict, InvalidInput, check_integer
-from decentral.model.state import ModelTensors
 from decentral.optimizer.base import Optimizer, as_optimizer
 from decentral.plotting.coordinate_check import CoordinateCheck
 from decentral.problem.base import Problem
+from decentral.problem.model_state import ModelTensors
 
 __all__ = ["CoordinateCheck", "coordinate_check"]
 
@@ -59,7 +59,7 @@ def coordinate_check(
 
     Example:
         >>> from decentral import Optimizer, problem
-        >>> from decentral.model.coordinate_check import coordinate_check
+        >>> from decentral.experiment.coordinate_check import coordinate_check
         >>> def build(width):
         ...     return problem.mlp(1, data="teacher", hidden=(width, width), batch_size=64, parametrization="mup")
         >>> check = coordinate_check(build, (16, 64), Optimizer("adam", learning_rate=0.01, parametrization="mup"), seeds=1)

@@ -1,0 +1,65 @@
+"""The one table through which the core reaches extensions. Each name is imported when it is first used.
+
+The core reads a name as an attribute of this module, as in ``names.plot_metric``. Nothing else in the core may import an
+extension, not even inside a function.
+"""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+from collections import UserDict
+from typing import Any
+
+NAMES = {
+    # decentral.problem.mlp, Problem.from_torch and the like.
+    "data.datasets": ("Dataset",),
+    "data.partitions": ("partition",),
+    "data.problems": ("breast_cancer", "digits"),
+    "data.tokens": ("Tokens",),
+    "model.adapters": ("Reversible", "from_equinox", "from_flax", "from_loss", "from_torch", "load_into"),
+    "model.base": ("Model",),
+    "model.conventions": ("classification_metrics",),
+    "model.flops": ("Operations",),
+    "model.language": ("language_model",),
+    "model.losses": ("WeightedMean",),
+    "model.networks": ("mlp", "moe", "revnet", "transformer"),
+    "model.stage_functions": ("Stage", "reversible"),
+    "model.staged_problems": ("from_stages",),
+    "model.stages": ("StageOutput", "Stages"),
+    "model.training": ("ModelProblem",),
+    "model.vision": ("image_classifier",),
+    "model.zoo.convnet": ("ConvNet",),
+    "model.zoo.transformer": ("CausalTransformer",),
+    # The kinds of feedback and of compressor that use random projections.
+    "optical.feedback": ("as_feedback",),
+    "optical.sketch": ("Sketch",),
+    # result.plot()
+    "plotting.metrics": ("plot_metric",),
+    # Clusters that name devices or a model.
+    "workload.config": ("read_model",),
+    "workload.step.layout": ("Layout",),
+    "workload.step.worker": ("Performance",),
+    "workload.timing": ("ModeledSteps", "with_gradient_time"),
+}
+"""The names by their modules."""
+
+
+def __getattr__(name: str) -> Any:
+    for module, names in NAMES.items():
+        if name in names:
+            return getattr(importlib.import_module(f"decentral.{module}"), name)
+    raise AttributeError(f"{name!r} is not a name of an extension")
+
+
+class Kinds(UserDict[str, Any]):
+    """Classes or functions by their ``kind`` in a spec. An entry ``"package:name"`` is imported when it is read."""
+
+    @classmethod
+    def of(cls, package: str, **names: str) -> Kinds:
+        """Return the kinds whose objects have the given names in a package."""
+        return cls({kind: f"{package}:{name}" for kind, name in names.items()})
+
+    def __getitem__(self, kind: str) -> Any:
+        entry = super().__getitem__(kind)
+        return pkgutil.resolve_name(entry) if isinstance(entry, str) else entry

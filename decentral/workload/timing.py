@@ -1,0 +1,235 @@
+"""The times and sizes of steps that follow from real devices, a named model, OPUs, a feedback or a learned optimizer.
+
+The *job* is the cluster's workload.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from functools import lru_cache
+
+from decentral.algorithm import Algorithm, Optimizer
+from decentral.algorithm.base import settings_of
+from decentral.cluster import Cluster, Constant, DeviceTime, Hardware, Job, MeasuredTime, device
+from decentral.errors import Conflict, collected_warnings
+from decentral.executor.memory import parameters_of, size_of
+from decentral.optical.sketch import Sketch
+from decentral.problem import Problem, quadratic
+from decentral.protocol import Environment, Protocol, Recorded, StepCosts
+from decentral.protocol.cluster_protocol import ClusterProtocol
+from decentral.protocol.overlap import slowdown
+from decentral.simulation.environment import Steps
+from decentral.simulation.shapes import shapes_of, wire_bytes
+from decentral.topology import DirectedTopology, Topology
+from decentral.trace.ops import StageShape
+from decentral.workload.compute_costs import (
+    check_optical_units,
+    needs_opus,
+    with_compute_costs,
+    with_sketches,
+)
+from decentral.workload.device_costs import (
+    for_any_model,
+    on_devices,
+    optical_sketch,
+    optimizer_costs,
+    with_model_sizes,
+    with_optimizers,
+)
+from decentral.workload.gradient_timing import measured_gradient_s
+from decentral.workload.of_problem import stage_workloads
+
+
+class ModeledSteps(Steps):
+    """The derivation of an environment with the cost model.
+
+    Without a problem, the message sizes are traced on a small stand-in and scaled to the job's model. ``traced`` is the copy of
+    the algorithm that JAX traces for them.
+    """
+
+    def __init__(
+        self,
+        protocol: Protocol,
+        topology: Topology | DirectedTopology,
+        algorithm: Algorithm,
+        problem: Problem | None,
+        cluster: Cluster | None,
+        stages: int | None,
+    ) -> None:
+        if problem is not None:
+            cluster = with_gradient_time(cluster, problem)
+        super().__init__(protocol, topology, algorithm, problem or _stand_in(topology.n), cluster)
+        self.has_problem = problem is not None
+        self.stages = stages or topology.n
+        self.job = (cluster and cluster.workload) or Job()
+        self.has_hardware = cluster is not None and bool(cluster.hardware)
+        self.traced = algorithm
+
+    def add_stages(self) -> None:  # noqa: D102
+        if not self.has_problem:
+            _check_needs_no_problem(self.algorithm, self.job, self.has_hardware)
+            self.costs = StepCosts(stages=_stage_shapes(self.stages) if self.is_pipeline else ())
+            self.traced = _for_stand_in(self.algorithm)
+            return
+        super().add_stages()
+        if self.is_pipeline and self.cluster is not None and isinstance(self.cluster.compute, MeasuredTime):
+            # The time is that of the whole model's gradient, which counts as three forward passes.
+            scales = tuple(stage.share / 3 for stage in stage_workloads(self.problem))
+            self.costs = dataclasses.replace(self.costs, stage_scales=scales)
+
+    def prepare(self) -> None:  # noqa: D102
+        cluster = self.cluster
+        super().prepare()
+        # Without a cluster, only the accuracy of optical methods is simulated.
+        is_timed = cluster is not None and cluster != Cluster() and not isinstance(self.protocol, Recorded)
+        if cluster is not None and is_timed and needs_opus(self.protocol, self.algorithm, cluster):
+            check_optical_units(self.protocol, self.topology, cluster)
+        if not self.has_hardware:
+            self.costs, self.cluster = with_compute_costs(
+                self.protocol,
+                self.topology,
+                self.algorithm,
+                self.problem,
+                self.requirements,
+                self.costs,
+                self.cluster,
+            )
+
+    def add_sizes(self, environment: Environment) -> None:  # noqa: D102
+        if not self.is_pipeline or self.job.model is None:
+            self.traced = self.traced.resolve(self.problem, environment)
+            self.costs = _with_sizes(environment.costs, self.traced, self.problem, self.job)
+        elif not self.has_hardware:
+            raise Conflict(
+                "cluster.hardware", "A pipeline can simulate cluster.model only on real devices. Name one."
+            )
+
+    def revised(self, environment: Environment) -> Environment:  # noqa: D102
+        protocol = self.protocol
+        if self.has_hardware:
+            self.costs, self.cluster = on_devices(
+                protocol, self.algorithm, self.traced, self.problem, environment
+            )
+            with collected_warnings():  # The final rates below issue the warnings.
+                environment = self.built()
+        else:
+            environment = super().revised(environment)
+        # Communication can also slow the gradients, through optical sketches or by sharing their devices.
+        if self.cluster is not None and isinstance(protocol, ClusterProtocol):
+            sketch = _timed_sketch(self.algorithm, self.cluster)
+            if sketch:
+                parameters = _trainable_parameters(self.job, self.problem)
+                self.costs = with_sketches(
+                    self.costs, sketch, parameters, protocol.message_rate(environment), self.cluster
+                )
+                environment = self.built()
+            if self.has_hardware:
+                self.cluster = _slowed_by_overlap(
+                    self.cluster, protocol.background_s(environment), self.topology.n
+                )
+        return self.built() if self.has_hardware else environment
+
+
+def with_gradient_time(cluster: Cluster | None, problem: Problem) -> Cluster | None:
+    """Complete a compute model that needs the problem, by describing its hardware or timing a gradient."""
+    if cluster is None or not cluster.compute.needs_problem:
+        return cluster
+    compute = cluster.compute
+    if isinstance(compute, DeviceTime):
+        chip = device(compute.name)
+        # The cost model reads the bf16 peak, so that entry gets the peak of the requested dtype.
+        peaks = chip.peaks | {"bf16": chip.peak_flops(compute.dtype)}
+        hardware = Hardware(
+            dataclasses.replace(chip, peaks=peaks, ceilings={}), efficiency=compute.efficiency
+        )
+        return dataclasses.replace(cluster, compute=Constant(), hardware=(hardware,) * problem.n_workers)
+    assert isinstance(compute, MeasuredTime)
+    return dataclasses.replace(
+        cluster, compute=dataclasses.replace(compute, measured_s=measured_gradient_s(problem))
+    )
+
+
+def _trainable_parameters(job: Job, problem: Problem) -> float:
+    return parameters_of(problem) if job.model is None else float(job.model.trainable_parameters)
+
+
+def _timed_sketch(algorithm: Algorithm, cluster: Cluster) -> Sketch | None:
+    """Return the algorithm's compressor if it waits for the cluster's optical units."""
+    sketch = optical_sketch(algorithm)
+    if not sketch or not cluster.optical_units:
+        return None
+    if algorithm.feedback is not None:
+        raise Conflict(
+            "algorithm.compressor",
+            "Optical sketches cannot be timed with feedback alignment. Use another projector.",
+        )
+    return sketch
+
+
+def _slowed_by_overlap(cluster: Cluster, background_s: float, n_workers: int) -> Cluster:
+    """Lengthen the gradients, whose devices also communicate in the background."""
+    if not background_s:
+        return cluster
+    factor = slowdown(background_s, 1 / cluster.gradient_rate(n_workers))
+    return dataclasses.replace(cluster, compute=cluster.compute.with_mean(factor * cluster.compute.mean_s))
+
+
+def _with_sizes(costs: StepCosts, resolved: Algorithm, problem: Problem, job: Job) -> StepCosts:
+    """Return the costs with the sizes of the messages of the job's model, or else of the problem."""
+    if job.model is not None:
+        return with_model_sizes(
+            costs, resolved, float(job.model.trainable_parameters), job.message_bits or 16
+        )
+    if job.message_bits is None:
+        return dataclasses.replace(costs, **wire_bytes(shapes_of(problem, resolved), size_of))
+    if costs.stages:
+        raise Conflict(
+            "cluster.message_bits", "A pipeline sends the problem's own activations. Remove this key."
+        )
+    return with_model_sizes(costs, resolved, parameters_of(problem), job.message_bits)
+
+
+def _check_needs_no_problem(algorithm: Algorithm, job: Job, has_hardware: bool) -> None:
+    if job.model is None:
+        raise Conflict("cluster.model", 'There is no model to price. Set this key, for example to "7b".')
+    if not has_hardware and (algorithm.feedback is not None or any(optimizer_costs(algorithm))):
+        raise Conflict(
+            "cluster.hardware",
+            "The time of a learned optimizer or feedback alignment depends on the devices. Name a device.",
+        )
+
+
+def _stage_shapes(count: int) -> tuple[StageShape, ...]:
+    if count < 2:
+        raise Conflict(
+            "stages", "A pipeline needs at least 2 stages, each on its own worker. Add workers or devices."
+        )
+    middle = [StageShape("middle", "hidden", "hidden")] * (count - 2)
+    return (StageShape("first", "", "hidden"), *middle, StageShape("last", "hidden", ""))
+
+
+@lru_cache(maxsize=8)
+def _stand_in(n: int) -> Problem:
+    """Return a small problem with which an algorithm can be resolved, to find the sizes of its messages."""
+    return quadratic(n, d=64, structure="diagonal", dtype="float32")
+
+
+def _for_stand_in(algorithm: Algorithm) -> Algorithm:
+    """Return an algorithm with the same messages that needs neither a neural network nor tuned learning rates."""
+    if algorithm.feedback is not None:
+        algorithm = dataclasses.replace(algorithm, feedback=None)  # type: ignore[type-var]
+    return with_learning_rates(for_any_model(algorithm))
+
+
+def with_learning_rates(algorithm: Algorithm) -> Algorithm:
+    """Fill in missing learning rates with a placeholder, which does not affect the times of events."""
+    if settings_of(algorithm).get("learning_rate", 0.0) is None:
+        algorithm = dataclasses.replace(algorithm, learning_rate=0.01)  # type: ignore[type-var]
+    # The outer optimizer needs no placeholder if the algorithm has a separate outer_learning_rate.
+    has_outer_rate = settings_of(algorithm).get("outer_learning_rate") is not None
+
+    def with_rate(name: str, optimizer: Optimizer) -> Optimizer:
+        lacks_rate = optimizer.needs_learning_rate and (name == "optimizer" or not has_outer_rate)
+        return optimizer.with_learning_rate(0.01) if lacks_rate else optimizer
+
+    return with_optimizers(algorithm, with_rate)
