@@ -16,8 +16,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from decentral._internal.host_memory import release_unused_memory, used_mapping_fraction
 from decentral.errors import Conflict, InvalidInput
 
@@ -25,6 +23,8 @@ if TYPE_CHECKING:
     import numpy as np
 
 
+KEPT_PROGRAMS = 16
+"""The number of programs whose compiled functions stay cached in memory, together with the data of their problems."""
 XLA_LOG_LEVEL = "TF_CPP_MIN_LOG_LEVEL"
 THRESHOLDS = {
     "jax_persistent_cache_min_compile_time_secs": "0",
@@ -232,7 +232,3 @@ def _trim_cache(root: Path) -> None:
             break
         Path(path).unlink(missing_ok=True)
         excess_bytes -= size
-
-
-KEPT_PROGRAMS = 16
-"""The number of programs whose compiled functions stay cached in memory, together with the data of their problems."""

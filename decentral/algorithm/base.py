@@ -15,9 +15,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral._internal import names
+from decentral._internal import lazy_names
 from decentral._internal.config.kinds import function_of, made, split_table
-from decentral._internal.names import Kinds
+from decentral._internal.lazy_names import Kinds
 from decentral._internal.pytrees import PyTree
 from decentral._internal.pytrees import pytree as pytree
 from decentral._internal.pytrees import static as static
@@ -129,7 +129,7 @@ def with_objects(arguments: Mapping[str, Any]) -> dict[str, Any]:
         if isinstance(value, Mapping | str | Real | FunctionType | partial) or is_from_torch(value):
             arguments[name] = as_optimizer(arguments[name], name)
     if arguments.get("feedback") is not None:
-        arguments["feedback"] = names.as_feedback(arguments["feedback"])
+        arguments["feedback"] = lazy_names.as_feedback(arguments["feedback"])
     return arguments
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import jax
 
 from decentral._internal.config.kinds import made
-from decentral._internal.names import Kinds
+from decentral._internal.lazy_names import Kinds
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.compressor import Compressor, Encoded, Ordered
 from decentral.algorithm.quantizers import E3M0, BFloat16, Float16, Sign, StochasticInt4, StochasticInt8
@@ -28,7 +28,7 @@ COMPRESSORS = Kinds(
         "int8": StochasticInt8,
         "int4": StochasticInt4,
         "e3m0": E3M0,
-        "sketch": "decentral._internal.names:Sketch",
+        "sketch": "decentral._internal.lazy_names:Sketch",
     }
 )
 """The class of every compressor by its ``kind`` in a spec."""

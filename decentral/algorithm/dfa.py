@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
-from decentral._internal import names
+from decentral._internal import lazy_names
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import pytree, static
 from decentral.algorithm.pipeline import StageAlgorithm, StageState, Stash
@@ -60,7 +60,7 @@ class DFA(StageAlgorithm):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_flag("algorithm.keep_weights", self.keep_weights)
-        object.__setattr__(self, "feedback", self.feedback or names.as_feedback("dfa"))
+        object.__setattr__(self, "feedback", self.feedback or lazy_names.as_feedback("dfa"))
 
     def requirements(self, environment: Environment) -> Requirements:
         """Return the communication that direct feedback alignment needs, which is a pipeline with one worker per stage.

@@ -19,7 +19,7 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
-from decentral._internal import names
+from decentral._internal import lazy_names
 from decentral._internal.config.kinds import function_of, made
 from decentral._internal.config.overrides import overridden, packaged, read_tables
 from decentral.cluster.cluster import CLUSTERS, Cluster, links_from
@@ -363,7 +363,7 @@ def _job(tables: Table, problems: list[str]) -> Job:
     settings = subtable(tables, "batch", "global_batch", "message_bits", "optimizer_bytes", "tokens")
     notes: list[str] = []
     if "model" in tables:
-        settings["model"] = names.read_model("cluster.model", tables["model"], problems, notes)
+        settings["model"] = lazy_names.read_model("cluster.model", tables["model"], problems, notes)
     for key, kind in (("failures", Failures), ("data", Data)):
         if tables[key]:
             settings[key] = made(f"cluster.{key}", _with_storage(key, tables[key]), {key: kind}, kind, key)

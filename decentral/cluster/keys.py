@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from decentral._internal import names
+from decentral._internal import lazy_names
 from decentral._internal.config import schema
 from decentral._internal.config.schema import AtLeastOne, Count, Int32, MaybeInfinite, NotNegative, Positive
 from decentral.cluster.measurements import MOST_SITES
@@ -71,7 +71,7 @@ _TABLES: dict[str, dict[str, Any]] = {
 def _table_type(name: str) -> type:
     if name == "parallelism":
         return schema.table_type(
-            name, names.Layout, types={"workers": None, "global_batch": None}, number=NotNegative
+            name, lazy_names.Layout, types={"workers": None, "global_batch": None}, number=NotNegative
         )
     return schema.table_type(name, more=_TABLES[name])
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from decentral._internal import ranks
-from decentral._internal.names import Kinds
+from decentral._internal.lazy_names import Kinds
 from decentral.errors import Conflict, check_choice
 from decentral.executor.devices import Devices
 from decentral.executor.memory import parameters_of

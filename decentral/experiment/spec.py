@@ -96,9 +96,9 @@ class Spec:
     executor: str | None = None
 
     @property
-    def seed_list(self) -> list[int]:
+    def seed_range(self) -> range:
         """The seeds of the run, from ``seed`` to ``seed + seeds - 1``."""
-        return list(range(self.seed, self.seed + self.seeds))
+        return range(self.seed, self.seed + self.seeds)
 
     @property
     def dtype(self) -> str:
@@ -142,7 +142,7 @@ class Spec:
             )
             for name, table in zip(self.algorithm_names(), self.algorithm, strict=True)
         ]
-        return Experiment.of(
+        experiment = Experiment.of(
             shared_table("problem", self.problem),
             shared_table("topology", self.topology),
             name=self.name,
@@ -152,11 +152,11 @@ class Spec:
             record=build_object("record", self.record),
             devices=build_object("devices", self.devices),
             tune=build_object("tune", self.tune),
-            seeds=self.seed_list,
             executor=self.executor or "auto",
             tables=self.as_dict(),
             cache=cache,
         )
+        return dataclasses.replace(experiment, seeds=self.seed_range)
 
     @cached_property
     def algorithms(self) -> dict[str, Algorithm]:

@@ -69,8 +69,6 @@ def _trials_experiment(experiment: Experiment, trials: Mapping[str, Sequence[Poi
     return dataclasses.replace(
         experiment.with_methods(methods),
         seeds=tuple(range(first_seed, first_seed + n_seeds)),
-        problems=experiment.problems[:1] * n_seeds,
-        topologies=experiment.topologies[:1] * n_seeds,
         # Evaluations at given counts of events would count the events of all trials together.
         record=dataclasses.replace(experiment.record, events=None),
         tune=None,
@@ -170,7 +168,7 @@ def trial_setups(experiment: Experiment, done: Iterable[str] = ()) -> dict[str, 
 
     A full grid search has only one round.
     """
-    if len({*map(id, experiment.problems)}) > 1 or len({*map(id, experiment.topologies)}) > 1:
+    if len(experiment.problems) > 1 or len(experiment.topologies) > 1:
         raise Conflict(
             "tune",
             "Tuning runs further seeds, so it needs one problem and one graph instead of a list of them.",

@@ -178,7 +178,7 @@ def _task(table: Mapping[str, Any], seed: int) -> Task:
     experiment = spec.experiment()
     (method,) = experiment.methods
     if table.get("kind", "problem") == "problem":
-        problems = [spec.problem_of(seed) for seed in spec.seed_list]
+        problems = [spec.problem_of(seed) for seed in spec.seed_range]
         return ProblemTask(
             problems[0], optimizers_of(method.algorithm)["optimizer"], stack_shards(problems), name
         )
@@ -190,7 +190,7 @@ def _task(table: Mapping[str, Any], seed: int) -> Task:
         cluster=experiment.cluster,
         stop=experiment.stop,
         steps=table["steps"],
-        seeds=spec.seed_list,
+        seeds=spec.seed_range,
         name=name or None,
     )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from decentral._internal import names
+from decentral._internal import lazy_names
 from decentral.problem.base import PROBLEMS, Problem, stack_shards
 from decentral.problem.finite_sum import FiniteSum, from_sample_loss
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays, softmax_from_arrays
@@ -64,7 +64,7 @@ def __getattr__(name: str) -> Any:
     # Data sets and neural networks are extensions. __init__.pyi declares their types.
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(names, name)
+    return getattr(lazy_names, name)
 
 
 def __dir__() -> list[str]:

@@ -16,7 +16,7 @@ import numpy as np
 
 from decentral._internal.arrays import ADDRESS, array_digest
 from decentral._internal.compat import separate_conversions_by_precision
-from decentral._internal.names import Kinds
+from decentral._internal.lazy_names import Kinds
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_choice
 from decentral.problem.evaluation import Evaluator, ObjectiveEvaluator

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from decentral._internal import files, names
+from decentral._internal import files, lazy_names
 from decentral._internal.metrics import require_direction, require_recorded
 from decentral.analysis.html import element, facts, folded
 from decentral.analysis.statistics import axis_metric, final_metrics, mean_interval, time_to_target
@@ -404,7 +404,7 @@ class Result:
                 ones. The model is then left unchanged.
             NotHeld: The result has no final model, see :meth:`model`.
         """
-        return names.load_into(model, self.model(worker, seed=seed), self.model_state(worker, seed=seed))
+        return lazy_names.load_into(model, self.model(worker, seed=seed), self.model_state(worker, seed=seed))
 
     @cached_property
     def final_models(self) -> FinalModels | None:
@@ -507,8 +507,8 @@ class Result:
         cost = self.info.get("cost", {})
         if "samples_per_s" not in cost:
             return None
-        return names.Performance(
-            **{field.name: cost[field.name] for field in dataclasses.fields(names.Performance)}
+        return lazy_names.Performance(
+            **{field.name: cost[field.name] for field in dataclasses.fields(lazy_names.Performance)}
         )
 
     @property
@@ -659,7 +659,7 @@ class Result:
             >>> axes.get_xlabel(), axes.get_yscale()
             ('bytes sent', 'log')
         """
-        return names.plot_metric({self.name: self.metrics}, metric, against, log=log)
+        return lazy_names.plot_metric({self.name: self.metrics}, metric, against, log=log)
 
     def _repr_html_(self) -> str:
         final = final_metrics(self.metrics)
@@ -701,7 +701,7 @@ def details_html(results: Sequence[Result]) -> str:
     ]
     metrics = {result.name: result.metrics for result in results}
     if any(values.size for recorded in metrics.values() for values in recorded.values()):
-        content, size = names.plot_metric(metrics)._repr_png_()
+        content, size = lazy_names.plot_metric(metrics)._repr_png_()
         caption = f"Metrics of {' and '.join(metrics)} against simulated time"
         source = f"data:image/png;base64,{base64.b64encode(content).decode()}"
         parts.append(element("img", src=source, alt=caption, style="max-width:100%;height:auto", **size))

@@ -18,7 +18,7 @@ from decentral.simulation.diagnostics.after_events import (
     REPLAY_CHECKS,
     missing_time_unit,
 )
-from decentral.simulation.diagnostics.findings import diagnosed
+from decentral.simulation.diagnostics.findings import findings_of, named
 from decentral.simulation.driver import run_all, run_to_end
 from decentral.simulation.events import with_events
 from decentral.simulation.extension import continue_from, extended
@@ -227,5 +227,6 @@ def replay(
         )
     has_time_unit = trace.replicas[0].unit_s or not isinstance(environment, Topology | None)
     checks = REPLAY_CHECKS if has_time_unit else (missing_time_unit, *REPLAY_CHECKS)
-    simulation = Simulation(diagnosed(setup, checks, noticed))
+    simulation = Simulation(setup)
+    simulation.warnings += [*noticed, *named(setup.name, findings_of(setup, checks))]
     return run_all([simulation], partial(run_to_end, progress=progress, callback=callback))[0]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from decentral._internal import names
+from decentral._internal import lazy_names
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.algorithm.compressor import Compressor
@@ -44,7 +44,7 @@ def environment_of(
     if problem is not None:
         problem = arranged_for(algorithm, problem, topology, stages)
     if problem is None or _needs_cost_model(algorithm, cluster):
-        return names.ModeledSteps(protocol, topology, algorithm, problem, cluster, stages).environment()
+        return lazy_names.ModeledSteps(protocol, topology, algorithm, problem, cluster, stages).environment()
     return Steps(protocol, topology, algorithm, problem, cluster).environment()
 
 

@@ -10,7 +10,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from decentral._internal import names
+from decentral._internal import lazy_names
 from decentral._internal.host_memory import require_memory
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import Algorithm, as_algorithm, method_name
@@ -106,8 +106,8 @@ class Inputs:
 
     Attributes:
         name: The name under which all errors are reported together, or None to raise the first one.
-        problems: Each seed's problem, or the table that describes it.
-        topologies: Each seed's graph, or the name or table that describes it.
+        problems: The problem or the table that describes it, once or for each seed.
+        topologies: The graph, or the name or table that describes it, once or for each seed.
         n_workers: The number of workers.
         methods: The algorithms with their protocols.
         cache: The graphs and problems that have been built.
@@ -118,7 +118,7 @@ class Inputs:
     topologies: tuple[Any, ...]
     n_workers: int
     methods: tuple[Method, ...] = ()
-    seeds: tuple[int, ...]
+    seeds: Sequence[int]
     cluster: Cluster | None
     stop: AnyStop
     record: Record
@@ -143,8 +143,8 @@ class Inputs:
     ) -> Self:
         """Convert and check the arguments of :func:`decentral.simulate` that all methods share."""
         seed_list = check_seeds(seeds)
-        problems = one_per_seed("problem", problem, len(seed_list))
-        topologies = one_per_seed("topology", topology, len(seed_list))
+        problems = _one_or_per_seed("problem", problem, len(seed_list))
+        topologies = _one_or_per_seed("topology", topology, len(seed_list))
         cache = cache or Cache()
         n_workers = topologies[0].get("n") if isinstance(topologies[0], Mapping) else None
         # A graph whose size is stated is built only after the run is known to fit into memory.
@@ -155,7 +155,7 @@ class Inputs:
             problems=problems,
             topologies=topologies,
             n_workers=n_workers,
-            seeds=tuple(seed_list),
+            seeds=seed_list,
             cluster=as_cluster(cluster, n_workers, graph_used=uses_cluster_graph(topology)),
             stop=as_stop(stop),
             record=as_record(record),
@@ -175,11 +175,13 @@ class Inputs:
 
     def topology_at(self, index: int) -> tuple[Topology | DirectedTopology, list[UserWarning]]:
         """Return the graph of the seed at a position, and the warnings about it."""
-        return _topology(self.cache, self.topologies[index], self.seeds[index], self.n_workers)
+        return _topology(
+            self.cache, self.topologies[index % len(self.topologies)], self.seeds[index], self.n_workers
+        )
 
     def problem_at(self, index: int) -> tuple[Problem, list[UserWarning]]:
         """Return the problem of the seed at a position, and the warnings about it."""
-        given = self.problems[index]
+        given = self.problems[index % len(self.problems)]
         seed = self.seeds[index]
         key = "problem", id(given), self.n_workers, seed if takes_seed(given, PROBLEMS) else None
         return self.cache.get(key, partial(as_problem, given, seed, self.n_workers))
@@ -199,15 +201,19 @@ class Inputs:
         return results
 
 
+def _one_or_per_seed(name: str, value: Any, n_seeds: int) -> tuple:
+    return one_per_seed(name, value, n_seeds if isinstance(value, list | tuple) else 1)
+
+
 def _topology(cache: Cache, given: Any, seed: int, n_workers: int | None) -> tuple[Any, list[UserWarning]]:
     key = "topology", id(given), seed if takes_seed(given, ALL_TOPOLOGIES) else None
     return cache.get(key, partial(as_topology, given, seed, n_workers))
 
 
-def check_seeds(seeds: int | Sequence[int]) -> list[int]:
-    """Return the list of seeds, given either their number or the seeds themselves."""
+def check_seeds(seeds: int | Sequence[int]) -> Sequence[int]:
+    """Return the seeds, given either their number or the seeds themselves."""
     if not isinstance(seeds, Sequence | np.ndarray):
-        return list(range(check_integer("seeds", seeds)))
+        return range(check_integer("seeds", seeds))  # Too many for a list must reach the check of the memory.
     if not len(seeds):
         raise InvalidInput("seeds", seeds, "at least one seed")
     seed_list = [check_integer("seeds", seed, 0) for seed in seeds]
@@ -320,7 +326,7 @@ def _setup(
     stop = resolved_stop(inputs.stop, problems, algorithm)
     cluster = inputs.cluster
     if cluster is not None and cluster.compute.needs_problem:
-        cluster = names.with_gradient_time(cluster, problems[0])
+        cluster = lazy_names.with_gradient_time(cluster, problems[0])
     if starts_differ(problems, inputs.initial):
         algorithm = for_unequal_starts(algorithm)
     # Seeds that share their graph and problem share this work, for which JAX has to trace the algorithm.
@@ -339,7 +345,7 @@ def _setup(
         environments.append(environment_cache[key].for_seed(seed))
     setup = Setup(
         name=method.name,
-        seeds=inputs.seeds,
+        seeds=tuple(inputs.seeds),
         problems=tuple(problems),
         environments=tuple(environments),
         algorithms=resolve_all((algorithm,) * len(problems), problems, environments),

@@ -167,7 +167,7 @@ _LARGE: Any = SimpleNamespace(
     oracle=lambda kind: lambda params, *_: params,
     dtype=jnp.float32,
     shards=None,
-    model=None,
+    state_rule=lambda: None,
 )
 """A stand-in for a problem with a large model. Only its shapes are ever evaluated."""
 

@@ -150,7 +150,7 @@ def bounds_of_run(run: RunFolder, algorithm: str) -> dict[str, np.ndarray]:
     time_s, gaps = run.metric(algorithm, "time_s"), run.metric(algorithm, "suboptimality")[:, 0]
     protocol, method, per_seed = spec.protocols()[algorithm], spec.algorithms[algorithm], []
     with precision(spec):
-        for seed, times, gap in zip(spec.seed_list, time_s, gaps, strict=True):
+        for seed, times, gap in zip(spec.seed_range, time_s, gaps, strict=True):
             problem = spec.problem_of(seed)
             environment = environment_of(
                 protocol, spec.topology_of(seed), method, problem, spec.experiment().cluster

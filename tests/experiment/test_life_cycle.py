@@ -49,14 +49,14 @@ def simulated(spec, **options):
     spec = load_spec(spec)
     ((name, algorithm),) = spec.algorithms.items()
     return decentral.simulate(
-        list(map(spec.problem_of, spec.seed_list)),
-        list(map(spec.topology_of, spec.seed_list)),
+        list(map(spec.problem_of, spec.seed_range)),
+        list(map(spec.topology_of, spec.seed_range)),
         algorithm,
         spec.protocols()[name],
         cluster=spec.experiment().cluster,
         stop=spec.experiment().stop,
         record=spec.experiment().record,
-        seeds=spec.seed_list,
+        seeds=spec.seed_range,
         name=name,
         **options,
     )

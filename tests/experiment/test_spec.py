@@ -159,7 +159,7 @@ def test_a_spec_survives_toml(n, seed, seeds, time_s, times_s, learning_rate, al
     spec = load_spec(given_tables)
     again = validate(tomllib.loads(tomli_w.dumps(spec.as_dict())))
     assert again == spec
-    assert again.seed_list == list(range(seed, seed + seeds))
+    assert again.seed_range == range(seed, seed + seeds)
 
 
 # The experiment "geant" needs topohub, which only the slow tests install.
@@ -176,7 +176,7 @@ def test_packaged_experiments_are_valid(name):
 
 
 def test_seeds_drive_all_draws_but_those_of_a_table_with_its_own_seed():
-    assert load_spec(tables(seed=5, seeds=3), seeds=2).seed_list == [5, 6]
+    assert load_spec(tables(seed=5, seeds=3), seeds=2).seed_range == range(5, 7)
     random = {"kind": "random_regular", "n": 8, "degree": 3}
     spec = load_spec(tables(topology=random, seeds=2))
     assert (spec.topology_of(0).edges != spec.topology_of(1).edges).any()
@@ -191,8 +191,8 @@ def test_an_algorithm_of_the_users_own_module_needs_none_of_our_imports(monkeypa
     exec(compile(code, "elsewhere.py", "exec", dont_inherit=True), names)
     monkeypatch.setitem(ALGORITHMS, "own", names["Own"])
     own = load_spec(tables(algorithm={"kind": "own", "part": 0.25, "feedback": {"kind": "backprop"}}))
-    assert own.algorithms()["own"].part == 0.25
-    assert isinstance(own.algorithms()["own"], decentral.Algorithm)
+    assert own.algorithms["own"].part == 0.25
+    assert isinstance(own.algorithms["own"], decentral.Algorithm)
 
 
 # -- invalid specs -----------------------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import importlib.util
 import re
 import shlex
 import tomllib
@@ -91,6 +92,8 @@ def check_command(line: str) -> None:
         assert re.search(rf"^{words[1]}:", (ROOT / "Makefile").read_text(), re.MULTILINE), (
             f"make has no {words[1]}"
         )
+    elif words[:2] == ["python", "-m"]:
+        assert importlib.util.find_spec(words[2]), f"there is no module {words[2]}"
     elif words[0] == "python":
         assert (ROOT / words[1]).is_file(), f"there is no {words[1]}"
     elif words[0] == "pip":

@@ -70,7 +70,7 @@ def test_dask_worker_instances():
     pytest.importorskip("distributed")
     script = """
 import asyncio, distributed
-from decentral import compat
+from decentral._internal import compat
 
 async def main():
     assert not compat.is_dask_worker()
@@ -85,7 +85,7 @@ asyncio.run(main())
 def test_jax_distributed_global_state_and_backends_are_initialized():
     script = """
 import jax
-from decentral import compat
+from decentral._internal import compat
 from decentral._internal.addresses import free_port
 
 assert compat.distributed_state() is None
@@ -109,7 +109,7 @@ assert compat.has_started_devices()
 def test_jax_absl_set_min_log_level():
     script = """
 import sys, jax
-from decentral import compat
+from decentral._internal import compat
 compat.set_xla_log_level(0)
 jax.devices()
 """

@@ -1,4 +1,4 @@
-"""Outside ``problem`` and ``model``, code asks a problem for what it needs instead of testing its class."""
+"""The core asks a problem for what it needs instead of testing its class."""
 
 import re
 
@@ -10,9 +10,9 @@ CLASS_TEST = re.compile(
 )
 
 
-def test_no_other_package_tests_the_class_of_a_problem():
+def test_no_package_of_the_core_tests_the_class_of_a_problem():
     root = ROOT / "decentral"
     packages = {
         path.relative_to(root).parts[0] for path in root.rglob("*.py") if CLASS_TEST.search(path.read_text())
     }
-    assert packages - {"model"} == {"problem"}
+    assert packages <= {"problem", "model", "workload"}

@@ -1,5 +1,6 @@
 """The public API is what the ``__all__`` lists say, and the documentation refers only to names and files that exist."""
 
+import ast
 import importlib
 import inspect
 import pkgutil
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import decentral
+from decentral._internal import lazy_names
 from decentral.algorithm import ALGORITHMS
 from decentral.protocol import PROTOCOLS
 from tests.helpers.pages import blocks, pages
@@ -86,9 +88,39 @@ def test_every_public_module_has_an_api_page(reference):
     assert sorted(listed) == sorted(module.__name__ for module in reference.public_modules())
 
 
+@pytest.mark.slow
+def test_a_convex_run_imports_only_the_core():
+    code = """
+import sys, decentral
+decentral.simulate(decentral.problem.quadratic(n=4, d=2), "ring", decentral.A2CiD2(), stop=20.0).metrics
+print(*(name for name in sys.modules if name.startswith("decentral")))
+"""
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True, cwd=ROOT).split()
+    extensions = (
+        "data",
+        "model",
+        "workload",
+        "cost",
+        "optical",
+        "ranks",
+        "live",
+        "meta_training",
+        "experiment",
+        "plotting",
+    )
+    assert not [name for name in modules if name.partition(".")[2].partition(".")[0] in extensions]
+
+
+def test_the_lazy_names_exist():
+    assert all(hasattr(lazy_names, name) for names in lazy_names.NAMES.values() for name in names)
+    assert all(hasattr(decentral.problem, name) for name in decentral.problem.__all__)
+    stub = ast.parse((PACKAGE / "problem" / "__init__.pyi").read_text())
+    assert {alias.name for line in stub.body for alias in line.names} == set(decentral.problem.__all__)
+
+
 def test_importing_a_package_of_an_application_is_cheap():
     """Child processes import these packages before they configure JAX."""
-    apps = [f"decentral.apps.{path.parent.name}" for path in PACKAGE.glob("apps/*/__init__.py")]
+    apps = ["decentral.live", "decentral.meta_training", "decentral.experiment"]
     code = f"import sys, {', '.join(apps)}; sys.exit(sorted({{'jax', 'numpy'}} & set(sys.modules)) or None)"
     subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
 

@@ -196,7 +196,9 @@ def test_programs_are_unloaded_before_they_exhaust_the_memory_mappings():
 def test_the_oldest_files_of_a_full_cache_are_deleted_from_time_to_time(tmp_path):
     environment = {name: value for name, value in os.environ.items() if not name.startswith("JAX_")}
     environment["XDG_CACHE_HOME"] = str(tmp_path)
-    program = "from decentral import cache; cache.LARGEST_BYTES = 15; cache.enable_compilation_cache()"
+    program = (
+        "from decentral._internal import cache; cache.LARGEST_BYTES = 15; cache.enable_compilation_cache()"
+    )
     root = tmp_path / "decentral"
 
     def programs_after_a_start():

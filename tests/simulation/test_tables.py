@@ -60,7 +60,7 @@ def test_constructors_build_what_the_spec_builds(name):
         built = (
             decentral.load_cluster(table, default_workers=workers) if is_file else construct(category, table)
         )
-        assert built == getattr(spec, f"{category}_object")()
+        assert built == getattr(spec.experiment(), category)
 
 
 def test_nested_tables_become_objects():

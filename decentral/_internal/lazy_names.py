@@ -1,6 +1,6 @@
 """The one table through which the core reaches extensions. Each name is imported when it is first used.
 
-The core reads a name as an attribute of this module, as in ``names.plot_metric``. Nothing else in the core may import an
+The core reads a name as an attribute of this module, as in ``lazy_names.plot_metric``. Nothing else in the core may import an
 extension, not even inside a function.
 """
 
