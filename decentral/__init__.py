@@ -13,8 +13,8 @@ A first run in Python (from a shell, try ``decentral run quickstart``)::
     runs = decentral.load("runs/a")
     runs.plot("loss", against="seconds")
 
-A name is public if the ``__all__`` of a package or module lists it. Applications, such as live runs, are
-imported from their own packages under ``decentral.apps``.
+A name is public if the ``__all__`` of a package or module lists it. Live runs and meta-training are imported from their own
+packages, ``decentral.live`` and ``decentral.meta_training``.
 """
 
 import lazy_loader

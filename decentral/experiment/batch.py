@@ -31,7 +31,6 @@ from decentral.results.sweep import status_of
 from decentral.results.writer import RunWriter, keeping_warnings, new_manifest
 from decentral.simulation.batch import group_by_kind, kind_of, outcomes, together
 from decentral.simulation.common_target import with_target
-from decentral.simulation.diagnostics.findings import issue
 from decentral.simulation.events import with_events
 from decentral.simulation.inputs import Cache
 from decentral.simulation.setup import Setup
@@ -47,14 +46,14 @@ def precision(spec: Spec):
 
 def run_alone(spec: Spec, folder: Path, command_line: list[str] | None = None) -> None:
     """Compute or resume one run. An error goes into its manifest instead of being raised."""
-    captured: dict[str, Any] = {}
+    captured: list[str] = []
     try:
         with keeping_warnings(captured, aloud=False), precision(spec):
             if not _resumed(folder, spec):
                 run(spec, out=folder, overwrite=True, command_line=command_line, plot=False, progress=False)
     except Exception as error:
         if status_of(folder)[0] != "failed":  # The run failed before it could record the error itself.
-            write_failure(folder, spec, described(error), command_line, captured.get("warnings", ()))
+            write_failure(folder, spec, described(error), command_line, captured)
 
 
 def _resumed(folder: Path, spec: Spec) -> bool:
@@ -135,7 +134,7 @@ def _run_merged(
         for run_id, spec in specs.items():
             try:
                 manifests[run_id] = new_manifest(spec.name, command_line, **fingerprints(spec))
-                with keeping_warnings(manifests[run_id], aloud=False):
+                with keeping_warnings(manifests[run_id]["warnings"], aloud=False):
                     experiments[run_id] = spec.experiment(cache)
                     setups[run_id] = with_events(checked_setups(experiments[run_id]))
             except Exception as error:
@@ -199,8 +198,7 @@ def _run_batch(
         for run_id, outcome in zip(setups, outcomes(simulation, batch), strict=True):
             run_wall_s = wall_s_per_run | {"timeline": outcome.setup.events_wall_s}
             results[run_id].append(dataclasses.replace(outcome.result(), wall_s=run_wall_s))
-            with keeping_warnings(manifests[run_id], aloud=False):
-                issue(outcome.warnings)
+            manifests[run_id]["warnings"] += map(str, outcome.warnings)
             if outcome.ending.bad.any():
                 non_finite_ids.add(run_id)
         simulation = outcome = None  # Its state is freed before the next one is allocated.

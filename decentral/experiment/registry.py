@@ -88,7 +88,8 @@ def register(category: str, name: str | None = None) -> Callable[[Thing], Thing]
                 f"A built-in {category} is already called {kind!r}. Choose another name.",
                 got=kind,
             )
-        if category in ("algorithm", "protocol") and not dataclasses.is_dataclass(component):
+        has_fields = bool(dataclasses.is_dataclass(component))
+        if category in ("algorithm", "protocol") and not has_fields:
             raise Conflict(
                 "register",
                 f"The {category} {kind!r} must be a frozen dataclass, because its fields identify a run. "

@@ -130,7 +130,7 @@ def resume(
         manifest = folders.read_manifest(path)
         writer = RunWriter(path, manifest)
         with (
-            keeping_warnings(manifest),
+            keeping_warnings(manifest.setdefault("warnings", [])),
             precision(manifest.get("flags", {}).get("x64") is True),
             loggers.opened(log, path) as open_loggers,
         ):

@@ -182,9 +182,10 @@ def _task(table: Mapping[str, Any], seed: int) -> Task:
         return ProblemTask(
             problems[0], optimizers_of(method.algorithm)["optimizer"], stack_shards(problems), name
         )
+    graph: Any = spec.topology_of(spec.seed)
     return trace_task(
         spec.problem_of(spec.seed),
-        spec.topology_of(spec.seed),
+        graph,
         method.algorithm,
         method.protocol,
         cluster=experiment.cluster,

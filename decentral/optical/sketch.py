@@ -169,7 +169,7 @@ class Sketch(Fractional):
             raise InvalidInput("compressor.rows", rows, allowed)
         return rows // kept
 
-    def encode(self, leaf, key):
+    def encode(self, leaf, key) -> tuple:
         flat = leaf.ravel()
         if self.kept(flat.size) == flat.size:
             return (flat,)

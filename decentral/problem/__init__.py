@@ -13,6 +13,7 @@ from decentral.problem.quadratics import Quadratic, quadratic
 from decentral.problem.roles import Role
 from decentral.problem.synthetic import least_squares, logistic
 
+# pyright: reportUnsupportedDunderAll=false
 __all__ = [
     "PROBLEMS",
     "CausalTransformer",

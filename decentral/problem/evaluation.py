@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
 from decentral._internal.cache import KEPT_PROGRAMS
 from decentral._internal.metrics import better_direction
@@ -115,9 +116,7 @@ def _objective_metrics(
     if optimal_value is not None:
         metrics["suboptimality"] = metrics["loss"] - optimal_value
     if has_norm:
-        metrics["squared_gradient_norm"] = sum(
-            jnp.sum(leaf**2) for leaf in jax.tree.leaves(jax.grad(loss)(params))
-        )
+        metrics["squared_gradient_norm"] = optax.tree.norm(jax.grad(loss)(params), squared=True)
     return metrics
 
 

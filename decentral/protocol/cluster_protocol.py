@@ -178,7 +178,6 @@ class Pieces:
         until_s: The time up to which the run is simulated.
         horizon_s: The end of the trace, which is before ``until_s`` if it was cut.
         events: The number of events before the cut, or None.
-        warned: The warnings issued so far.
         passes: The digest of the first simulation for each ``(until_s, events)``.
     """
 
@@ -190,7 +189,6 @@ class Pieces:
     horizon_s: float = 0.0
     events: int | None = None
     held: Trace | None = None
-    warned: set[str] = field(default_factory=set)
     passes: dict[tuple[float, int | None], _Digest] = field(default_factory=dict)
 
     def whole(self) -> Trace:
@@ -268,8 +266,7 @@ class Pieces:
 
     def _run(self, events: int) -> Iterator[Trace]:
         warning = yield from self.run(self.until_s, events)
-        if warning is not None and warning not in self.warned:
-            self.warned.add(warning)
+        if warning is not None:
             warn(warning)
 
 

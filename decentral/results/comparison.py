@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from decentral._internal import files
+from decentral._internal import files, lazy_names
 from decentral.errors import Conflict, InvalidInput, quoted, suggest, warn
 from decentral.results import folder as folders
 from decentral.results.result import Result, RunFolder, details_html
@@ -212,7 +212,7 @@ class Comparison:
             raise InvalidInput("names", unknown[0], "the name of a result", suggest(unknown[0], known))
         labels = {name: renamed(name, result, names) for name, result in self.results.items()}
         labels = {name: label for name, label in labels.items() if label != name or name in names}
-        return names.plot_metric(
+        return lazy_names.plot_metric(
             self.metrics, metric, against, title=title, log=log, names=labels, venue=venue
         )
 

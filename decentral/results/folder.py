@@ -341,7 +341,6 @@ KINDS = {
     "log": list,
     "diverged": bool,
     "input_hashes": dict,
-    "warning_kinds": dict,
     "extended": list,
     "titles": dict,
 }

@@ -66,6 +66,12 @@ def test_lora_needs_gradients_state_and_messages_only_for_its_adapters():
     assert step.parts["peak"] * MACHINE.peak_flops == pytest.approx(lora.gradient_flops)
 
 
+def test_lora_adapts_neither_routers_nor_experts():
+    shape = {"layers": 2, "hidden": 64, "heads": 4, "vocabulary": 100, "sequence": 16, "lora_rank": 3}
+    model = cost.Transformer(**shape, moe=cost.MoE(experts=4, top_k=2, ffn=32))
+    assert model.trainable_parameters == 2 * 4 * 3 * (64 + 64)  # Four matrices of attention per layer.
+
+
 def test_stages_add_up_to_the_model():
     for model in (cost.model_from("mixtral_8x7b"), workload_of(problem.transformer(1, batch_size=2))):
         shares, parameters, output_bytes = zip(*model.stages(3), strict=True)

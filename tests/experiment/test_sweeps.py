@@ -511,3 +511,9 @@ def test_the_best_run_has_the_lowest_error_and_reports_the_edge_of_the_grid():
 def test_a_random_search_rejects_an_empty_list():
     with raises_invalid("--set topology.n"):
         points_of({"topology.n": []}, draws=2)
+
+
+@pytest.mark.parametrize("points", [3, [3], "ab"])
+def test_points_must_be_a_list_of_tables(points, tmp_path):
+    with raises_invalid("points"):
+        decentral.sweep("quickstart", points=points, out=tmp_path / "sweep")

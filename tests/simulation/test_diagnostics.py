@@ -1,0 +1,70 @@
+"""Every finding about a run is issued once and reaches ``result.warnings``, on every route."""
+
+import re
+import warnings
+
+import pytest
+
+import decentral
+from decentral import Cluster, RunWarning
+from decentral.errors import warn
+from decentral.problem import quadratic
+from tests.helpers.paths import ROOT
+
+SGD = {"kind": "sgd", "learning_rate": 0.1}
+
+
+@decentral.pytree
+class Doubtful(decentral.Gossip):
+    def resolve(self, problem, environment):
+        warn("a doubt")
+        return super().resolve(problem, environment)
+
+
+def recorded(function, *arguments, **options):
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        value = function(*arguments, **options)
+    own = [warning for warning in caught if issubclass(warning.category, RunWarning)]
+    assert {warning.filename for warning in own} == {__file__}
+    return value, [str(warning.message) for warning in own]
+
+
+def test_the_findings_of_all_moments_are_issued_once_and_kept():
+    algorithm = Doubtful({"kind": "sgd", "learning_rate": 0.0}, compressor="sign")
+    cluster = Cluster(links=decentral.Links(latency_s=100.0))
+    result, issued = recorded(
+        decentral.simulate, quadratic(n=3, d=2), "ring", algorithm, "rendezvous", cluster=cluster, stop=3.0
+    )
+    assert issued == list(result.warnings)
+    for words in ("a doubt", "is applied to whole models", "before its first communication"):
+        assert sum(words in message for message in issued) == 1
+
+
+@pytest.mark.slow
+def test_a_tuned_spec_and_its_objects_keep_the_same_warnings(tmp_path):
+    grid = [0.001, 0.002]
+    problem = {"kind": "quadratic", "d": 2, "dtype": "float64"}
+    spec = {
+        "name": "tuned",
+        "topology": {"kind": "ring", "n": 4},
+        "problem": problem,
+        "stop": {"kind": "time", "time_s": 20.0},
+        "algorithm": [{"kind": "gossip"}],
+        "tune": {"algorithm": {"lr": grid}},
+    }
+    from_spec, issued = recorded(decentral.run, spec, out=tmp_path / "run", plot=False)
+    from_objects, _ = recorded(
+        decentral.compare, problem | {"n": 4}, "ring", ["gossip"], stop=20.0, tune={"lr": grid}
+    )
+    (message,) = issued
+    assert "the largest value that was tried" in message
+    assert from_spec["gossip"].warnings == from_objects["gossip"].warnings == (message,)
+    assert decentral.load(tmp_path / "run")["gossip"].warnings == (message,)
+    assert (from_spec["gossip"].metrics["loss"] == from_objects["gossip"].metrics["loss"]).all()
+
+
+def test_only_one_function_of_the_package_issues_warnings():
+    call = re.compile(r"warnings\.warn\(")
+    assert [path.name for path in (ROOT / "decentral").rglob("*.py") if call.search(path.read_text())] == [
+        "errors.py"
+    ]
