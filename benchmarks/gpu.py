@@ -95,7 +95,7 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
 
     import decentral
     from decentral import Environment, StopAtTime, topology
-    from decentral.executor.batched.rows import row_loops
+    from decentral.executor.batched.waves import wave_loops
     from decentral.simulation.driver import run_to_end
     from decentral.simulation.setup import replay_setup
     from decentral.simulation.simulation import Simulation
@@ -117,7 +117,7 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
         run = simulation()
         plan, moved = run.executor.plan, _moved_bytes(run)
         if attempt == 0:
-            compiled = _memory(row_loops(run.program), run)
+            compiled = _memory(wave_loops(run.program), run)
         if profile and attempt == rounds - 1:
             with jax.profiler.trace(profile):
                 result = run_to_end(run)
@@ -135,9 +135,9 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
         "workload": name,
         "n": n,
         "events": len(trace),
-        "events_per_row": len(trace) / plan.n_rows,
+        "events_per_row": len(trace) / plan.n_waves,
         "fill": plan.fill(),
-        "us_per_row": 1e6 * best["run_s"] / plan.n_rows,
+        "us_per_row": 1e6 * best["run_s"] / plan.n_waves,
         "events_per_s": len(trace) / best["run_s"],
         "gb_per_s": moved / best["run_s"] / 1e9,
         "compile_s": best["compile_s"],
@@ -163,9 +163,9 @@ def _memory(compiled, run) -> dict[str, float]:
     import jax
 
     bank = sum(leaf.nbytes for leaf in jax.tree.leaves(run.executor.banks))
-    rows = run.executor.plan.rows(0, 0, run.executor.capacity, run.dtype)
+    waves = run.executor.plan.waves(0, 0, run.executor.capacity, run.dtype)
     analysis = (
-        compiled.run_rows.lower(run.executor.banks, rows, 0, 0, run.context).compile().memory_analysis()
+        compiled.run_waves.lower(run.executor.banks, waves, 0, 0, run.context).compile().memory_analysis()
     )
     return {"bank_mib": bank / 2**20, "temporary_mib": analysis.temp_size_in_bytes / 2**20}
 

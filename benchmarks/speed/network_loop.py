@@ -15,7 +15,7 @@ from decentral import A2CiD2, Trace
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import Draw
 from decentral.model.training import ModelProblem
-from decentral.problem.sampling import batch_rows
+from decentral.problem.sampling import batch_indices
 
 
 class NetworkLoop:
@@ -123,6 +123,6 @@ def _batches(events: Sequence[_Event], problem: ModelProblem, keys: jax.Array) -
 
     def rows(worker: jax.Array, step: jax.Array) -> jax.Array:
         key = jax.random.fold_in(keys[worker], int(Draw.GRADIENT))
-        return batch_rows(problem.sampling, problem.batch_size, key, step, problem.shards["count"][0])
+        return batch_indices(problem.sampling, problem.batch_size, key, step, problem.shards["count"][0])
 
     return np.asarray(jax.jit(jax.vmap(rows))(workers, steps))

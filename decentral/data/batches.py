@@ -18,9 +18,9 @@ from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
 from decentral._internal.pytrees import PyTree
 from decentral.data.prefetch import BatchRequest, Prefetcher
 from decentral.data.shards import Shard
-from decentral.problem.sampling import batch_rows
+from decentral.problem.sampling import batch_indices
 
-# These tags are larger than any step that batch_rows folds into a stream.
+# These tags are larger than any step that batch_indices folds into a stream.
 _MODEL_STREAM = 2**32 - 1
 _AUGMENTATION_STREAM = 2**32 - 2
 
@@ -55,13 +55,13 @@ class BatchReader:
         if stream.devices() != {host_device()}:
             stream = jax.device_put(stream, host_device())
         size = np.int32(len(self.data[worker]))
-        rows, seeds, key = _host_draws(
+        draws, seeds, key = _host_draws(
             self.sampling, self.batch_size, self.accumulate, stream, np.uint32(step), size
         )
         if self.is_full_batch:
-            rows = np.arange(size)[None]
+            draws = np.arange(size)[None]
         shard = self.data[worker]
-        indices = [shard.indices_at(positions) for positions in np.asarray(rows)]
+        indices = [shard.indices_at(positions) for positions in np.asarray(draws)]
         return BatchRequest(shard.dataset, indices, np.asarray(seeds).tolist()), key
 
     def gather(
@@ -99,11 +99,11 @@ def _step_key(stream: jax.Array, purpose: int, step: jax.Array) -> jax.Array:
 def _draws(
     sampling: str, batch_size: int, accumulate: int, stream: jax.Array, step: jax.Array, size: jax.Array
 ) -> tuple[jax.Array, jax.Array, jax.Array]:
-    """Draw the rows ``(accumulate, batch_size)``, the augmentation seeds and the model's key."""
+    """Draw the indices ``(accumulate, batch_size)``, the augmentation seeds and the model's key."""
     counts = jnp.asarray(step, jnp.uint32) * accumulate + jnp.arange(accumulate, dtype=jnp.uint32)
-    rows = jax.vmap(lambda count: batch_rows(sampling, batch_size, stream, count, size))(counts)
+    indices = jax.vmap(lambda count: batch_indices(sampling, batch_size, stream, count, size))(counts)
     seeds = jax.random.bits(_step_key(stream, _AUGMENTATION_STREAM, step), (accumulate,), jnp.uint32)
-    return rows, seeds, model_key(stream, step)
+    return indices, seeds, model_key(stream, step)
 
 
 _host_draws = jax.jit(_draws, static_argnums=(0, 1, 2), compiler_options=QUICK_COMPILATION)

@@ -66,21 +66,21 @@ class Shard:
     def __len__(self) -> int:
         return len(self.indices)
 
-    def indices_at(self, rows: np.ndarray) -> np.ndarray:
-        """Convert ``rows``, which number this worker's samples from 0, to indices into the underlying data set."""
+    def indices_at(self, samples: np.ndarray) -> np.ndarray:
+        """Convert ``samples``, which number this worker's samples from 0, to indices into the underlying data set."""
         if isinstance(self.indices, np.ndarray):
-            return self.indices[rows]
+            return self.indices[samples]
         if isinstance(self.indices, range):
-            return self.indices.start + self.indices.step * np.asarray(rows, np.int64)
-        positions = (self.indices.positions.start + rows).astype(np.uint32)
+            return self.indices.start + self.indices.step * np.asarray(samples, np.int64)
+        positions = (self.indices.positions.start + samples).astype(np.uint32)
         if self.indices.size <= STORED_PERMUTATION:
             return _permutation(self.indices.seed, self.indices.size)[positions]
         with jax.default_device(host_device()):
             return np.asarray(_permuted(self.indices.seed, positions, self.indices.size), np.int64)
 
-    def read(self, rows: np.ndarray, seed: int = 0) -> PyTree:
-        """Return one batch with the worker's samples at the positions ``rows``. ``seed`` controls any random augmentation."""
-        return self.dataset.read(self.indices_at(rows), seed)
+    def read(self, samples: np.ndarray, seed: int = 0) -> PyTree:
+        """Return one batch with the worker's samples at the indices ``samples``. ``seed`` controls any random augmentation."""
+        return self.dataset.read(self.indices_at(samples), seed)
 
 
 @partial(jax.jit, compiler_options=QUICK_COMPILATION)

@@ -1,7 +1,7 @@
 """The interface between a simulation and its executor, and the code that both executors share.
 
-A *bank* is an array of states or buffers of one kind, a *slot* is the buffer of one gradient or message in flight, and a *row* is
-a batch of independent events (a single one in the sequential executor). A *section* is a sequence of rows, followed by group
+A *bank* is an array of states or buffers of one kind, a *slot* is the buffer of one gradient or message in flight, and a *wave*
+is a batch of independent events (a single one in the sequential executor). A *section* is a sequence of waves, followed by group
 operations such as an all-reduce. A *window* is the part of a run's events that is in memory.
 """
 
@@ -35,10 +35,10 @@ from decentral.trace.trace import Trace
 
 
 class Piece(NamedTuple):
-    """The rows and sections of one step, and the index of the evaluation after it, or -1."""
+    """The waves and sections of one step, and the index of the evaluation after it, or -1."""
 
-    first_row: int
-    end_row: int
+    first_wave: int
+    end_wave: int
     first_section: int
     end_section: int
     barrier: int = -1
@@ -46,7 +46,7 @@ class Piece(NamedTuple):
     @property
     def has_events(self) -> bool:
         """Whether there is anything to execute."""
-        return self.end_row > self.first_row or self.end_section > self.first_section
+        return self.end_wave > self.first_wave or self.end_section > self.first_section
 
 
 @dataclass(frozen=True, eq=False)
@@ -201,7 +201,7 @@ class Executor(abc.ABC):
 
     @abc.abstractmethod
     def advance(self, first: int, last: int, section: int, end: int) -> None:
-        """Execute the rows ``first:last`` and complete the sections ``section:end``.
+        """Execute the waves ``first:last`` and complete the sections ``section:end``.
 
         The devices may still be computing afterward, unless a record or the end of the run follows.
         """
@@ -295,34 +295,34 @@ def other_states() -> InvalidInput:
 
 def cut_into_pieces(
     window: Window,
-    section_rows: np.ndarray,
+    section_waves: np.ndarray,
     segment_sections: Sequence[int],
     capacity: int,
     group_capacity: int,
 ) -> list[Piece]:
-    """Divide a window into pieces of at most ``capacity`` rows and ``group_capacity`` sections.
+    """Divide a window into pieces of at most ``capacity`` waves and ``group_capacity`` sections.
 
-    No piece crosses an evaluation (a *barrier*). The barriers divide the window into *segments*. ``section_rows`` has the
-    first row of each section, and ``segment_sections`` the first section of each segment. Both end with the total.
+    No piece crosses an evaluation (a *barrier*). The barriers divide the window into *segments*. ``section_waves`` has the
+    first wave of each section, and ``segment_sections`` the first section of each segment. Both end with the total.
     """
     pieces = []
     n_evaluations = len(window.barriers)
     for segment, (section, end_section) in enumerate(itertools.pairwise(segment_sections)):
         # Only the last piece of a segment gets the index of the evaluation. The last segment has none (-1).
         barrier = window.first_barrier + segment if segment < n_evaluations else -1
-        row = int(section_rows[section])
+        wave = int(section_waves[section])
         while True:
-            # A piece has as many whole sections as fit. A section that does not fit is cut between its rows.
-            end_of_fitting = int(np.searchsorted(section_rows, row + capacity, side="right")) - 1
+            # A piece has as many whole sections as fit. A section that does not fit is cut between its waves.
+            end_of_fitting = int(np.searchsorted(section_waves, wave + capacity, side="right")) - 1
             piece_end_section = min(end_of_fitting, section + group_capacity, end_section)
             if piece_end_section >= end_section:
-                pieces.append(Piece(row, int(section_rows[end_section]), section, end_section, barrier))
+                pieces.append(Piece(wave, int(section_waves[end_section]), section, end_section, barrier))
                 break
             if piece_end_section > section:
-                piece = Piece(row, int(section_rows[piece_end_section]), section, piece_end_section)
+                piece = Piece(wave, int(section_waves[piece_end_section]), section, piece_end_section)
             else:
-                piece = Piece(row, row + capacity, section, section)
+                piece = Piece(wave, wave + capacity, section, section)
             pieces.append(piece)
-            row = piece.end_row
+            wave = piece.end_wave
             section = piece.end_section
     return [piece for piece in pieces if piece.has_events or piece.barrier >= 0]

@@ -16,7 +16,7 @@ from decentral.live.replay import Elements
 
 COUNTS = (*AXES, "messages")
 """Metrics that do not depend on rounding, and must therefore be exactly equal."""
-MACHINE_ENTRIES = ("rows", "devices", "problem_hash")
+MACHINE_ENTRIES = ("waves", "devices", "problem_hash")
 """Entries of an algorithm's summary that describe how the replay was executed. They are not compared."""
 
 

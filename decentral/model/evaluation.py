@@ -1,6 +1,6 @@
 """The evaluation of a model on fixed samples, in one compiled call where the model and the data allow it.
 
-A *split*, such as the validation set, consists of weighted *sources*, each with samples (*rows*) of one shard.
+A *split*, such as the validation set, consists of weighted *sources*, each with samples of one shard.
 A *stack* holds batches of one shape along a leading axis, and a *column* holds one metric of all batches. In a
 job of several processes (*ranks*), each evaluates its *share* of the batches.
 """
@@ -27,7 +27,7 @@ from decentral.model.base import Model
 from decentral.model.jax_adapter import JaxModel
 from decentral.model.losses import LOG_PERPLEXITY, WeightedMean
 from decentral.problem.evaluation import Evaluator, Models, stacked_metrics, with_worker_metrics
-from decentral.problem.stacked import chunk_rows, signature
+from decentral.problem.stacked import chunk_indices, signature
 
 PASSES_PER_GRADIENT = 3
 """The approximate cost of one gradient, in forward passes."""
@@ -49,7 +49,7 @@ class Source(NamedTuple):
     weight: float
 
     @property
-    def rows(self) -> np.ndarray:
+    def indices(self) -> np.ndarray:
         """The positions of the samples in the shard."""
         return np.arange(self.samples) * len(self.shard) // self.samples
 
@@ -239,12 +239,12 @@ class BatchEvaluator:
             metrics |= {f"{split}_{name}": mean for name, mean in means.items()}
         return metrics
 
-    def _batch_rows(self, split: str) -> Iterator[tuple[int, np.ndarray]]:
+    def _batch_indices(self, split: str) -> Iterator[tuple[int, np.ndarray]]:
         """Yield the index of the source and the positions of the samples for each batch."""
         for number, source in enumerate(self.sources[split]):
-            rows = source.rows
-            for first in range(0, len(rows), self.batch_size):
-                yield number, rows[first : first + self.batch_size]
+            indices = source.indices
+            for first in range(0, len(indices), self.batch_size):
+                yield number, indices[first : first + self.batch_size]
 
     def _weights(self, split: str) -> np.ndarray:
         return np.array([source.weight for source in self.sources[split]], self.model.dtype)
@@ -266,11 +266,11 @@ class BatchEvaluator:
         """Return the mean of each metric over a split, while holding only two batches in memory."""
         params, state = jax.device_put((params, state), device)
         params, state = self.model.for_evaluation((params, state))
-        batches = list(self._batch_rows(split))
+        batches = list(self._batch_indices(split))
         source_of_batch = [source for source, _ in batches]
         batch_means = []
-        for source, rows in batches[share.of(len(batches))]:
-            batch = self.sources[split][source].shard.read(rows)
+        for source, indices in batches[share.of(len(batches))]:
+            batch = self.sources[split][source].shard.read(indices)
             # Wait for the previous batch, if any, so that reading does not run further ahead.
             jax.block_until_ready(batch_means[-1:])
             batch_means.append(self.model.evaluate(params, state, batch, device))
@@ -301,17 +301,17 @@ class BatchEvaluator:
         sources = self.sources[split]
         if model.independent_samples:
             # The shapes then depend only on the total number of samples, so all partitions share the compiled code.
-            samples_by_source = [model.as_input(source.shard.read(source.rows)) for source in sources]
+            samples_by_source = [model.as_input(source.shard.read(source.indices)) for source in sources]
             source_of = np.repeat(np.arange(len(sources)), [source.samples for source in sources])
             # Indexing with this array (chunks, chunk size) cuts the samples into equal batches. The last
             # sample is repeated to fill them.
-            rows = chunk_rows(len(source_of))
-            stacks = [jax.tree.map(lambda *leaves: np.concatenate(leaves)[rows], *samples_by_source)]
+            indices = chunk_indices(len(source_of))
+            stacks = [jax.tree.map(lambda *leaves: np.concatenate(leaves)[indices], *samples_by_source)]
         else:
             # Samples affect each other, so the batches stay intact. Each is listed with its source's index.
             by_shape: dict[tuple, list[tuple[int, PyTree]]] = {}
-            for source_index, rows in self._batch_rows(split):
-                batch = sources[source_index].shard.read(rows)
+            for source_index, indices in self._batch_indices(split):
+                batch = sources[source_index].shard.read(indices)
                 by_shape.setdefault(signature(batch), []).append((source_index, model.as_input(batch)))
             source_of = [source_index for group in by_shape.values() for source_index, _ in group]
             stacks = [

@@ -19,7 +19,7 @@ from decentral.problem.checks import check_dtype
 from decentral.problem.conversion import as_columns
 from decentral.problem.optimum import LARGEST, Minimizer, Minimum
 from decentral.problem.roles import check_roles
-from decentral.problem.sampling import SAMPLINGS, batch_rows
+from decentral.problem.sampling import SAMPLINGS, batch_indices
 from decentral.problem.stacked import check_samples, stacked_shards
 
 
@@ -180,8 +180,8 @@ class FiniteSum(Problem):
     def _mini_batch(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> PyTree:
         """Return the mini-batch that a worker uses after ``count`` gradients."""
         assert self.batch_size is not None
-        rows = batch_rows(self.sampling, self.batch_size, key, count, take(shards["count"], worker))
-        return jax.tree.map(lambda leaf: leaf.at[worker, rows].get(mode="clip"), shards["samples"])
+        indices = batch_indices(self.sampling, self.batch_size, key, count, take(shards["count"], worker))
+        return jax.tree.map(lambda leaf: leaf.at[worker, indices].get(mode="clip"), shards["samples"])
 
     @property
     def has_dual(self) -> bool:
@@ -220,7 +220,7 @@ class FiniteSum(Problem):
 
     @cached_property
     def _constants(self) -> tuple[float | None, float | None]:
-        weights = self._row_weights(np.ones(self.n_workers))
+        weights = self._sample_weights(np.ones(self.n_workers))
         mu, L = self.constants()
         if mu is not None:
             mu = float(np.min(weights * mu))
@@ -269,12 +269,12 @@ class FiniteSum(Problem):
         start = None if np.ptp(rates) == 0 else self.optimum
         if start is None:
             zeros = jax.tree.map(np.zeros_like, self.start(jax.random.key(0)))
-            return self._minimizer.minimum(zeros, self._row_weights(rates))
+            return self._minimizer.minimum(zeros, self._sample_weights(rates))
         # The faster method is exact in float32, but not to the last digits of float64. It needs a unique minimizer, which
         # remains if no worker drops out or if every f_i is strongly convex.
         is_fast = self.dtype == np.float32 and (np.min(rates) > 0 or bool(self.mu))
-        start_weights = self._row_weights(np.ones(self.n_workers)) if is_fast else None
-        return self._minimizer.minimum(start, self._row_weights(rates), start_weights)
+        start_weights = self._sample_weights(np.ones(self.n_workers)) if is_fast else None
+        return self._minimizer.minimum(start, self._sample_weights(rates), start_weights)
 
     @cached_property
     def _minimizer(self) -> Minimizer | None:
@@ -293,7 +293,7 @@ class FiniteSum(Problem):
     def _at_equal_rates(self) -> Minimum | None:
         return self._minimum(np.ones(self.n_workers))
 
-    def _row_weights(self, rates: np.ndarray) -> np.ndarray:
+    def _sample_weights(self, rates: np.ndarray) -> np.ndarray:
         """Return each shard's weight in the objective, multiplied by its worker's rate."""
         # Data that all workers share are stored as a single shard, which has the whole weight.
         weights = np.asarray(rates, np.float64) if self.sharing is None else np.ones(1)

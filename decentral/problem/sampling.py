@@ -10,7 +10,7 @@ ROUNDS = 32
 """The number of rounds of the swap-or-not shuffle. Each round halves the remaining dependence on the original order."""
 
 
-def batch_rows(
+def batch_indices(
     sampling: str, batch_size: int, key: jax.Array, count: jax.Array, samples: jax.Array
 ) -> jax.Array:
     """Return the int32 indices of mini-batch number ``count`` among a worker's ``samples``.

@@ -36,20 +36,20 @@ def stack_padded(parts: Sequence[PyTree], length: int) -> PyTree:
     return jax.tree.map(lambda *leaves: np.stack([pad(leaf, length) for leaf in leaves]), *parts)
 
 
-def chunk_rows(total: int) -> np.ndarray:
+def chunk_indices(total: int) -> np.ndarray:
     """Arrange ``range(total)`` in equal chunks of at most ``AT_ONCE``, repeating the last index to fill them."""
     chunks = math.ceil(total / AT_ONCE)
     chunk_size = math.ceil(total / chunks)
-    rows = np.arange(chunks * chunk_size, dtype=np.int32)
-    return np.minimum(rows, total - 1).reshape(chunks, chunk_size)
+    indices = np.arange(chunks * chunk_size, dtype=np.int32)
+    return np.minimum(indices, total - 1).reshape(chunks, chunk_size)
 
 
 def in_chunks(function: Callable[[PyTree], Any], samples: PyTree) -> Any:
     """Apply a batched function to all samples, a chunk at a time to limit memory."""
     total = jax.tree.leaves(samples)[0].shape[0]
-    rows = chunk_rows(total)
+    indices = chunk_indices(total)
     values = jax.lax.map(
-        lambda chunk: function(jax.tree.map(lambda leaf: jnp.asarray(leaf)[chunk], samples)), rows
+        lambda chunk: function(jax.tree.map(lambda leaf: jnp.asarray(leaf)[chunk], samples)), indices
     )
     return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:])[:total], values)
 

@@ -4,7 +4,7 @@ The nodes in ``edge_clocks`` define the protocol. Unless workers fail, the times
 any message, so the same trace can be generated in bulk. Only the transfers on links of limited bandwidth are then simulated
 one by one.
 
-A *tick* of an edge's clock starts an exchange. A *row* is the record of one event, and a *border* is the time
+A *tick* of an edge's clock starts an exchange. A *border* is the time
 at which a piece of the trace ends. Each gradient and message has a numbered buffer *slot*, which its start
 opens and its *commit*, the event that applies it, closes.
 """
@@ -70,33 +70,33 @@ def bulk_pieces(
         # Arrivals are split by whether they come first or last among the events of their instant.
         first_arrivals, exchange_starts, last_arrivals = exchanges.until(border_ns, ticks_ns, edges)
         # This is the order in which the simulator handles simultaneous events, and the sort is stable.
-        rows = np.concatenate(
+        ordered = np.concatenate(
             [first_arrivals, gradient_commits, exchange_starts, gradient_starts, last_arrivals]
         )
-        rows = rows.take(np.argsort(rows["time_ns"], kind="stable"))
-        rows = exchanges.postpone_cancellations(rows)
+        ordered = ordered.take(np.argsort(ordered["time_ns"], kind="stable"))
+        ordered = exchanges.postpone_cancellations(ordered)
         yield Trace(
-            rows["time_ns"] / 1e9,
-            rows["op"].astype(np.uint8),
-            np.ascontiguousarray(rows["operands"]),
+            ordered["time_ns"] / 1e9,
+            ordered["op"].astype(np.uint8),
+            np.ascontiguousarray(ordered["operands"]),
             ops,
             topology.n,
-            duration_s=rows["took_ns"] / 1e9,
+            duration_s=ordered["took_ns"] / 1e9,
         )
     return exchanges.saturation_warning()
 
 
-_ROW = np.dtype([("time_ns", np.int64), ("took_ns", np.int64), ("operands", np.int32, 4), ("op", np.int64)])
+_EVENT = np.dtype([("time_ns", np.int64), ("took_ns", np.int64), ("operands", np.int32, 4), ("op", np.int64)])
 
 
-def _rows(op: int, time_ns: np.ndarray, took_ns: np.ndarray | int, *operands: np.ndarray) -> np.ndarray:
-    rows = np.empty(len(time_ns), _ROW)
-    rows["time_ns"] = time_ns
-    rows["took_ns"] = took_ns
-    rows["op"] = op
+def _events(op: int, time_ns: np.ndarray, took_ns: np.ndarray | int, *operands: np.ndarray) -> np.ndarray:
+    events = np.empty(len(time_ns), _EVENT)
+    events["time_ns"] = time_ns
+    events["took_ns"] = took_ns
+    events["op"] = op
     for k in range(4):
-        rows["operands"][:, k] = operands[k] if k < len(operands) else -1
-    return rows
+        events["operands"][:, k] = operands[k] if k < len(operands) else -1
+    return events
 
 
 def _slots(first: int, count: int) -> np.ndarray:
@@ -185,10 +185,10 @@ class _Gradients:
 
         due = due.select(by_time)
         # The arguments are the op, the time, the duration, the worker and the slot.
-        commits = _rows(self._commit_code, due.end_ns, due.took_ns, due.worker, closed_slots[by_time])
-        starts = _rows(self._start_code, due.end_ns, 0, due.worker, opened_slots[by_time])
+        commits = _events(self._commit_code, due.end_ns, due.took_ns, due.worker, closed_slots[by_time])
+        starts = _events(self._start_code, due.end_ns, 0, due.worker, opened_slots[by_time])
         if len(unstarted):
-            at_time_zero = _rows(self._start_code, np.zeros_like(unstarted), 0, unstarted, unstarted)
+            at_time_zero = _events(self._start_code, np.zeros_like(unstarted), 0, unstarted, unstarted)
             starts = np.concatenate([at_time_zero, starts])
         return commits, starts
 
@@ -236,10 +236,10 @@ class _Exchanges:
         self._cancel_code = ops.index(CANCEL)
         self._n_sent = 0
         # The arrival event, the number and the latency of each message in flight, in order of sending.
-        self._in_flight = np.zeros(0, _ROW)
+        self._in_flight = np.zeros(0, _EVENT)
         self._in_flight_numbers = np.zeros(0, np.int64)
         self._in_flight_latency_ns = np.zeros(0, np.int64)
-        self._postponed = np.zeros(0, _ROW)  # cancellations that wait for the partner's
+        self._postponed = np.zeros(0, _EVENT)  # cancellations that wait for the partner's
 
         cluster = environment.cluster_or_default
         topology = environment.undirected
@@ -304,7 +304,7 @@ class _Exchanges:
         target = self._target[links]
         latency_ns = self._latency_ns[links]
         # These times include only the latency. _transfer adds the transmission.
-        arrivals = _rows(self._commit_code, sent_ns + latency_ns, latency_ns, target, slots)
+        arrivals = _events(self._commit_code, sent_ns + latency_ns, latency_ns, target, slots)
         if self._losses is not None:
             is_lost = self._losses.draw(links)
             # Losing either of its two adjacent messages cancels both ends of an exchange.
@@ -314,7 +314,7 @@ class _Exchanges:
         self._in_flight_numbers = np.concatenate([self._in_flight_numbers, numbers])
         self._in_flight_latency_ns = np.concatenate([self._in_flight_latency_ns, latency_ns])
         # A start takes no time. Its operands are the two workers, and then the slots that they receive.
-        return _rows(self._start_code, sent_ns[::2], 0, target[::2], target[1::2], slots[::2], slots[1::2])
+        return _events(self._start_code, sent_ns[::2], 0, target[::2], target[1::2], slots[::2], slots[1::2])
 
     def _transfer(self, border_ns: int, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
         """Add the transmission times to the arrivals in flight, and return the substep of each.
@@ -328,55 +328,55 @@ class _Exchanges:
         # The new messages on links of limited bandwidth, as indices into links and into the messages in flight.
         limited_indices = np.flatnonzero(self._is_limited[links])
         first_new = len(self._in_flight) - len(links)
-        started_rows = first_new + limited_indices
+        started_events = first_new + limited_indices
         table_indices = self._index_in_table[links[limited_indices]]
         transfer_ends = self._transfers.until(
-            border_ns, sent_ns[limited_indices], table_indices, self._in_flight_numbers[started_rows]
+            border_ns, sent_ns[limited_indices], table_indices, self._in_flight_numbers[started_events]
         )
         # The end of a transfer can depend on later messages, so its arrival is put off until it is known.
-        _reschedule(self._in_flight, started_rows, AFTER_ANY_RUN_NS)
-        ended_rows = np.searchsorted(self._in_flight_numbers, transfer_ends.number)
+        _reschedule(self._in_flight, started_events, AFTER_ANY_RUN_NS)
+        ended_events = np.searchsorted(self._in_flight_numbers, transfer_ends.number)
         # A message arrives one latency after its transfer has ended. The cap prevents an overflow.
         latency_ns = np.minimum(
-            self._in_flight_latency_ns[ended_rows], AFTER_ANY_RUN_NS - transfer_ends.time_ns
+            self._in_flight_latency_ns[ended_events], AFTER_ANY_RUN_NS - transfer_ends.time_ns
         )
-        _reschedule(self._in_flight, ended_rows, transfer_ends.time_ns + latency_ns)
+        _reschedule(self._in_flight, ended_events, transfer_ends.time_ns + latency_ns)
         # With a latency, the arrival is at a later instant, where no update precedes it.
-        substep[ended_rows] = np.where(latency_ns == 0, transfer_ends.substep, 0)
+        substep[ended_events] = np.where(latency_ns == 0, transfer_ends.substep, 0)
         return substep
 
-    def postpone_cancellations(self, rows: np.ndarray) -> np.ndarray:
+    def postpone_cancellations(self, events: np.ndarray) -> np.ndarray:
         """Move the first cancellation of each failed exchange directly behind the second, in events sorted by time.
 
         The workers learn of a loss only when both messages are due, which may be in a later piece.
         """
         if self._losses is None:
-            return rows
-        rows = np.concatenate([self._postponed, rows])
-        cancel_rows = np.flatnonzero(rows["op"] == self._cancel_code)
-        slots = rows["operands"][cancel_rows, 1]  # The operands are (worker, slot).
+            return events
+        events = np.concatenate([self._postponed, events])
+        cancel_events = np.flatnonzero(events["op"] == self._cancel_code)
+        slots = events["operands"][cancel_events, 1]  # The operands are (worker, slot).
         # Exchange k has the slots 2k and 2k + 1, so sorting by k makes its two cancellations adjacent.
-        exchange, cancel_rows = sorted_by_key(slots // 2, cancel_rows)
+        exchange, cancel_events = sorted_by_key(slots // 2, cancel_events)
         pair_starts = np.flatnonzero(np.diff(exchange) == 0)
-        first_rows = cancel_rows[pair_starts]
-        second_rows = cancel_rows[pair_starts + 1]
-        unpaired_rows = np.delete(cancel_rows, np.append(pair_starts, pair_starts + 1))
-        self._postponed = rows[unpaired_rows]  # They wait for their partners in a later piece.
-        rows["took_ns"][cancel_rows] = 0
-        rows["time_ns"][first_rows] = rows["time_ns"][second_rows]
+        first_events = cancel_events[pair_starts]
+        second_events = cancel_events[pair_starts + 1]
+        unpaired_events = np.delete(cancel_events, np.append(pair_starts, pair_starts + 1))
+        self._postponed = events[unpaired_events]  # They wait for their partners in a later piece.
+        events["took_ns"][cancel_events] = 0
+        events["time_ns"][first_events] = events["time_ns"][second_events]
         # Take out all cancellations but the second ones, and reinsert each first one behind its partner.
-        is_unmoved = rows["op"] != self._cancel_code
-        is_unmoved[second_rows] = True
-        unmoved_rows = np.flatnonzero(is_unmoved)
-        behind_second = np.searchsorted(unmoved_rows, second_rows) + 1
-        return rows.take(np.insert(unmoved_rows, behind_second, first_rows))
+        is_unmoved = events["op"] != self._cancel_code
+        is_unmoved[second_events] = True
+        unmoved_events = np.flatnonzero(is_unmoved)
+        behind_second = np.searchsorted(unmoved_events, second_events) + 1
+        return events.take(np.insert(unmoved_events, behind_second, first_events))
 
     def saturation_warning(self) -> str | None:
         """Return the text of a warning about a saturated link or NIC in the finished run, or None."""
         return None if self._transfers is None else self._transfers.saturation.warning()
 
 
-def _reschedule(rows: np.ndarray, positions: np.ndarray, time_ns: np.ndarray | int) -> None:
+def _reschedule(events: np.ndarray, positions: np.ndarray, time_ns: np.ndarray | int) -> None:
     """Change the arrival times of some messages in place, and keep their send times."""
-    rows["took_ns"][positions] += time_ns - rows["time_ns"][positions]
-    rows["time_ns"][positions] = time_ns
+    events["took_ns"][positions] += time_ns - events["time_ns"][positions]
+    events["time_ns"][positions] = time_ns

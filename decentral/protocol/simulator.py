@@ -12,7 +12,7 @@ Transmissions that share NICs are not in these queues, because their ends move w
 time advances, their rates are updated, and those that end first are turned into scheduled arrivals.
 
 A scheduled event is a heap entry ``(time_ns, key, function, argument)``, whose key is a priority such as
-``_ARRIVAL`` plus a number that breaks ties. Executed events are packed into the *log*, one *row* each, which is
+``_ARRIVAL`` plus a number that breaks ties. Executed events are packed into the *log*, which is
 emptied into *pieces* of the trace.
 
 An *op* is a type of event, and its *code* is its index in the trace's ops. A *slot* numbers the buffer of a
@@ -77,8 +77,8 @@ _MINOR_BITS = 48
     _CALL,
 ) = (priority << 2 * _MINOR_BITS for priority in range(10))
 
-_ROW = struct.Struct("<qqh5i")
-_pack = _ROW.pack
+_EVENT = struct.Struct("<qqh5i")
+_pack = _EVENT.pack
 _COLUMNS = np.dtype([("time_ns", "<i8"), ("took_ns", "<i8"), ("op", "<i2"), ("operands", "<i4", 5)])
 _UNRECORDED = -1
 _RATES_OUTDATED = -1
@@ -166,7 +166,7 @@ class Simulator(SharedContext):
             self.ops += (LEAVE, JOIN)
             if self.on_return == "copy":
                 self.ops += (FETCH,)  # the arrival of the copied state
-        # Nodes may execute unrecorded ops, but their rows are dropped from the trace.
+        # Nodes may execute unrecorded ops, but these events are dropped from the trace.
         self.codes = {op.name: _UNRECORDED for op in protocol.unrecorded_ops(environment)}
         self.codes |= {op.name: code for code, op in enumerate(self.ops)}
 
@@ -237,9 +237,9 @@ class Simulator(SharedContext):
             else:
                 steps_at_instant = 0
             self._check_progress(steps_at_instant, allowance)
-            n_logged_rows = len(self.log) // _ROW.size
+            n_logged_events = len(self.log) // _EVENT.size
             # Each participant of a step event also counts toward the size of a piece.
-            if n_logged_rows + self.table_entries >= events:
+            if n_logged_events + self.table_entries >= events:
                 yield self._take_piece()
 
     def _check_progress(self, steps_at_instant: int, allowance: float) -> None:
@@ -325,31 +325,31 @@ class Simulator(SharedContext):
 
     def _take_piece(self) -> Trace:
         """Empty the log into the next piece of the trace, and update ``last_activity_ns``."""
-        rows = np.frombuffer(bytes(self.log), _COLUMNS)
+        events = np.frombuffer(bytes(self.log), _COLUMNS)
         if _UNRECORDED in self.codes.values():
-            rows = rows[rows["op"] != _UNRECORDED]
+            events = events[events["op"] != _UNRECORDED]
         # Outages go on even in a deadlocked run, so they do not count as activity.
         outage_codes = [
             self.codes[op.name] for op in (COPY, RESET, LEAVE, JOIN, FETCH) if op.name in self.codes
         ]
-        active_ns = rows["time_ns"][~np.isin(rows["op"], outage_codes)]
+        active_ns = events["time_ns"][~np.isin(events["op"], outage_codes)]
         self.last_activity_ns = int(active_ns.max(initial=self.last_activity_ns))
         groups = Groups.of(self.tables)  # the participants and weights of the step events
         self.tables = []
         self.table_entries = 0
         self.log.clear()
-        return self._trace_of(rows, groups)
+        return self._trace_of(events, groups)
 
-    def _trace_of(self, rows: np.ndarray, groups: Groups) -> Trace:
-        operands = rows["operands"][:, : max(len(op.operands) for op in self.ops)].copy()
+    def _trace_of(self, events: np.ndarray, groups: Groups) -> Trace:
+        operands = events["operands"][:, : max(len(op.operands) for op in self.ops)].copy()
         return Trace(
-            rows["time_ns"] / 1e9,
-            rows["op"].astype(np.uint8),
+            events["time_ns"] / 1e9,
+            events["op"].astype(np.uint8),
             operands,
             self.ops,
             self.n_workers,
             groups=groups,
-            duration_s=rows["took_ns"] / 1e9,
+            duration_s=events["took_ns"] / 1e9,
             banks=self._banks,
         )
 

@@ -332,7 +332,9 @@ class Simulation:
         piece = self.pieces[self.position]
         with self._timed("run"):
             if piece.has_events:
-                self.executor.advance(piece.first_row, piece.end_row, piece.first_section, piece.end_section)
+                self.executor.advance(
+                    piece.first_wave, piece.end_wave, piece.first_section, piece.end_section
+                )
         ends_at_evaluation = piece.barrier >= 0
         if ends_at_evaluation:
             with self._timed("record"):

@@ -1,12 +1,12 @@
 """A run as a pure function of its hyperparameters, to which ``jax.grad`` and ``jax.vmap`` can be applied.
 
 The events are stored as arrays in chunks of equal shape. They are executed by the same functions as in the batched executor,
-``row_step`` and ``group_step``, but in a ``lax.scan`` instead of a loop that updates its state in
-place. A *row* is a batch of independent events, and a *section* is a sequence of rows followed by group operations such as an
+``wave_step`` and ``group_step``, but in a ``lax.scan`` instead of a loop that updates its state in
+place. A *wave* is a batch of independent events, and a *section* is a sequence of waves followed by group operations such as an
 all-reduce.
 
 A chunk consists of *pieces*, the units of gradient checkpointing. A piece consists of *frames*, each of which
-has a fixed number of rows and then any group operations. *Banks* are the arrays of states and messages, and
+has a fixed number of waves and then any group operations. *Banks* are the arrays of states and messages, and
 *members* are the workers that are up.
 """
 
@@ -25,8 +25,8 @@ from decentral._internal.metrics import require_recorded
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 from decentral.executor.batched.executor import BatchedExecutor
-from decentral.executor.batched.rows import Banks, group_step, row_step, scan_rows
 from decentral.executor.batched.schedule import BatchPlan
+from decentral.executor.batched.waves import Banks, group_step, scan_waves, wave_step
 from decentral.executor.evaluation import held
 from decentral.executor.program import ExecutionContext
 from decentral.simulation.simulation import Simulation
@@ -56,14 +56,14 @@ class Chunk(NamedTuple):
     * ``batches`` each consist of independent events that are executed at once.
 
     Attributes:
-        rows: The batches of events, with the leading axes ``(pieces, frames, batches)``.
+        waves: The batches of events, with the leading axes ``(pieces, frames, batches)``.
         groups: The collective operations, with the leading axes ``(pieces, frames)``.
         elapsed: The time from each model's last event to the evaluation, of shape ``(models,)``, in the algorithm's time unit.
         members: A mask ``(seeds, workers)`` of the workers that are up at the evaluation, or None if none can fail.
         recorded: The workers that are evaluated individually, of shape ``(seeds, recorded workers)``.
     """
 
-    rows: PyTree
+    waves: PyTree
     groups: PyTree
     elapsed: jax.Array
     members: jax.Array | None
@@ -128,18 +128,20 @@ class Unroll:
             raise Conflict("record", message)
         self.times_s = simulation.times_s[:, chunk_ends]
         elapsed = np.stack([simulation.elapsed_at(int(end)) for end in chunk_ends])
-        row_indices, section_indices = _frames(plan, chunk_ends)
-        # One extra row and one extra section serve as padding.
-        n_sections = len(plan.section_rows) - 1
+        wave_indices, section_indices = _frames(plan, chunk_ends)
+        # One extra wave and one extra section serve as padding.
+        n_sections = len(plan.section_waves) - 1
         dtype = simulation.dtype
-        rows = plan.rows(0, plan.n_rows, plan.n_rows + 1, dtype)
-        groups = plan.group_rows(0, n_sections, n_sections + 1, dtype) if self.program.active_groups() else {}
+        waves = plan.waves(0, plan.n_waves, plan.n_waves + 1, dtype)
+        groups = (
+            plan.group_inputs(0, n_sections, n_sections + 1, dtype) if self.program.active_groups() else {}
+        )
         members = [
             self._executor.layout.among_models(simulation.members_after(events_before_record[end]))
             for end in chunk_ends
         ]
         self.chunks = Chunk(
-            rows=jax.tree.map(lambda column: jnp.asarray(column[row_indices]), rows),
+            waves=jax.tree.map(lambda column: jnp.asarray(column[wave_indices]), waves),
             groups=jax.tree.map(lambda column: jnp.asarray(column[section_indices]), groups),
             elapsed=jnp.asarray(elapsed),
             members=jax.tree.map(lambda *masks: jnp.asarray(np.stack(masks)), *members),
@@ -171,11 +173,11 @@ class Unroll:
 
         def frame(banks, step):
             # Both map event types to their inputs, and are empty if the run has no such events.
-            rows, groups = step
-            if rows and jax.tree.leaves(rows)[0].shape[0] == 1:  # A single row needs no loop.
-                banks = row_step(self.program, banks, jax.tree.map(lambda column: column[0], rows), context)
-            elif rows:
-                banks = scan_rows(self.program, banks, rows, context)
+            waves, groups = step
+            if waves and jax.tree.leaves(waves)[0].shape[0] == 1:  # A single wave needs no loop.
+                banks = wave_step(self.program, banks, jax.tree.map(lambda column: column[0], waves), context)
+            elif waves:
+                banks = scan_waves(self.program, banks, waves, context)
             if groups:
                 banks = group_step(self.program, banks, groups, context)
             return banks, None
@@ -186,7 +188,7 @@ class Unroll:
             return lax.scan(frame, banks, frames)[0]
 
         banks, _ = lax.scan(
-            lambda state, frames: (piece(state, frames), None), moment.banks, (chunk.rows, chunk.groups)
+            lambda state, frames: (piece(state, frames), None), moment.banks, (chunk.waves, chunk.groups)
         )
         return moment._replace(banks=banks)
 
@@ -229,22 +231,22 @@ class Unroll:
 
 
 def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the rows and the sections of the chunks that end at the evaluations ``ends``.
+    """Return the waves and the sections of the chunks that end at the evaluations ``ends``.
 
-    The shapes are ``(chunks, pieces, frames, rows)`` and ``(chunks, pieces, frames)``, as in :class:`Chunk`. An index one
+    The shapes are ``(chunks, pieces, frames, waves)`` and ``(chunks, pieces, frames)``, as in :class:`Chunk`. An index one
     past the end marks padding.
     """
     # `segment_sections[e + 1]` is the first section after the evaluation e.
     section_bounds = [0, *plan.segment_sections[ends + 1].tolist()]
     chunks = list(itertools.pairwise(section_bounds))
     used = slice(0, section_bounds[-1])
-    rows_per_section = np.diff(plan.section_rows)
+    waves_per_section = np.diff(plan.section_waves)
     has_group = np.any(plan.group_event >= 0, axis=1)
-    rows_per_frame = _frame_rows(rows_per_section[used]) if has_group[used].any() else 1
+    waves_per_frame = _frame_waves(waves_per_section[used]) if has_group[used].any() else 1
 
-    # A section gets as many frames as its rows need, and its group operations go into the last of them.
-    frames_for_rows = (rows_per_section + rows_per_frame - 1) // rows_per_frame
-    frames_per_section = np.maximum(frames_for_rows, has_group)
+    # A section gets as many frames as its waves need, and its group operations go into the last of them.
+    frames_for_waves = (waves_per_section + waves_per_frame - 1) // waves_per_frame
+    frames_per_section = np.maximum(frames_for_waves, has_group)
     frames_per_chunk = [int(frames_per_section[first:last].sum()) for first, last in chunks]
     # Checkpoints every sqrt(N) of N frames minimize the memory of the backward pass.
     checkpoint_interval = max(1, math.isqrt(sum(frames_per_chunk)))
@@ -252,25 +254,25 @@ def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     frames_per_piece = math.ceil(max(frames_per_chunk) / pieces)
 
     # Both arrays start as padding. The frames of a chunk are split into pieces only at the end.
-    rows = np.full((len(chunks), pieces * frames_per_piece, rows_per_frame), plan.n_rows, np.int64)
-    sections = np.full(rows.shape[:2], len(rows_per_section), np.int64)
+    waves = np.full((len(chunks), pieces * frames_per_piece, waves_per_frame), plan.n_waves, np.int64)
+    sections = np.full(waves.shape[:2], len(waves_per_section), np.int64)
     for chunk, (first, last) in enumerate(chunks):
         frame = 0
         for section in range(first, last):
-            # Writing to this flat view fills the section's frames in `rows`.
-            section_view = rows[chunk, frame : frame + frames_per_section[section]].reshape(-1)
-            first_row, end_row = plan.section_rows[section : section + 2]
-            section_view[: end_row - first_row] = np.arange(first_row, end_row)
+            # Writing to this flat view fills the section's frames in `waves`.
+            section_view = waves[chunk, frame : frame + frames_per_section[section]].reshape(-1)
+            first_wave, end_wave = plan.section_waves[section : section + 2]
+            section_view[: end_wave - first_wave] = np.arange(first_wave, end_wave)
             frame += int(frames_per_section[section])
             if has_group[section]:
                 sections[chunk, frame - 1] = section
     shape = len(chunks), pieces, frames_per_piece
-    return rows.reshape(*shape, rows_per_frame), sections.reshape(shape)
+    return waves.reshape(*shape, waves_per_frame), sections.reshape(shape)
 
 
-def _frame_rows(lengths: np.ndarray) -> int:
-    """Choose the rows per frame that waste the least on padding, given those of each section."""
+def _frame_waves(lengths: np.ndarray) -> int:
+    """Choose the waves per frame that waste the least on padding, given those of each section."""
     tried = np.unique(np.maximum(1, lengths))
-    # A collective operation is assumed to take as long as one row (batch of events).
+    # A collective operation is assumed to take as long as one wave (batch of events).
     cost = [int((np.maximum(1, -(-lengths // size)) * (size + 1)).sum()) for size in tried]
     return int(tried[np.argmin(cost)])

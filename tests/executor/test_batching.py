@@ -31,9 +31,9 @@ def traces(draw, ops=(GRADIENT, EXCHANGE, READ, COPY)):
 
 def check_order(trace, plan, barriers):
     """Check that each read sees exactly the writes that precede it in the trace. A batch of events reads before it writes."""
-    row = np.empty(len(trace), int)
-    for r in range(plan.n_rows):
-        row[plan.event[plan.row_start[r] : plan.row_start[r + 1]]] = r
+    wave = np.empty(len(trace), int)
+    for r in range(plan.n_waves):
+        wave[plan.event[plan.wave_start[r] : plan.wave_start[r + 1]]] = r
     for a, b in itertools.combinations(range(len(trace)), 2):
         for (i, first), (j, second) in itertools.product(
             enumerate(trace.ops[trace.op[a]].operands), enumerate(trace.ops[trace.op[b]].operands)
@@ -41,26 +41,26 @@ def check_order(trace, plan, barriers):
             if first.bank != second.bank or plan.operands[a, i] != plan.operands[b, j]:
                 continue
             if first.writes:
-                assert row[b] > row[a], "a read or write comes after the write before it"
+                assert wave[b] > wave[a], "a read or write comes after the write before it"
             elif second.writes:
-                assert row[b] >= row[a], "a write comes not before the read before it"
-    for barrier, end in zip(barriers, plan.segment_rows[1:-1], strict=True):
-        assert (row[:barrier] < end).all()
-        assert (row[barrier:] >= end).all()
-    return row
+                assert wave[b] >= wave[a], "a write comes not before the read before it"
+    for barrier, end in zip(barriers, plan.segment_waves[1:-1], strict=True):
+        assert (wave[:barrier] < end).all()
+        assert (wave[barrier:] >= end).all()
+    return wave
 
 
 @settings(max_examples=150, deadline=None)
 @given(traces(), st.data())
-def test_rows_respect_read_and_write_dependencies(trace, data):
+def test_waves_respect_read_and_write_dependencies(trace, data):
     barriers = sorted(data.draw(st.lists(st.integers(0, len(trace)), max_size=3)))
     widths = [data.draw(st.integers(1, 3)) for _ in trace.ops]
     plan = make_plan(trace, barriers, widths)
-    row = check_order(trace, plan, barriers)
+    wave = check_order(trace, plan, barriers)
     for code, width in enumerate(widths):
         mine = trace.op == code
-        assert (np.bincount(row[mine], minlength=1) <= width).all()
-        places = set(zip(row[mine], plan.column[mine], strict=True))
+        assert (np.bincount(wave[mine], minlength=1) <= width).all()
+        places = set(zip(wave[mine], plan.column[mine], strict=True))
         assert len(places) == mine.sum(), "no two events of an op share a place"
         assert (plan.column[mine] < width).all()
 
@@ -84,12 +84,12 @@ def test_elapsed_time_and_counts(trace):
     np.testing.assert_array_equal(plan.last_write_s[0][: trace.n_workers], written)
 
 
-def test_readers_share_a_row_and_the_writer_after_them_joins_it():
+def test_readers_share_a_wave_and_the_writer_after_them_joins_it():
     """Without the distinction between reads and writes, these ten events would take ten batches."""
     trace = Trace.from_arrays(
         np.arange(10.0), [0] * 9 + [1], np.zeros((10, 1), int), n_workers=2, ops=(READ, GRADIENT)
     )
-    assert make_plan(trace, widths=[9, 1]).n_rows == 1
+    assert make_plan(trace, widths=[9, 1]).n_waves == 1
 
 
 def test_slots_are_reused_like_registers():
@@ -142,21 +142,21 @@ def test_padding_is_distinct_and_out_of_range():
     """Otherwise the promise of unique indices would be false, and XLA's behavior would be undefined."""
     trace = Trace.from_arrays([0.0, 1.0], [0, 1], [[0, -1], [1, 2]], n_workers=4)
     plan = make_plan(trace, widths=[3, 2])
-    rows = plan.rows(0, plan.n_rows, 5, np.dtype(np.float32))
+    waves = plan.waves(0, plan.n_waves, 5, np.dtype(np.float32))
     every = np.concatenate(
-        [rows["gradient"]["operands"].reshape(5, -1), rows["exchange"]["operands"].reshape(5, -1)], 1
+        [waves["gradient"]["operands"].reshape(5, -1), waves["exchange"]["operands"].reshape(5, -1)], 1
     )
-    assert all(len(set(row)) == len(row) for row in every)
+    assert all(len(set(wave)) == len(wave) for wave in every)
     assert sorted(every[every < 4].tolist()) == [0, 1, 2]
 
 
-def test_each_synchronous_step_is_one_row_unless_an_evaluation_splits_it():
+def test_each_synchronous_step_is_one_wave_unless_an_evaluation_splits_it():
     workers = np.tile(np.arange(48), 20)
     trace = Trace.from_arrays(np.arange(960.0), [0] * 960, np.stack([workers, workers], 1), n_workers=48)
     assert choose_widths(trace, barriers=[100])[0] == 48
 
 
-def test_a_row_never_has_a_single_operand():
+def test_a_wave_never_has_a_single_operand():
     """XLA copies the whole state array for a scatter with a single index."""
     for n, size in [(2, 0), (4, 10**9), (64, 400_000)]:
         pairs = np.array([[k % n, (k + 1) % n] for k in range(30)])

@@ -31,8 +31,8 @@ from decentral import (
     StopAtTime,
 )
 from decentral.cluster.compute import Exponential
-from decentral.executor.batched.rows import row_loops, scan_rows
 from decentral.executor.batched.schedule import make_plan
+from decentral.executor.batched.waves import scan_waves, wave_loops
 from decentral.problem import Quadratic, quadratic
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.environment import environment_of
@@ -100,8 +100,8 @@ def test_draws_depend_on_seed_worker_and_count():
 
 
 @pytest.mark.slow
-def test_row_widths_do_not_matter():
-    """The result is the same for other batch widths on the same trace, and with ``scan_rows`` in place of the loop."""
+def test_wave_widths_do_not_matter():
+    """The result is the same for other batch widths on the same trace, and with ``scan_waves`` in place of the loop."""
     algorithm = A2CiD2(optimizer=MOMENTUM)
     trace = timeline(algorithm)
     record = Record(events=(len(trace),), evaluate=False)
@@ -112,8 +112,8 @@ def test_row_widths_do_not_matter():
     expected = run_to_end(simulation).final
     for widths in ((1, 1), (16, 9)):
         plan = make_plan(trace, widths=widths)
-        rows = plan.rows(0, plan.n_rows, plan.n_rows, simulation.dtype)
-        after = jax.jit(scan_rows, static_argnums=0)(simulation.program, start, rows, simulation.context)
+        waves = plan.waves(0, plan.n_waves, plan.n_waves, simulation.dtype)
+        after = jax.jit(scan_waves, static_argnums=0)(simulation.program, start, waves, simulation.context)
         assert_close(jax.device_get(after["worker"]), expected, 1e-12)
     assert simulation.executor.plan.widths not in [(1, 1), (16, 9)]
 
@@ -222,11 +222,13 @@ def test_compiled_once_per_shape(small_chunks):
         assert len(chunks) > 5
         assert len(set(chunks)) > 1, "the last chunk of a segment is shorter"
         run_to_end(simulation)
-    assert row_loops(simulation.program).run_rows._cache_size() == 1
+    assert wave_loops(simulation.program).run_waves._cache_size() == 1
     other = dataclasses.replace(algorithm, optimizer=MOMENTUM | {"learning_rate": 0.01})
     simulation = Simulation(replay_setup(trace, problem, other, environment=clocks(algorithm), record=record))
     run_to_end(simulation)
-    assert row_loops(simulation.program).run_rows._cache_size() == 1, "another step size is no other program"
+    assert wave_loops(simulation.program).run_waves._cache_size() == 1, (
+        "another step size is no other program"
+    )
 
 
 @pytest.mark.slow
@@ -282,11 +284,11 @@ def core(algorithm, problem, trace):
     """Return the final mean squared distance to the optimum as a function of the hyperparameters, and their values."""
     simulation = Simulation(replay_setup(trace, problem, algorithm, environment=clocks(algorithm)))
     plan = make_plan(trace)
-    rows = plan.rows(0, plan.n_rows, plan.n_rows, simulation.dtype)
+    waves = plan.waves(0, plan.n_waves, plan.n_waves, simulation.dtype)
 
     def loss(numbers):
         context = simulation.context._replace(algorithm=numbers)
-        after = scan_rows(simulation.program, simulation.executor.banks, rows, context)
+        after = scan_waves(simulation.program, simulation.executor.banks, waves, context)
         return jnp.mean((after["worker"].x - simulation.targets.optimum) ** 2)
 
     return loss, simulation.context.algorithm
@@ -427,7 +429,7 @@ def test_bad_seeds_are_rejected(seeds):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("d", [37, 100_003], ids=["many_events_a_row", "few_events_a_row"])
+@pytest.mark.parametrize("d", [37, 100_003], ids=["many_events_a_wave", "few_events_a_wave"])
 @pytest.mark.parametrize(
     ("protocol", "algorithm"),
     [
@@ -442,7 +444,7 @@ def test_bad_seeds_are_rejected(seeds):
     ],
     ids=["poisson", "paired", "atomic", "stale", "ad_psgd", "push_sum", "overlapped_rounds", "server"],
 )
-def test_a_row_copies_no_bank(protocol, algorithm, d):
+def test_a_wave_copies_no_bank(protocol, algorithm, d):
     """XLA copies a state array if it cannot prove that reads precede writes, or if a batch has only one operand in it."""
     n, seeds = 23, 2
     problem = quadratic(n, d=d, dtype="float32", structure="diagonal")
@@ -454,13 +456,13 @@ def test_a_row_copies_no_bank(protocol, algorithm, d):
             trace, problem, algorithm, environment=environment, record=Record(count=1, evaluate=False)
         )
     )
-    rows, compiled = run.executor.plan.rows(0, 0, run.executor.capacity, run.dtype), row_loops(run.program)
+    waves, compiled = run.executor.plan.waves(0, 0, run.executor.capacity, run.dtype), wave_loops(run.program)
     if run.program.active_groups():
-        groups = run.executor.plan.group_rows(0, 0, run.executor.group_capacity, run.dtype)
+        groups = run.executor.plan.group_inputs(0, 0, run.executor.group_capacity, run.dtype)
         ends = np.zeros(run.executor.group_capacity, np.int32)
-        lowered = compiled.run_sections.lower(run.executor.banks, rows, groups, ends, 0, 0, run.context)
+        lowered = compiled.run_sections.lower(run.executor.banks, waves, groups, ends, 0, 0, run.context)
     else:
-        lowered = compiled.run_rows.lower(run.executor.banks, rows, 0, 0, run.context)
+        lowered = compiled.run_waves.lower(run.executor.banks, waves, 0, 0, run.context)
     copied = re.findall(r"= \w+\[([\d,]+)\]\S* copy\(", lowered.compile().as_text())
     banks = {
         ",".join(map(str, leaf.shape)): f"{name} {leaf.shape}"

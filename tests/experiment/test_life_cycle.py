@@ -82,7 +82,7 @@ def assert_same_result(actual, expected, rtol=0.0):
         assert getattr(actual, field) == getattr(expected, field)
     assert_same_data(actual.metrics, expected.metrics, rtol)
     # Runs that a sweep computes together share their batches of events.
-    ignored = ("rows",) if rtol else ()
+    ignored = ("waves",) if rtol else ()
     infos = [
         {key: value for key, value in one.info.items() if key not in ignored} for one in (actual, expected)
     ]

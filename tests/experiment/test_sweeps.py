@@ -401,7 +401,7 @@ def test_a_run_is_the_same_alone_under_every_protocol(changes):
         assert ours.metrics.keys() == alone.metrics.keys()
         for key, values in alone.metrics.items():
             np.testing.assert_allclose(ours.metrics[key], values, rtol=1e-4, atol=1e-5, err_msg=key)
-        same = ours.info.keys() - {"rows", "to_target"}
+        same = ours.info.keys() - {"waves", "to_target"}
         assert {key for key in same if ours.info[key] != alone.info[key]} == set()
 
 

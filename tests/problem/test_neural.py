@@ -22,7 +22,7 @@ from decentral.experiment.run import run
 from decentral.model.zoo import layers
 from decentral.optical.feedback import Feedback
 from decentral.problem import PROBLEMS, from_sample_loss, gradient_noise, heterogeneity, stack_shards
-from decentral.problem.sampling import batch_rows, shuffled
+from decentral.problem.sampling import batch_indices, shuffled
 from decentral.trace.merging import merge
 from tests.helpers.errors import raises_invalid
 
@@ -77,7 +77,7 @@ def test_gradients_match_directional_derivatives(kind):
     rng = np.random.default_rng(1)
     flat = flat + 0.1 * rng.normal(size=flat.size)
     direction, step = rng.normal(size=flat.size), 1e-6
-    drawn = batch_rows("replacement", 8, KEY, jnp.uint32(3), row(problem, 1)["count"])
+    drawn = batch_indices("replacement", 8, KEY, jnp.uint32(3), row(problem, 1)["count"])
     batch = jax.tree.map(lambda leaf: leaf[drawn], row(problem, 1)["samples"])
 
     @jax.jit
@@ -324,7 +324,7 @@ def test_adjacent_positions_of_a_shuffle_are_uniformly_distributed():
 def test_epochs_of_workers_with_unequal_shards():
     counts, batch, epochs = [5, 9, 12], 4, 6
     keys = jax.random.split(KEY, 3)
-    rows = jax.jit(batch_rows, static_argnums=(0, 1))
+    rows = jax.jit(batch_indices, static_argnums=(0, 1))
     orders = {}
     for worker, size in enumerate(counts):
         batches = size // batch

@@ -407,8 +407,11 @@ def test_a_run_reports_opu_usage_and_executors_agree(layered, tmp_path):
     # Requests are not part of any batch of events, so the executors never see them.
     eager = replay(result.trace, layered, algorithm, executor="sequential")
     np.testing.assert_allclose(eager.metrics["loss"][:, -1], result.metrics["loss"][:, -1], rtol=1e-4)
-    rows = result.info["rows"]
-    assert [width for op, width in zip(result.trace.ops, rows["widths"], strict=True) if op.is_mark] == [0, 0]
+    waves = result.info["waves"]
+    assert [width for op, width in zip(result.trace.ops, waves["widths"], strict=True) if op.is_mark] == [
+        0,
+        0,
+    ]
     alone = simulate(layered, "ring", algorithm, Mailbox(), **arguments | {"seeds": [1]})
     assert alone.optical_units[0] == result.optical_units[1]
     untraced = simulate(layered, "ring", algorithm, Mailbox(), record=Record(trace=False), **arguments)

@@ -13,7 +13,7 @@ import pytest
 
 import decentral
 from decentral import topology
-from decentral.executor.batched.rows import group_step
+from decentral.executor.batched.waves import group_step
 from decentral.problem import Quadratic
 from decentral.simulation.api import prepare
 from decentral.simulation.setup import replay_setup
@@ -22,7 +22,7 @@ from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 
 
-def test_rows_are_kept_in_a_cache_on_a_cpu_alone(monkeypatch):
+def test_waves_are_kept_in_a_cache_on_a_cpu_alone(monkeypatch):
     n, d = 32, 50_000
     environment = decentral.Poisson(gradients_per_s=0.0).environment(
         topology.named("ring", n=n),
@@ -31,19 +31,19 @@ def test_rows_are_kept_in_a_cache_on_a_cpu_alone(monkeypatch):
     trace = decentral.Poisson(gradients_per_s=0.0).timeline(environment, decentral.StopAtTime(20.0), 0)
     problem = Quadratic.of(np.ones(n), np.zeros((n, d)), dtype="float32")
 
-    def rows():
+    def waves():
         record = decentral.Record(events=(0, len(trace)), evaluate=False)
         algorithm = decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 0.1})
         return Simulation(
             replay_setup(trace, problem, algorithm, environment=environment, record=record)
         ).executor.plan
 
-    on_cpu = rows()
+    on_cpu = waves()
     assert max(on_cpu.widths) == 5  # Five pairs of states of 200 kB each fit into 2 MiB.
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
-    on_gpu = rows()
+    on_gpu = waves()
     assert max(on_gpu.widths) > 5  # Only the ring limits the width.
-    assert on_gpu.n_rows < on_cpu.n_rows
+    assert on_gpu.n_waves < on_cpu.n_waves
 
 
 def test_a_batched_run_must_fit_on_the_device(monkeypatch):
@@ -63,8 +63,8 @@ def test_a_batched_run_must_fit_on_the_device(monkeypatch):
 def test_convex_gradients_and_their_mean_avoid_tf32(kind):
     problem = getattr(decentral.problem, kind)(n=3, d=2)
     run = prepare(problem, "ring", decentral.SGD({"learning_rate": 0.1}), decentral.AllReduce(), stop=2.0)
-    row = jax.tree.map(lambda column: column[0], run.executor.plan.group_rows(0, 1, 1, run.dtype))
-    lowered = jax.jit(group_step, static_argnums=0).lower(run.program, run.executor.banks, row, run.context)
+    wave = jax.tree.map(lambda column: column[0], run.executor.plan.group_inputs(0, 1, 1, run.dtype))
+    lowered = jax.jit(group_step, static_argnums=0).lower(run.program, run.executor.banks, wave, run.context)
     products = [line for line in lowered.as_text().splitlines() if "dot_general" in line]
     assert products
     assert all("HIGHEST" in product for product in products)

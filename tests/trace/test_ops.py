@@ -39,7 +39,7 @@ def final(trace, executor, algorithm=ALGORITHM):
 @pytest.mark.filterwarnings("ignore:No worker computed a gradient")
 @settings(max_examples=10, deadline=None, phases=NO_SHRINKING)
 @given(st.lists(traces(), min_size=1, max_size=2, unique_by=lambda t: t.replicas[0].seed))
-def test_rows_are_events_one_by_one(copies):
+def test_waves_are_events_one_by_one(copies):
     trace = merge(copies)
     np.testing.assert_allclose(final(trace, "batched"), final(trace, "sequential"), rtol=1e-11, atol=1e-12)
     for index, alone in enumerate(copies):
@@ -67,8 +67,8 @@ def test_a_server_too(copies):
 @given(traces((*ANSWERED, "gradient", "gradient_start", "gradient_commit")))
 def test_a_server_and_workers(trace):
     algorithm = decentral.AsyncLocalSGD(ALGORITHM.optimizer, buffer=2, outer_momentum=0.5)
-    rows, eager = (final(trace, executor, algorithm) for executor in ("batched", "sequential"))
-    np.testing.assert_allclose(rows, eager, rtol=1e-11, atol=1e-12)
+    waves, eager = (final(trace, executor, algorithm) for executor in ("batched", "sequential"))
+    np.testing.assert_allclose(waves, eager, rtol=1e-11, atol=1e-12)
 
 
 def trace_of(*events, seed=0, groups=GROUPS):
@@ -160,7 +160,7 @@ def test_group_ops_end_sections_and_replicas_share_them():
         "two sections to a barrier and one that is left, two and none after it"
     )
     assert (plan.group_event >= 0).sum() == 4
-    assert plan.n_rows == 2
+    assert plan.n_waves == 2
 
 
 def test_counts_of_gradients_and_messages():

@@ -299,7 +299,7 @@ def test_windows_are_planned_as_the_whole_is(name, cluster, windows):
     assert (found.slots, found.group_entries) == (plan.slots, plan.group_entries)
     plans = []
     carry = Carry.start(found.sample, found.slots, found.group_entries)
-    done = records = rows = 0
+    done = records = waves = 0
     for window in found.windows():
         own = make_plan(window.trace, window.barriers, plan.widths, carry=carry)
         here = slice(done, done + len(window.trace))
@@ -311,11 +311,11 @@ def test_windows_are_planned_as_the_whole_is(name, cluster, windows):
         np.testing.assert_array_equal(
             own.last_write_s, plan.last_write_s[records : records + len(window.barriers)]
         )
-        done, records, rows = done + len(window.trace), records + len(window.barriers), rows + own.n_rows
+        done, records, waves = done + len(window.trace), records + len(window.barriers), waves + own.n_waves
         plans.append(own)
     assert (done, records) == (len(whole), len(events))
     assert len(plans) > 1
-    assert rows >= plan.n_rows
+    assert waves >= plan.n_waves
     counts = np.concatenate([own.entry_count for own in plans])
     np.testing.assert_array_equal(counts, plan.entry_count)
 
@@ -358,7 +358,7 @@ def test_a_run_in_windows_is_the_run_bit_for_bit(windows):
     assert kept.metrics.keys() == streamed.metrics.keys()
     for name, values in kept.metrics.items():
         np.testing.assert_array_equal(streamed.metrics[name], values, err_msg=name)
-    for name in kept.info.keys() - {"rows", "timeline"}:
+    for name in kept.info.keys() - {"waves", "timeline"}:
         assert streamed.info[name] == kept.info[name], name
     for one, other in zip(jax.tree.leaves(streamed.final), jax.tree.leaves(kept.final), strict=True):
         np.testing.assert_array_equal(one, other)

@@ -1,6 +1,6 @@
 """The batched executor of a simulation, which stacks the states of all workers and computes independent events together.
 
-A *row* is a batch of independent events, and its *widths* are the number of events of each type (*op*) that it holds.
+A *wave* is a batch of independent events, and its *widths* are the number of events of each type (*op*) that it holds.
 A *window* is the part of the events that is in memory. A stored trace is one window, and a *stream* is a long trace that
 is generated window by window. A *barrier* is the number of events before an evaluation. A *bank* stacks the states or
 the *slots* (gradients and messages in flight) of one kind. A *replica* is the workers of one seed.
@@ -32,15 +32,15 @@ from decentral.executor.base import (
     stored_array,
     whole_state,
 )
-from decentral.executor.batched.rows import Banks, row_loops
 from decentral.executor.batched.schedule import (
-    ROW_BYTES,
+    WAVE_BYTES,
     BatchPlan,
     BatchShapes,
     Carry,
     choose_widths,
     make_plan,
 )
+from decentral.executor.batched.waves import Banks, wave_loops
 from decentral.executor.devices import fetched
 from decentral.executor.evaluation import held, state_recorder
 from decentral.executor.memory import check_banks
@@ -57,23 +57,23 @@ from decentral.trace.trace import Trace
 
 CHUNK_EVENTS = 2**16
 """The number of events in one call to the device, which bounds the compile time, the memory and the loss from a crash."""
-ACCELERATOR_ROW_BYTES = 2**28
-"""The bytes that a batch of independent events (a row) should not exceed on a GPU.
+ACCELERATOR_WAVE_BYTES = 2**28
+"""The bytes that a batch of independent events (a wave) should not exceed on a GPU.
 
-A small row takes as long as the launch of its operations, which is some tens of microseconds. In that time, a memory with
+A small wave takes as long as the launch of its operations, which is some tens of microseconds. In that time, a memory with
 2 TB/s moves about this much. The value has not been measured.
 """
 
 
 class BatchedExecutor(Executor):
-    """An executor that runs each row of events with one gather, ``vmap`` and scatter.
+    """An executor that runs each wave of events with one gather, ``vmap`` and scatter.
 
     Attributes:
         banks: The workers' states and the gradients and messages in flight, as one pytree per kind. The first axis of every leaf
             indexes the workers, gradients or messages.
-        plan: The assignment of the events that are currently in memory to batches of independent events (rows).
-        capacity: The largest number of rows that one call of the compiled program executes.
-        group_capacity: The largest number of sections that one such call executes. A section is a sequence of rows followed by
+        plan: The assignment of the events that are currently in memory to batches of independent events (waves).
+        capacity: The largest number of waves that one call of the compiled program executes.
+        group_capacity: The largest number of sections that one such call executes. A section is a sequence of waves followed by
             collective operations, such as an all-reduce.
     """
 
@@ -87,7 +87,7 @@ class BatchedExecutor(Executor):
         self._stream = layout.trace if isinstance(layout.trace, Stream) else None
 
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:
-        """Schedule a window's events into rows, and divide these into pieces for :meth:`advance`.
+        """Schedule a window's events into waves, and divide these into pieces for :meth:`advance`.
 
         The first window also sets the widths, capacities and slots of the run. ``events`` has all barriers of the run.
         """
@@ -107,11 +107,11 @@ class BatchedExecutor(Executor):
             self.slots = {bank: size for bank, size in self.plan.slots.items() if bank in self.layout.used}
         segment_sections = self.plan.segment_sections.tolist()
         return cut_into_pieces(
-            window, self.plan.section_rows, segment_sections, self.capacity, self.group_capacity
+            window, self.plan.section_waves, segment_sections, self.capacity, self.group_capacity
         )
 
     def _fixed_widths(self, trace: Trace, actual_barriers: np.ndarray) -> tuple[int, ...] | None:
-        """Return the widths that the rows must have, or None if the plan may choose them."""
+        """Return the widths that the waves must have, or None if the plan may choose them."""
         layout = self.layout
         # A run that extends a finished one keeps that run's evaluation times. The widths affect the rounding,
         # so they are chosen for the evaluations that an uninterrupted run would have.
@@ -165,14 +165,14 @@ class BatchedExecutor(Executor):
         # Code is reused only on request, and never by a run that generates its events part by part.
         if shapes is None or self._stream is not None:
             return None
-        in_rows = [bool(trace.counts[op.name]) and not (op.is_group or op.is_mark) for op in trace.ops]
-        return shapes if in_rows == list(map(bool, shapes.widths)) else BatchShapes()
+        in_waves = [bool(trace.counts[op.name]) and not (op.is_group or op.is_mark) for op in trace.ops]
+        return shapes if in_waves == list(map(bool, shapes.widths)) else BatchShapes()
 
     def _event_bytes(self) -> list[float]:
-        """Return how much of a row's budget of ``ROW_BYTES`` one event of each op takes."""
-        # The budget suits a CPU's cache. An accelerator allows larger rows, so its events count for less.
-        device_row_bytes = ROW_BYTES if jax.default_backend() == "cpu" else ACCELERATOR_ROW_BYTES
-        scale = ROW_BYTES / device_row_bytes
+        """Return how much of a wave's budget of ``WAVE_BYTES`` one event of each op takes."""
+        # The budget suits a CPU's cache. An accelerator allows larger waves, so its events count for less.
+        device_wave_bytes = WAVE_BYTES if jax.default_backend() == "cpu" else ACCELERATOR_WAVE_BYTES
+        scale = WAVE_BYTES / device_wave_bytes
         return [scale * self._accessed_bytes(op) for op in self.layout.trace.ops]
 
     def _accessed_bytes(self, op: Op) -> float:
@@ -186,17 +186,17 @@ class BatchedExecutor(Executor):
         return total
 
     def _capacities(self, events: np.ndarray) -> tuple[int, int]:
-        """Choose the rows and the sections per compiled call, which never passes an evaluation."""
+        """Choose the waves and the sections per compiled call, which never passes an evaluation."""
         plan = self.plan
         if self._stream is None:
-            rows = int(np.diff(plan.segment_rows).max(initial=1))
+            waves = int(np.diff(plan.segment_waves).max(initial=1))
             sections = int(np.diff(plan.segment_sections).max(initial=1))
         else:
-            rows = int(np.diff([0, *events.tolist(), len(self._stream)]).max())
+            waves = int(np.diff([0, *events.tolist(), len(self._stream)]).max())
             sections = self._stream.sections
         entries = max(1, sum(plan.group_entries.values()) * self.layout.replicas)
         return (
-            max(1, min(rows, CHUNK_EVENTS // max(1, sum(plan.widths)))),
+            max(1, min(waves, CHUNK_EVENTS // max(1, sum(plan.widths)))),
             max(1, min(sections, CHUNK_EVENTS // entries)),
         )
 
@@ -229,30 +229,30 @@ class BatchedExecutor(Executor):
 
     def compile(self) -> None:  # noqa: D102
         if len(self.layout.trace):
-            self._launch(first_row=0, end_row=0, first_section=0, end_section=0)
+            self._launch(first_wave=0, end_wave=0, first_section=0, end_section=0)
 
     def advance(self, first: int, last: int, section: int, end: int) -> None:  # noqa: D102
         self._launch(first, last, section, end)
         jax.block_until_ready(self.banks)
 
-    def _launch(self, first_row: int, end_row: int, first_section: int, end_section: int) -> None:
-        """Start the compiled loop over a range of rows, and over the collectives that end the given sections."""
+    def _launch(self, first_wave: int, end_wave: int, first_section: int, end_section: int) -> None:
+        """Start the compiled loop over a range of waves, and over the collectives that end the given sections."""
         plan = self.plan
         dtype = self.layout.dtype
-        loops = row_loops(self.program)
+        loops = wave_loops(self.program)
         # The inputs are padded to the capacities, so that every call has the same shapes.
-        rows = plan.rows(first_row, end_row, self.capacity, dtype)
-        n_rows = end_row - first_row
+        waves = plan.waves(first_wave, end_wave, self.capacity, dtype)
+        n_waves = end_wave - first_wave
         if not self.program.active_groups():  # The run has no collectives.
-            self.banks = loops.run_rows(self.banks, rows, 0, n_rows, self.context)
+            self.banks = loops.run_waves(self.banks, waves, 0, n_waves, self.context)
             return
-        collectives = plan.group_rows(first_section, end_section, self.group_capacity, dtype)
+        collectives = plan.group_inputs(first_section, end_section, self.group_capacity, dtype)
         n_sections = end_section - first_section
-        # Entry k is the number of this call's rows that precede the collectives of its section k.
+        # Entry k is the number of this call's waves that precede the collectives of its section k.
         section_ends = np.zeros(self.group_capacity, np.int32)
-        section_ends[:n_sections] = plan.section_rows[first_section + 1 : end_section + 1] - first_row
+        section_ends[:n_sections] = plan.section_waves[first_section + 1 : end_section + 1] - first_wave
         self.banks = loops.run_sections(
-            self.banks, rows, collectives, section_ends, n_sections, n_rows, self.context
+            self.banks, waves, collectives, section_ends, n_sections, n_waves, self.context
         )
 
     def last_write_s(self, record: int | None) -> np.ndarray:  # noqa: D102
@@ -358,7 +358,7 @@ class BatchedExecutor(Executor):
         if self._stream is not None:
             return {}
         plan = self.plan
-        return {"rows": {"count": plan.n_rows, "widths": list(plan.widths), "fill": plan.fill()}}
+        return {"waves": {"count": plan.n_waves, "widths": list(plan.widths), "fill": plan.fill()}}
 
 
 def _final_models(

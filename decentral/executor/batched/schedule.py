@@ -1,15 +1,15 @@
-"""The scheduling of a trace's events into batches of independent events, which are called *rows*.
+"""The scheduling of a trace's events into batches of independent events, which are called *waves*.
 
-Each event type (op) declares which operands it reads and which it writes. Within a row, everything is read before anything is
-written. A reader therefore comes at least one row after the last writer of its operand. A writer comes at least one row after the
-last writer, and not before the last reader. Reads do not constrain each other. Within these bounds, an event goes into the first
-row that has spare capacity for its op. Rows have a fixed width per op, so that all rows run the same array program.
+Each event type (op) declares which operands it reads and which it writes. Within a wave, everything is read before anything is
+written. A reader therefore comes at least one wave after the last writer of its operand. A writer comes at least one wave after
+the last writer, and not before the last reader. Reads do not constrain each other. Within these bounds, an event goes into the
+first wave that has spare capacity for its op. Waves have a fixed width per op, so that all waves run the same array program.
 
-A *barrier* is an evaluation point. It starts a new row, so that all earlier events are complete and no later event has begun. The
-events between two barriers form a *segment*.
+A *barrier* is an evaluation point. It starts a new wave, so that all earlier events are complete and no later event has begun.
+The events between two barriers form a *segment*.
 
-A *group op* (a mixing step or an all-reduce) involves all workers of its replica and is not part of any row. It ends a
-*section*. The rows of a section are executed first, and then its group ops, at most one per replica, are executed together.
+A *group op* (a mixing step or an all-reduce) involves all workers of its replica and is not part of any wave. It ends a
+*section*. The waves of a section are executed first, and then its group ops, at most one per replica, are executed together.
 Without group ops, each segment is one section.
 
 The *elements* are all states in one numbering: the permanent ones (workers, servers and stages), and then the *slots* of
@@ -43,30 +43,31 @@ from decentral.trace.slots import (
 from decentral.trace.stream import group_entries, sampled_events
 from decentral.trace.trace import Trace
 
-ROW_BYTES = 2**21
+WAVE_BYTES = 2**21
 """The target limit on the bytes that one batch of events accesses. Batches that exceed the CPU cache are no faster."""
 
 
 @dataclass(frozen=True, eq=False)
 class BatchPlan:
-    """The schedule that assigns the events of a trace to *rows*, which are batches of independent events.
+    """The schedule that assigns the events of a trace to *waves*, which are batches of independent events.
 
     ``arity`` is the largest number of operands of an op. A *table* lists the participants and weights of a group op.
 
     Attributes:
         trace: The events that are scheduled.
-        widths: The number of events of each op that one row can hold.
-        event: The event indices, ordered by row, int64 of shape ``(events,)``.
-        row_start: The offset of each row, int64 of shape ``(rows + 1,)``. Row r holds ``event[row_start[r] : row_start[r + 1]]``.
-        column: The position of each event among the events of the same op in its row, int32 of shape ``(events,)``.
+        widths: The number of events of each op that one wave can hold.
+        event: The event indices, ordered by wave, int64 of shape ``(events,)``.
+        wave_start: The offset of each wave, int64 of shape ``(waves + 1,)``. Wave r holds
+            ``event[wave_start[r] : wave_start[r + 1]]``.
+        column: The position of each event among the events of the same op in its wave, int32 of shape ``(events,)``.
         elapsed: The time since each operand of each event was last written, in the time unit of ``Algorithm.flow``, float64 of
             shape ``(events, arity)``. It is 0 for buffer slots.
         count: The number of earlier events of the same op on the same operand, uint32 of shape ``(events, arity)``.
         operands: The operands of the trace, with the IDs of gradients and messages replaced by the indices of their buffer
             slots, int32 of shape ``(events, arity)``.
         slots: The size of each array of buffer slots, which is the largest number of slots that are in use at once.
-        section_rows: The first row of each section, int64 of shape ``(sections + 1,)``. Section s consists of the rows
-            ``section_rows[s] ... section_rows[s + 1] - 1``, followed by its group ops.
+        section_waves: The first wave of each section, int64 of shape ``(sections + 1,)``. Section s consists of the waves
+            ``section_waves[s] ... section_waves[s + 1] - 1``, followed by its group ops.
         segment_sections: The first section of each segment, int64 of shape ``(barriers + 2,)``. Segment b consists of the
             sections ``segment_sections[b] ... segment_sections[b + 1] - 1`` and ends at barrier b. The last segment follows the
             last barrier.
@@ -84,13 +85,13 @@ class BatchPlan:
     trace: Trace
     widths: tuple[int, ...]
     event: np.ndarray
-    row_start: np.ndarray
+    wave_start: np.ndarray
     column: np.ndarray
     elapsed: np.ndarray
     count: np.ndarray
     operands: np.ndarray
     slots: dict[str, int]
-    section_rows: np.ndarray
+    section_waves: np.ndarray
     segment_sections: np.ndarray
     group_event: np.ndarray
     group_elapsed: np.ndarray
@@ -101,18 +102,18 @@ class BatchPlan:
     group_entries: dict[str, int]
 
     @property
-    def n_rows(self) -> int:
-        """The number of rows."""
-        return len(self.row_start) - 1
+    def n_waves(self) -> int:
+        """The number of waves."""
+        return len(self.wave_start) - 1
 
     def fill(self) -> float:
         """Return the fraction of the positions in all batches that hold an event instead of padding."""
-        return len(self.event) / max(1, self.n_rows * sum(self.widths))
+        return len(self.event) / max(1, self.n_waves * sum(self.widths))
 
     @property
-    def segment_rows(self) -> np.ndarray:
-        """The first row of each segment, and then the number of rows."""
-        return self.section_rows[self.segment_sections]
+    def segment_waves(self) -> np.ndarray:
+        """The first wave of each segment, and then the number of waves."""
+        return self.section_waves[self.segment_sections]
 
     @property
     def bank_sizes(self) -> dict[str, int]:
@@ -130,7 +131,7 @@ class BatchPlan:
         sizes = _gradients(self.trace)
         return np.cumsum(sizes) - sizes
 
-    def group_rows(
+    def group_inputs(
         self, first: int, last: int, capacity: int, dtype: np.dtype
     ) -> dict[str, dict[str, np.ndarray]]:
         """Return the inputs of each group op in the sections ``first:last``.
@@ -144,7 +145,7 @@ class BatchPlan:
         return {name: self._group_inputs(name, event, dtype) for name in self.group_entries}
 
     def _group_inputs(self, name: str, event: np.ndarray, dtype: np.dtype) -> dict[str, np.ndarray]:
-        """Return the arrays of :meth:`group_rows` for the group op ``name``.
+        """Return the arrays of :meth:`group_inputs` for the group op ``name``.
 
         ``event`` has the group event that ends each section, or -1, with shape ``(sections, replicas)``.
         """
@@ -190,14 +191,16 @@ class BatchPlan:
             "entry_count": padded(entry_count, 0, np.uint32),
         }
 
-    def rows(self, first: int, last: int, capacity: int, dtype: np.dtype) -> dict[str, dict[str, np.ndarray]]:
-        """Return each op's :class:`_Columns` in the rows ``first:last``, as ``(capacity, width, arity)``.
+    def waves(
+        self, first: int, last: int, capacity: int, dtype: np.dtype
+    ) -> dict[str, dict[str, np.ndarray]]:
+        """Return each op's :class:`_Columns` in the waves ``first:last``, as ``(capacity, width, arity)``.
 
-        Padding has indices out of range, which a scatter drops. They are distinct within a row, as the scatter assumes.
+        Padding has indices out of range, which a scatter drops. They are distinct within a wave, as the scatter assumes.
         """
         inputs_by_op = {}
         padding_used = dict.fromkeys(self.bank_sizes, 0)
-        event_positions = _Places(self.trace.op, self.event, self.row_start, self.column)
+        event_positions = _Places(self.trace.op, self.event, self.wave_start, self.column)
         event_inputs = _Columns(self.operands, self.elapsed, self.count)
         for code, op in enumerate(self.trace.ops):
             width = self.widths[code]
@@ -210,13 +213,13 @@ class BatchPlan:
                 first_padding[position] = self.bank_sizes[operand.bank] + padding_used[operand.bank]
                 padding_used[operand.bank] += width
             shape = (capacity, width, arity)
-            row_inputs = _Columns(
+            wave_inputs = _Columns(
                 np.empty(shape, np.int32), np.zeros(shape, dtype), np.zeros(shape, np.uint32)
             )
             # All positions start as padding, and _fill overwrites those that hold an event.
-            row_inputs.operands[:] = first_padding + np.arange(width, dtype=np.int32)[:, None]
-            _fill(event_positions, event_inputs, code, first, last, row_inputs)
-            inputs_by_op[op.name] = row_inputs._asdict()
+            wave_inputs.operands[:] = first_padding + np.arange(width, dtype=np.int32)[:, None]
+            _fill(event_positions, event_inputs, code, first, last, wave_inputs)
+            inputs_by_op[op.name] = wave_inputs._asdict()
         return inputs_by_op
 
 
@@ -225,7 +228,7 @@ class _Places(NamedTuple):
 
     op: np.ndarray
     event: np.ndarray
-    row_start: np.ndarray
+    wave_start: np.ndarray
     column: np.ndarray
 
 
@@ -238,17 +241,17 @@ class _Columns(NamedTuple):
 
 
 @njit
-def _fill(places, of_events, code, first, last, of_rows):
-    """Copy the inputs of the op ``code`` from the order of the trace into the rows ``first:last``."""
-    for row in range(first, last):
-        for k in range(places.row_start[row], places.row_start[row + 1]):
+def _fill(places, of_events, code, first, last, of_waves):
+    """Copy the inputs of the op ``code`` from the order of the trace into the waves ``first:last``."""
+    for wave in range(first, last):
+        for k in range(places.wave_start[wave], places.wave_start[wave + 1]):
             event = places.event[k]
             if places.op[event] == code:
-                for position in range(of_rows.operands.shape[2]):
-                    place = row - first, places.column[event], position
-                    of_rows.operands[place] = of_events.operands[event, position]
-                    of_rows.elapsed[place] = of_events.elapsed[event, position]
-                    of_rows.count[place] = of_events.count[event, position]
+                for position in range(of_waves.operands.shape[2]):
+                    place = wave - first, places.column[event], position
+                    of_waves.operands[place] = of_events.operands[event, position]
+                    of_waves.elapsed[place] = of_events.elapsed[event, position]
+                    of_waves.count[place] = of_events.count[event, position]
 
 
 @dataclass(eq=False)
@@ -288,7 +291,7 @@ def make_plan(
     unit_s: float = 1.0,
     carry: Carry | None = None,
 ) -> BatchPlan:
-    """Schedule the events of a trace into rows.
+    """Schedule the events of a trace into waves.
 
     ``barriers`` has the number of events before each evaluation. ``widths`` defaults to :func:`choose_widths`. A ``carry``
     from the previous window needs explicit widths, and is updated in place.
@@ -303,30 +306,30 @@ def make_plan(
         slots = carry.slots
     accesses = _accesses(trace, operands, slots)
     if widths is None:
-        row_widths = _choose(trace, trace.counts, accesses, barriers_array, event_bytes)
+        wave_widths = _choose(trace, trace.counts, accesses, barriers_array, event_bytes)
     else:
-        row_widths = tuple(int(width) for width in widths)
-        _check_widths(trace, row_widths)
+        wave_widths = tuple(int(width) for width in widths)
+        _check_widths(trace, wave_widths)
     sections = _sections(trace, barriers_array)
-    rows = _pack(accesses, sections, row_widths)
+    waves = _pack(accesses, sections, wave_widths)
     clocks = _clocks(trace, accesses, barriers_array, carry)
     # Tabulate the group event that ends each section in each replica, with -1 for none.
     group_indices = np.flatnonzero(_is_group(trace))
     group_event = np.full((sections.first[-1], len(trace.replicas)), -1, np.int64)
     group_event[sections.of_event[group_indices], trace.replica_of_event[group_indices]] = group_indices
-    events_by_row, row_start = _by_row(rows)
+    events_by_wave, wave_start = _by_wave(waves)
     n_permanent = clocks.last_write_s.shape[1]
     return BatchPlan(
         trace=trace,
-        widths=row_widths,
-        event=events_by_row,
-        row_start=row_start,
-        column=rows.column,
+        widths=wave_widths,
+        event=events_by_wave,
+        wave_start=wave_start,
+        column=waves.column,
         elapsed=clocks.elapsed_s / unit_s,
         count=clocks.count,
         operands=operands,
         slots=slots,
-        section_rows=rows.of_section,
+        section_waves=waves.of_section,
         segment_sections=sections.first,
         group_event=group_event,
         group_elapsed=clocks.group_elapsed_s / unit_s,
@@ -351,7 +354,7 @@ def _checked_barriers(trace: Trace, barriers: Sequence[int] | np.ndarray) -> np.
 
 
 def _check_widths(trace: Trace, widths: tuple[int, ...]) -> None:
-    least = _in_rows(trace) & np.array([trace.counts[op.name] > 0 for op in trace.ops])
+    least = _in_waves(trace) & np.array([trace.counts[op.name] > 0 for op in trace.ops])
     if len(widths) != len(least) or np.less(widths, least).any():
         raise InvalidInput(
             "widths",
@@ -383,10 +386,10 @@ def _sections(trace: Trace, barriers: np.ndarray) -> _Sections:
     """Assign each event to a section. Every barrier, and every group op of its replica, starts a new one."""
     segment = np.searchsorted(barriers, np.arange(len(trace)), side="right")
     is_group = _is_group(trace)
-    is_in_row = _in_rows(trace)[trace.op]
+    is_in_wave = _in_waves(trace)[trace.op]
     if not is_group.any():
         return _Sections(
-            order=np.flatnonzero(is_in_row), of_event=segment, first=np.arange(len(barriers) + 2)
+            order=np.flatnonzero(is_in_wave), of_event=segment, first=np.arange(len(barriers) + 2)
         )
     replica = trace.replica_of_event
     # Within its segment, an event's section is the number of its replica's group ops that precede it.
@@ -404,11 +407,13 @@ def _sections(trace: Trace, barriers: np.ndarray) -> _Sections:
     first_section_of_segment = np.concatenate([[0], np.cumsum(most_groups + 1)])
     section_of_event = first_section_of_segment[segment] + section_in_segment
     order = np.argsort(section_of_event, kind="stable")
-    return _Sections(order=order[is_in_row[order]], of_event=section_of_event, first=first_section_of_segment)
+    return _Sections(
+        order=order[is_in_wave[order]], of_event=section_of_event, first=first_section_of_segment
+    )
 
 
-def _in_rows(trace: Trace) -> np.ndarray:
-    """Return a mask of the ops that go into rows, which excludes group ops and markers."""
+def _in_waves(trace: Trace) -> np.ndarray:
+    """Return a mask of the ops that go into waves, which excludes group ops and markers."""
     return np.array([not op.is_group and not op.is_mark for op in trace.ops], bool)
 
 
@@ -469,7 +474,7 @@ def choose_widths(
     barriers: Sequence[int] | np.ndarray = (),
     counts: dict[str, int] | None = None,
 ) -> tuple[int, ...]:
-    """Choose how many events of each op a row holds, so that rows are nearly full and fit the cache.
+    """Choose how many events of each op a wave holds, so that waves are nearly full and fit the cache.
 
     ``event_bytes`` is one value or one per op. ``counts`` has the whole run's events if ``trace`` is only its beginning.
     """
@@ -481,28 +486,28 @@ def choose_widths(
 def _choose(
     trace: Trace, counts_by_op: dict[str, int], accesses: _Accesses, barriers: np.ndarray, event_bytes
 ) -> tuple[int, ...]:
-    """Choose the number of events per row, and divide it among the ops in proportion to their counts."""
-    in_rows = _in_rows(trace)
-    counts = np.array([counts_by_op[op.name] for op in trace.ops], float) * in_rows
+    """Choose the number of events per wave, and divide it among the ops in proportion to their counts."""
+    in_waves = _in_waves(trace)
+    counts = np.array([counts_by_op[op.name] for op in trace.ops], float) * in_waves
     if not counts.sum():
-        return tuple(map(int, in_rows))  # No event goes into a row, so a width of 1 suffices.
+        return tuple(map(int, in_waves))  # No event goes into a wave, so a width of 1 suffices.
     op_share = counts / counts.sum()
     independent_events = _parallelism(trace, accesses, barriers)
     arity = np.array([len(op.operands) for op in trace.ops], float)
     bytes_by_op = np.broadcast_to(np.asarray(event_bytes, float), counts.shape)
     mean_event_bytes = float((op_share * bytes_by_op).sum())
-    events_in_cache = ROW_BYTES / mean_event_bytes if mean_event_bytes else np.inf
-    # Use at least two operands per row. Exceeding the cache costs far less than a row with a single operand.
+    events_in_cache = WAVE_BYTES / mean_event_bytes if mean_event_bytes else np.inf
+    # Use at least two operands per wave. Exceeding the cache costs far less than a wave with a single operand.
     mean_arity = float((op_share * arity).sum())
-    events_per_row = max(min(independent_events, events_in_cache), 2.0 / mean_arity, 1.0)
-    widths = np.where(counts > 0, np.maximum(1, np.rint(events_per_row * op_share)), 0).astype(int)
-    # XLA would copy a whole bank if a row accessed only one of its elements.
+    events_per_wave = max(min(independent_events, events_in_cache), 2.0 / mean_arity, 1.0)
+    widths = np.where(counts > 0, np.maximum(1, np.rint(events_per_wave * op_share)), 0).astype(int)
+    # XLA would copy a whole bank if a wave accessed only one of its elements.
     _widen_single_accesses(trace, counts, widths)
     return tuple(int(width) for width in widths)
 
 
 def _parallelism(trace: Trace, accesses: _Accesses, barriers: np.ndarray) -> float:
-    """Return how many events a row should hold, by scheduling the first ones without a limit."""
+    """Return how many events a wave should hold, by scheduling the first ones without a limit."""
     stop = min(len(trace), sampled_events(trace.total_workers))
     beginning = dataclasses.replace(
         trace,
@@ -513,10 +518,10 @@ def _parallelism(trace: Trace, accesses: _Accesses, barriers: np.ndarray) -> flo
         lag_s=None,
     )
     sections = _sections(beginning, barriers[barriers <= stop])
-    rows = _pack(accesses.until(stop), sections, (stop,) * len(trace.ops))
-    filled = np.bincount(rows.of_event[rows.of_event >= 0], minlength=1)
-    # If all rows are about equally full, keep their width, because a slightly smaller one would split every row in two.
-    # Otherwise, choose a width somewhat below the mean, so that rows are nearly full.
+    waves = _pack(accesses.until(stop), sections, (stop,) * len(trace.ops))
+    filled = np.bincount(waves.of_event[waves.of_event >= 0], minlength=1)
+    # If all waves are about equally full, keep their width, because a slightly smaller one would split every wave in two.
+    # Otherwise, choose a width somewhat below the mean, so that waves are nearly full.
     mean = filled.mean()
     return filled.max() if filled.max() <= 1.1 * mean else 0.75 * mean
 
@@ -577,15 +582,15 @@ def _accesses(trace: Trace, operands: np.ndarray, slots: dict[str, int]) -> _Acc
     return _Accesses(trace.op, element, reads, writes, elements=int(starts[-1]))
 
 
-class _Rows(NamedTuple):
-    """The row (batch of independent events) to which each event is assigned, and its position in that row.
+class _Waves(NamedTuple):
+    """The wave (batch of independent events) to which each event is assigned, and its position in that wave.
 
     Attributes:
-        of_event: The row of each event, or -1 for events that are not batched (all-reduces, mixing steps and markers), int32 of
+        of_event: The wave of each event, or -1 for events that are not batched (all-reduces, mixing steps and markers), int32 of
             shape ``(events,)``.
-        column: The position of each event among the events of the same type in its row, int32 of shape ``(events,)``.
-        of_section: The first row of each section, followed by the number of rows, int64 of shape ``(sections + 1,)``. A section
-            consists of the rows up to the next all-reduce, mixing step or evaluation.
+        column: The position of each event among the events of the same type in its wave, int32 of shape ``(events,)``.
+        of_section: The first wave of each section, followed by the number of waves, int64 of shape ``(sections + 1,)``. A section
+            consists of the waves up to the next all-reduce, mixing step or evaluation.
     """
 
     of_event: np.ndarray
@@ -593,84 +598,84 @@ class _Rows(NamedTuple):
     of_section: np.ndarray
 
 
-def _pack(accesses: _Accesses, sections: _Sections, widths: Sequence[int]) -> _Rows:
+def _pack(accesses: _Accesses, sections: _Sections, widths: Sequence[int]) -> _Waves:
     events = len(accesses.op)
     ops = len(widths)
     # The arrays are allocated here, because each allocation in a numba function adds 0.2 s of compile time.
-    rows = _Rows(
+    waves = _Waves(
         np.full(events, -1, np.int32), np.zeros(events, np.int32), np.zeros(sections.first[-1] + 1, np.int64)
     )
     last_read, last_written = np.full((2, accesses.elements), -1, np.int32)
-    # Memory beyond the first unused row is never touched.
+    # Memory beyond the first unused wave is never touched.
     next_free = np.empty((ops, events + 2), np.int32)
     taken = np.empty((ops, events + 2), np.int32)
     next_free[:, 0] = taken[:, 0] = 0
-    _place(accesses, sections, np.asarray(widths, np.int32), last_read, last_written, next_free, taken, rows)
-    return rows._replace(of_section=np.maximum.accumulate(rows.of_section))
+    _place(accesses, sections, np.asarray(widths, np.int32), last_read, last_written, next_free, taken, waves)
+    return waves._replace(of_section=np.maximum.accumulate(waves.of_section))
 
 
 @njit
-def _place(accesses, sections, widths, last_read, last_written, next_free, taken, rows):
-    """Assign each event to the earliest row that its dependencies and the widths allow.
+def _place(accesses, sections, widths, last_read, last_written, next_free, taken, waves):
+    """Assign each event to the earliest wave that its dependencies and the widths allow.
 
-    ``last_read[element]`` and ``last_written[element]`` are the latest rows that read and write an element.
-    ``taken[op, row]`` counts events, and ``next_free[op]`` is a union-find forest that leads to the next row with space.
-    ``rows`` receives the result. An operand without a state has the element -1.
+    ``last_read[element]`` and ``last_written[element]`` are the latest waves that read and write an element.
+    ``taken[op, wave]`` counts events, and ``next_free[op]`` is a union-find forest that leads to the next wave with space.
+    ``waves`` receives the result. An operand without a state has the element -1.
     """
     section = -1
-    first_row = 0
-    n_rows = 0
+    first_wave = 0
+    n_waves = 0
     for event in sections.order:
         if sections.of_event[event] != section:
             section = sections.of_event[event]
-            first_row = n_rows
+            first_wave = n_waves
 
-        # Find the first row that the dependencies allow, and from there the first one with space.
+        # Find the first wave that the dependencies allow, and from there the first one with space.
         code = accesses.op[event]
-        row = first_row
+        wave = first_wave
         for position in range(accesses.element.shape[1]):
             element = accesses.element[event, position]
             if element >= 0:
                 is_accessed = accesses.reads[code, position] or accesses.writes[code, position]
-                if is_accessed and row <= last_written[element]:
-                    row = last_written[element] + 1
-                if accesses.writes[code, position] and row < last_read[element]:
-                    row = last_read[element]
-        while next_free[code, row] != row:
+                if is_accessed and wave <= last_written[element]:
+                    wave = last_written[element] + 1
+                if accesses.writes[code, position] and wave < last_read[element]:
+                    wave = last_read[element]
+        while next_free[code, wave] != wave:
             # Path halving shortens later searches.
-            next_free[code, row] = next_free[code, next_free[code, row]]
-            row = next_free[code, row]
+            next_free[code, wave] = next_free[code, next_free[code, wave]]
+            wave = next_free[code, wave]
 
         # Put the event there.
-        rows.of_event[event] = row
-        rows.column[event] = taken[code, row]
-        taken[code, row] += 1
-        if taken[code, row] == widths[code]:
-            next_free[code, row] = row + 1
-        # If the event has opened a new row, prepare an empty one after it.
-        if row == n_rows:
-            n_rows += 1
+        waves.of_event[event] = wave
+        waves.column[event] = taken[code, wave]
+        taken[code, wave] += 1
+        if taken[code, wave] == widths[code]:
+            next_free[code, wave] = wave + 1
+        # If the event has opened a new wave, prepare an empty one after it.
+        if wave == n_waves:
+            n_waves += 1
             for other_code in range(widths.size):
-                next_free[other_code, n_rows] = n_rows
-                taken[other_code, n_rows] = 0
-        rows.of_section[section + 1] = n_rows  # The next section starts after all rows so far.
+                next_free[other_code, n_waves] = n_waves
+                taken[other_code, n_waves] = 0
+        waves.of_section[section + 1] = n_waves  # The next section starts after all waves so far.
 
         # Later events depend on its accesses.
         for position in range(accesses.element.shape[1]):
             element = accesses.element[event, position]
             if element >= 0:
-                if accesses.reads[code, position] and last_read[element] < row:
-                    last_read[element] = row
+                if accesses.reads[code, position] and last_read[element] < wave:
+                    last_read[element] = wave
                 if accesses.writes[code, position]:
-                    last_written[element] = row
+                    last_written[element] = wave
 
 
-def _by_row(rows: _Rows) -> tuple[np.ndarray, np.ndarray]:
-    """Return the fields ``event`` and ``row_start`` of a plan."""
-    events = np.flatnonzero(rows.of_event >= 0)
-    # Building a CSR matrix with one entry per event sorts the events by row, stably and in linear time.
-    entries = np.ones(len(events), np.int8), (rows.of_event[events], events)
-    matrix = sp.csr_array(entries, shape=(rows.of_section[-1], len(rows.of_event)))
+def _by_wave(waves: _Waves) -> tuple[np.ndarray, np.ndarray]:
+    """Return the fields ``event`` and ``wave_start`` of a plan."""
+    events = np.flatnonzero(waves.of_event >= 0)
+    # Building a CSR matrix with one entry per event sorts the events by wave, stably and in linear time.
+    entries = np.ones(len(events), np.int8), (waves.of_event[events], events)
+    matrix = sp.csr_array(entries, shape=(waves.of_section[-1], len(waves.of_event)))
     return matrix.indices.astype(np.int64), matrix.indptr.astype(np.int64)
 
 

@@ -62,9 +62,9 @@ class SequentialExecutor(Executor):
         self._trace = trace
         self._barriers = window.barriers
         self.slots = {bank: size for bank, size in assign_slots(trace)[1].items() if bank in self.layout.used}
-        rows = np.concatenate([[0], window.barriers, [len(trace)]])
-        self._stops = set(rows.tolist())
-        return cut_into_pieces(window, rows, range(len(rows)), STEP_EVENTS, STEP_EVENTS)
+        waves = np.concatenate([[0], window.barriers, [len(trace)]])
+        self._stops = set(waves.tolist())
+        return cut_into_pieces(window, waves, range(len(waves)), STEP_EVENTS, STEP_EVENTS)
 
     def allocate(self) -> None:  # noqa: D102
         plan = plan_memory(self.layout, self._trace, self.slots, self.devices)

@@ -5,9 +5,9 @@ ends the step when none of its ports is awaited. The first of two neighbors to r
 other, and the second follows that decision. A fault closes ports only between these two times, so both directions of a link
 share their fate, which keeps the mean of the models.
 
-A *cohort* is a set of workers that do a round together. The arrays of the state have one *row* for each round that is not
-logged yet, and row 0 is the oldest. Events are *held* in their round's row until the caller logs them. ``state.status[0]``
-is the record of all scalars. Unused message records form a linked *free list*.
+A *cohort* is a set of workers that do a round together. The arrays of the state hold the rounds that are not
+logged yet, and a round's *offset* counts from the oldest of them. Events are *held* with their round until the caller logs them.
+``state.status[0]`` is the record of all scalars. Unused message records form a linked *free list*.
 
 Kernels take the state as a plain tuple, whose type numba recognizes much faster than that of a named tuple.
 
@@ -143,18 +143,18 @@ MESSAGE = record_type(
 
 
 class State(NamedTuple):
-    """The progress of all workers. The round with the index ``status.first_round + row`` is stored in ``row``.
+    """The progress of all workers. The round with the index ``status.first_round + offset`` is stored at ``offset``.
 
     Attributes:
         status: One record of scalars.
         workers: Shape ``(n,)``.
         queue: A heap of events. Its owners are the n workers, then the next fault, and then the traveling messages.
         positions: The position of each owner in the queue.
-        rounds: Shape ``(rows,)``.
-        held: The events that have happened but are not logged yet, shape ``(rows, capacity)``.
-        steps: Shape ``(rows, mixings)``.
-        seats: Shape ``(rows, mixings, n)``.
-        ports: Shape ``(rows, mixings, ports)``.
+        rounds: Shape ``(rounds,)``.
+        held: The events that have happened but are not logged yet, shape ``(rounds, capacity)``.
+        steps: Shape ``(rounds, mixings)``.
+        seats: Shape ``(rounds, mixings, n)``.
+        ports: Shape ``(rounds, mixings, ports)``.
     """
 
     status: np.ndarray
@@ -189,7 +189,7 @@ def initial_state(port_counts: np.ndarray, mixings: int) -> State:
 
 
 def map_rounds(function: Callable[[np.ndarray], np.ndarray], state: State) -> State:
-    """Apply a function to all arrays that have one row per round."""
+    """Apply a function to all arrays that have one entry per round."""
     names = ("rounds", "held", "steps", "seats", "ports")
     return state._replace(**{name: function(getattr(state, name)) for name in names})
 
@@ -264,18 +264,18 @@ def _request(state, links, worker, durations_left):
     """
     if worker.round_index == NONE:
         return Request.COHORT
-    row = worker.round_index - state.status[0].first_round
+    offset = worker.round_index - state.status[0].first_round
     event_capacity = state.held.shape[1]
-    if state.rounds[row].n_held == event_capacity:
+    if state.rounds[offset].n_held == event_capacity:
         return Request.ROOM_FOR_EVENTS
     if worker.action == _COMPUTE_GRADIENT and durations_left == 0:
         return Request.COMPUTE_TIMES
     if worker.action == _SEND:
-        n_ports = state.seats[row, worker.steps_done, worker.rank].n_ports
+        n_ports = state.seats[offset, worker.steps_done, worker.rank].n_ports
         if state.status[0].n_free < n_ports:
             return Request.ROOM_FOR_MESSAGES
         for port_index in range(worker.first_port, worker.first_port + n_ports):
-            port = state.ports[row, worker.steps_done, port_index]
+            port = state.ports[offset, worker.steps_done, port_index]
             # Each message needs a random size and loss, which the caller draws in advance.
             if port.is_outgoing and links[port.link].n_sent == links[port.link].n_drawn:
                 return Request.LINK_DRAWS
@@ -291,9 +291,9 @@ def _schedule(state, owner, time_ns, phase):
 
 @subroutine
 def _hold(state, worker, op, time_ns, duration_ns):
-    row = worker.round_index - state.status[0].first_round
-    event = state.held[row, state.rounds[row].n_held]
-    state.rounds[row].n_held += 1
+    offset = worker.round_index - state.status[0].first_round
+    event = state.held[offset, state.rounds[offset].n_held]
+    state.rounds[offset].n_held += 1
     event.op = op
     event.worker = worker.rank
     event.second = worker.gradient
@@ -350,14 +350,14 @@ def _compute_gradient(state, worker, duration_ns, crash_ns):
 def _send(state, network, links, messages, worker):
     """Let a worker reach its next mixing step, send its messages and begin to wait."""
     status = state.status[0]
-    row = worker.round_index - status.first_round
+    offset = worker.round_index - status.first_round
     step = worker.steps_done
-    seat = state.seats[row, step, worker.rank]
+    seat = state.seats[offset, step, worker.rank]
     seat.has_sent = True
     for port_index in range(worker.first_port, worker.first_port + seat.n_ports):
-        port = state.ports[row, step, port_index]
-        peer_port = state.ports[row, step, port.peer_port]
-        peer_seat = state.seats[row, step, port.peer]
+        port = state.ports[offset, step, port_index]
+        peer_port = state.ports[offset, step, port.peer_port]
+        peer_seat = state.seats[offset, step, port.peer]
         is_closed_by_peer = peer_seat.has_sent and not peer_port.is_open
         if is_closed_by_peer or not _are_connected(worker, seat, state.workers[port.peer], peer_seat):
             continue
@@ -382,7 +382,7 @@ def _send(state, network, links, messages, worker):
         if port.is_awaited:
             seat.n_awaited += 1
     if seat.n_awaited == 0:
-        _end_step(state, row, step, worker)
+        _end_step(state, offset, step, worker)
 
 
 @subroutine
@@ -396,25 +396,25 @@ def _are_connected(worker, seat, peer, peer_seat):
 
 
 @subroutine
-def _release(state, row, step, worker, port):
+def _release(state, offset, step, worker, port):
     """Let a worker stop waiting for one message."""
     if port.is_awaited:
         port.is_awaited = False
-        seat = state.seats[row, step, worker.rank]
+        seat = state.seats[offset, step, worker.rank]
         seat.n_awaited -= 1
         if seat.n_awaited == 0:
-            _end_step(state, row, step, worker)
+            _end_step(state, offset, step, worker)
 
 
 @subroutine
-def _end_step(state, row, step, worker):
+def _end_step(state, offset, step, worker):
     """End a worker's mixing step, and go on to its next step or to the end of its round."""
     status = state.status[0]
-    seat = state.seats[row, step, worker.rank]
+    seat = state.seats[offset, step, worker.rank]
     seat.ended_ns = status.now_ns
-    state.steps[row, step].unfinished -= 1
+    state.steps[offset, step].unfinished -= 1
     # The caller can log a step of the oldest round once all workers have ended it.
-    status.can_log |= row == 0 and state.steps[row, step].unfinished == 0
+    status.can_log |= offset == 0 and state.steps[offset, step].unfinished == 0
     if not seat.is_member:  # It has crashed since it sent.
         return
     worker.steps_done += 1
@@ -433,23 +433,23 @@ def _end_step(state, row, step, worker):
 def _end_round(state, worker):
     """End a worker's round, and schedule the start of its next one."""
     status = state.status[0]
-    row = worker.round_index - status.first_round
-    state.rounds[row].busy -= 1
+    offset = worker.round_index - status.first_round
+    state.rounds[offset].busy -= 1
     # The caller can finish logging the oldest round once no worker is busy with it.
-    status.can_log |= row == 0 and state.rounds[row].busy == 0
+    status.can_log |= offset == 0 and state.rounds[offset].busy == 0
     worker.has_begun = False
     worker.round_index = NONE
     # Look for a later round in which it has a seat already. Without one, it will request a cohort.
-    first_unassigned_row = worker.free_from - status.first_round
-    for later_row in range(row + 1, first_unassigned_row):
-        if state.seats[later_row, 0, worker.rank].is_member:
-            worker.round_index = status.first_round + later_row
+    first_unassigned_offset = worker.free_from - status.first_round
+    for later_offset in range(offset + 1, first_unassigned_offset):
+        if state.seats[later_offset, 0, worker.rank].is_member:
+            worker.round_index = status.first_round + later_offset
             break
     worker.action = _BEGIN_ROUND
     _schedule(state, worker.rank, status.now_ns, SYNC)  # This phase follows the faults of this instant.
 
 
-# -- messages: one whose port was closed can outlast its round, whose row is then negative --------------------------------
+# -- messages: one whose port was closed can outlast its round, whose offset is then negative --------------------------------
 
 
 @subroutine
@@ -472,10 +472,10 @@ def _new_message(status, messages, worker, port_number, link):
 def _end_transmission(state, links, message, index):
     message.is_transmitting = False
     _travel(state, message, index, links[message.link].latency_ns)
-    row = message.round_index - state.status[0].first_round
-    if row >= 0:
-        port = state.ports[row, message.step, message.port]
-        _release(state, row, message.step, state.workers[message.sender], port)
+    offset = message.round_index - state.status[0].first_round
+    if offset >= 0:
+        port = state.ports[offset, message.step, message.port]
+        _release(state, offset, message.step, state.workers[message.sender], port)
 
 
 @subroutine
@@ -493,16 +493,16 @@ def _arrive(state, message, index):
     message.next_free = status.first_free
     status.first_free = index
     status.n_free += 1
-    row = message.round_index - status.first_round
-    if row < 0:  # Its round has been logged already.
+    offset = message.round_index - status.first_round
+    if offset < 0:  # Its round has been logged already.
         return
-    step = state.steps[row, message.step]
+    step = state.steps[offset, message.step]
     step.longest_transit_ns = max(step.longest_transit_ns, status.now_ns - message.sent_ns)
-    port = state.ports[row, message.step, message.port]
+    port = state.ports[offset, message.step, message.port]
     port.has_arrived = True
     if port.is_open:
-        peer_port = state.ports[row, message.step, port.peer_port]
-        _release(state, row, message.step, state.workers[port.peer], peer_port)
+        peer_port = state.ports[offset, message.step, port.peer_port]
+        _release(state, offset, message.step, state.workers[port.peer], peer_port)
 
 
 @kernel
@@ -536,68 +536,68 @@ def start_worker(arrays, rank):
 
 
 @kernel
-def enroll(arrays, ranks, row, step, cohort, ports, port_counts, first_link):
+def enroll(arrays, ranks, offset, step, cohort, ports, port_counts, first_link):
     """Give workers their seats and ports in one mixing step of a cohort.
 
     ``ports`` holds the initial ports of all workers, whose link indices are relative to ``first_link``.
     """
     state = State(*arrays)
-    round_index = state.status[0].first_round + row
-    state.steps[row, step].unfinished += len(ranks)
+    round_index = state.status[0].first_round + offset
+    state.steps[offset, step].unfinished += len(ranks)
     if step == 0:  # Count each worker once per round.
-        state.rounds[row].busy += len(ranks)
+        state.rounds[offset].busy += len(ranks)
     for rank in ranks:
         worker = state.workers[rank]
         worker.free_from = round_index + 1  # the first round in which it can join another cohort
         if worker.round_index == NONE:  # Otherwise it has an earlier round to end first.
             worker.round_index = round_index
-        seat = state.seats[row, step, rank]
+        seat = state.seats[offset, step, rank]
         seat.is_member = True
         seat.cohort = cohort
         seat.n_ports = port_counts[rank]
         for port_index in range(worker.first_port, worker.first_port + seat.n_ports):
-            state.ports[row, step, port_index] = ports[port_index]
-            state.ports[row, step, port_index].link += first_link
+            state.ports[offset, step, port_index] = ports[port_index]
+            state.ports[offset, step, port_index].link += first_link
 
 
 @kernel
-def withdraw(arrays, rank, first_row):
+def withdraw(arrays, rank, first_offset):
     """Remove a crashed worker from the rounds that it has not ended. Steps still wait for the messages that it has sent."""
     state = State(*arrays)
-    state.status[0].can_log |= first_row == 0
-    for row in range(first_row, len(state.rounds)):
-        if state.seats[row, 0, rank].is_member:
-            state.rounds[row].busy -= 1
+    state.status[0].can_log |= first_offset == 0
+    for offset in range(first_offset, len(state.rounds)):
+        if state.seats[offset, 0, rank].is_member:
+            state.rounds[offset].busy -= 1
             for step in range(state.steps.shape[1]):
-                seat = state.seats[row, step, rank]
+                seat = state.seats[offset, step, rank]
                 seat.is_member = False
                 if not seat.has_sent:
-                    state.steps[row, step].unfinished -= 1
+                    state.steps[offset, step].unfinished -= 1
 
 
 @kernel
-def disconnect(arrays, ranks, first_row, stop_row):
+def disconnect(arrays, ranks, first_offset, stop_offset):
     """Cancel the messages that a fault has cut off from or to some workers, in a range of rounds."""
     state = State(*arrays)
-    for row in range(first_row, stop_row):
+    for offset in range(first_offset, stop_offset):
         for step in range(state.steps.shape[1]):
             for rank in ranks:
-                _close_ports(state, row, step, state.workers[rank])
+                _close_ports(state, offset, step, state.workers[rank])
 
 
 @subroutine
-def _close_ports(state, row, step, worker):
+def _close_ports(state, offset, step, worker):
     """Close the ports between a worker and its unreachable neighbors, where just one of the two has reached the step."""
-    seat = state.seats[row, step, worker.rank]
+    seat = state.seats[offset, step, worker.rank]
     for port_index in range(worker.first_port, worker.first_port + seat.n_ports):
-        port = state.ports[row, step, port_index]
+        port = state.ports[offset, step, port_index]
         peer = state.workers[port.peer]
-        peer_seat = state.seats[row, step, port.peer]
+        peer_seat = state.seats[offset, step, port.peer]
         is_pending = seat.cohort == peer_seat.cohort and seat.has_sent != peer_seat.has_sent
         if is_pending and not _are_connected(worker, seat, peer, peer_seat):
-            opened = port if seat.has_sent else state.ports[row, step, port.peer_port]
+            opened = port if seat.has_sent else state.ports[offset, step, port.peer_port]
             opened.is_open = False
-            _release(state, row, step, worker if seat.has_sent else peer, opened)
+            _release(state, offset, step, worker if seat.has_sent else peer, opened)
 
 
 @kernel

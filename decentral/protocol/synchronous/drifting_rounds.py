@@ -9,10 +9,10 @@ worker that runs ahead are held back until all earlier rounds are complete.
 The compiled loop in ``drifting_events`` moves the workers and messages. This module does what that loop requests: it forms
 cohorts, applies faults, supplies random numbers and memory, and logs finished rounds.
 
-A round is *open* until it is logged completely. Its *row* is its position among the open rounds and in the
-loop's arrays, so row 0 is the oldest, whose index in the trace is ``self.round_index``. A cohort's *number*
+A round is *open* until it is logged completely. Its offset is its position among the open rounds and in the
+loop's arrays, so offset 0 is the oldest, whose index in the trace is ``self.round_index``. A cohort's *number*
 counts only the rounds of its own workers, and selects its mixing steps. In each step, a worker has a record
-called its *seat*, and a *port* for each message that it sends or receives. Seats are indexed by ``[row, step,
+called its *seat*, and a *port* for each message that it sends or receives. Seats are indexed by ``[offset, step,
 worker]``.
 """
 
@@ -170,36 +170,43 @@ class DriftingRoundsRun(RoundsRun):
         cohort_number = int(self._next_cohort_number[members].max())
         first_step = cohort_number * self._mixings_per_round
         steps = [self._traffic.wiring(first_step + k) for k in range(self._mixings_per_round)]
-        first_free_row = int(self._first_free_round[members].max()) - self.round_index
-        row = self._row_for_cohort(first_free_row)
-        self._open_rounds[row].append(_Cohort(cohort_number, steps))
+        first_free_offset = int(self._first_free_round[members].max()) - self.round_index
+        offset = self._offset_for_cohort(first_free_offset)
+        self._open_rounds[offset].append(_Cohort(cohort_number, steps))
         if steps[0].plan.links not in self._traffic.first_link:  # The network does not have these links yet.
             cohorts = itertools.chain.from_iterable(self._open_rounds)
             self._traffic.use_links(
                 [step.plan.links for cohort in cohorts for step in cohort.steps], self._state
             )
-        self._enroll(members, row, position=len(self._open_rounds[row]) - 1)
+        self._enroll(members, offset, position=len(self._open_rounds[offset]) - 1)
 
-    def _row_for_cohort(self, first_row: int) -> int:
+    def _offset_for_cohort(self, first_offset: int) -> int:
         """Return the newest round if it can take another cohort, which saves the executor a mixing step, or else a new one."""
-        row = len(self._open_rounds) - 1
-        if row >= max(first_row, 0) and self._state.rounds["logged_steps"][row] == 0:
-            return row
+        offset = len(self._open_rounds) - 1
+        if offset >= max(first_offset, 0) and self._state.rounds["logged_steps"][offset] == 0:
+            return offset
         self._open_rounds.append([])
-        # One more row holds the departures and returns that precede the next round.
+        # One more round holds the departures and returns that precede the next round.
         if len(self._state.rounds) <= len(self._open_rounds):
-            rows = 2 * len(self._open_rounds) + 1
-            self._state = events.map_rounds(partial(enlarged, length=rows), self._state)
-        return row + 1
+            capacity = 2 * len(self._open_rounds) + 1
+            self._state = events.map_rounds(partial(enlarged, length=capacity), self._state)
+        return offset + 1
 
-    def _enroll(self, ranks: np.ndarray, row: int, position: int) -> None:
-        """Add workers to the cohort ``self._open_rounds[row][position]``."""
-        cohort = self._open_rounds[row][position]
+    def _enroll(self, ranks: np.ndarray, offset: int, position: int) -> None:
+        """Add workers to the cohort ``self._open_rounds[offset][position]``."""
+        cohort = self._open_rounds[offset][position]
         self._next_cohort_number[ranks] = cohort.number + 1
         for step_index, step in enumerate(cohort.steps):
             first_link = self._traffic.first_link[step.plan.links]
             events.enroll(
-                tuple(self._state), ranks, row, step_index, position, step.ports, step.port_counts, first_link
+                tuple(self._state),
+                ranks,
+                offset,
+                step_index,
+                position,
+                step.ports,
+                step.port_counts,
+                first_link,
             )
 
     def _find_components(self) -> np.ndarray:
@@ -225,11 +232,11 @@ class DriftingRoundsRun(RoundsRun):
         self._workers["side"] = np.searchsorted(
             sorted(self.cuts(self._now_ns)), np.arange(self.n), side="right"
         )
-        for row, cohorts in enumerate(self._open_rounds):
-            seats = self._state.seats[row, 0]
+        for offset, cohorts in enumerate(self._open_rounds):
+            seats = self._state.seats[offset, 0]
             for position in range(len(cohorts)):
                 members = np.flatnonzero(seats["is_member"] & (seats["cohort"] == position))
-                events.disconnect(tuple(self._state), members, row, row + 1)
+                events.disconnect(tuple(self._state), members, offset, offset + 1)
 
     def on_crash(self, worker: int, time_ns: int) -> None:
         """Remove a worker from its cohorts, so that its neighbors stop waiting for it."""
@@ -239,19 +246,19 @@ class DriftingRoundsRun(RoundsRun):
         crashed.is_up = False
         if crashed.round_index == NONE:  # It is in no cohort.
             return
-        row = crashed.round_index - self.round_index
-        cohort_position = self._state.seats["cohort"][row, 0, worker]
-        cohort = self._open_rounds[row][cohort_position]
+        offset = crashed.round_index - self.round_index
+        cohort_position = self._state.seats["cohort"][offset, 0, worker]
+        cohort = self._open_rounds[offset][cohort_position]
         # After its recovery, it can still do this round, unless it had begun it.
         rounds_forfeited = 1 if crashed.has_begun else 0
         self._first_free_round[worker] = crashed.round_index + rounds_forfeited
         self._next_cohort_number[worker] = cohort.number + rounds_forfeited
         if self.overlap and crashed.has_begun:  # Its gradient in progress is lost.
-            self._hold(row, ABANDON, time_ns, (worker, crashed.gradient))
+            self._hold(offset, ABANDON, time_ns, (worker, crashed.gradient))
         crashed.round_index = NONE
         crashed.has_begun = False
-        events.withdraw(tuple(self._state), worker, row)
-        events.disconnect(tuple(self._state), np.array([worker]), row, len(self._open_rounds))
+        events.withdraw(tuple(self._state), worker, offset)
+        events.disconnect(tuple(self._state), np.array([worker]), offset, len(self._open_rounds))
 
     def on_recovery(self, worker: int, time_ns: int) -> None:
         """Let a worker join once its state is restored."""
@@ -269,11 +276,11 @@ class DriftingRoundsRun(RoundsRun):
         if slowest.round_index == NONE:  # There is no cohort to join, so the event loop will request one.
             return
         first_unbegun_round = slowest.round_index + (1 if slowest.has_begun else 0)
-        first_row = max(first_unbegun_round, self._first_free_round[rank]) - self.round_index
+        first_offset = max(first_unbegun_round, self._first_free_round[rank]) - self.round_index
         # The neighbor's seat in step 0 of each round tells whether it takes part, and in which cohort.
-        neighbor_seats = self._state.seats[first_row:, 0, slowest.rank]
-        for offset in np.flatnonzero(neighbor_seats["is_member"]):
-            self._enroll(np.array([rank]), first_row + offset, int(neighbor_seats["cohort"][offset]))
+        neighbor_seats = self._state.seats[first_offset:, 0, slowest.rank]
+        for later in np.flatnonzero(neighbor_seats["is_member"]):
+            self._enroll(np.array([rank]), first_offset + later, int(neighbor_seats["cohort"][later]))
 
     def _neighbors(self, rank: int) -> list[int]:
         """Return the workers that one worker can reach and mixes with in some step."""
@@ -299,18 +306,20 @@ class DriftingRoundsRun(RoundsRun):
             self._first_free_round[workers[0]] = index
         self._hold(index - self.round_index, op, time_ns, workers, duration_ns)
 
-    def _hold(self, row: int, op: Op, time_ns: int, operands: tuple[int, ...], duration_ns: int = 0) -> None:
+    def _hold(
+        self, offset: int, op: Op, time_ns: int, operands: tuple[int, ...], duration_ns: int = 0
+    ) -> None:
         counts = self._state.rounds["n_held"]
-        if counts[row] == self._state.held.shape[1]:
+        if counts[offset] == self._state.held.shape[1]:
             self._make_room_for_events()
-        self._state.held[row, counts[row]] = (
+        self._state.held[offset, counts[offset]] = (
             events.OPS.index(op),
             operands[0],
             operands[-1],
             time_ns,
             duration_ns,
         )
-        counts[row] += 1
+        counts[offset] += 1
 
     def _log_oldest_round(self) -> bool:
         """Log what has happened so far in the oldest round, and return whether that round has ended.
@@ -338,7 +347,7 @@ class DriftingRoundsRun(RoundsRun):
             return False
         self._logged_ns = max(self._now_ns, self._logged_ns)
         self._open_rounds.popleft()
-        self._state = events.map_rounds(lambda array: array[1:], state)  # Drop row 0.
+        self._state = events.map_rounds(lambda array: array[1:], state)  # Drop the oldest round.
         self.round_index += 1
         self._status["first_round"] = self.round_index
         return True

@@ -2,7 +2,7 @@
 
 A *group event*, such as an all-reduce, lists its participants in a *table*, whose index is the event's last operand.
 
-Each event is one *row* of integers. Simultaneous events are sorted by their *phase* (compute, crash, recovery,
+Each event is a tuple of integers. Simultaneous events are sorted by their *phase* (compute, crash, recovery,
 sync), and except in the last phase then by worker. An event that is recorded later than it happened has the
 difference as its *lag*.
 """
@@ -29,7 +29,7 @@ _TIME, _PRIORITY, _DURATION, _LAG, _OP, _OPERANDS = range(6)
 class RoundLog:
     """A buffer that takes events in any order, and yields them sorted by time.
 
-    Only the last of ``ops`` may be a group event. ``piece_size`` counts events and the rows of their tables.
+    Only the last of ``ops`` may be a group event. ``piece_size`` counts events and the entries of their tables.
     """
 
     def __init__(self, ops: tuple[Op, ...], n: int, piece_size: int) -> None:
@@ -38,7 +38,7 @@ class RoundLog:
         self.piece_size = piece_size
         self._codes = {op.name: code for code, op in enumerate(ops)}
         self._operand_padding = (-1,) * max(len(op.operands) for op in ops)
-        # The rows so far, in arrays (from add_many) and lists (from add).
+        # The events so far, in arrays (from add_many) and lists (from add).
         self._chunks: list = [np.empty((0, _OPERANDS + len(self._operand_padding)), np.int64)]
         self._size = 0  # in the unit of piece_size
         self._tables: dict[int, tuple[np.ndarray, ...]] = {}  # the columns of each table, by its index
@@ -62,7 +62,7 @@ class RoundLog:
         """Add an event. One before ``earliest_ns`` is recorded then, with the difference as its lag."""
         priority = phase * self._n + (0 if phase == SYNC else operands[0])
         lag_ns = max(earliest_ns - time_ns, 0)
-        row = (
+        event = (
             time_ns + lag_ns,
             priority,
             duration_ns,
@@ -72,9 +72,9 @@ class RoundLog:
             *self._operand_padding[len(operands) :],
         )
         if isinstance(self._chunks[-1], list):
-            self._chunks[-1].append(row)
+            self._chunks[-1].append(event)
         else:
-            self._chunks.append([row])
+            self._chunks.append([event])
         self._size += 1
 
     def add_many(
@@ -94,19 +94,19 @@ class RoundLog:
         is recorded at that time, with a lag.
         """
         shape = time_ns.shape if isinstance(time_ns, np.ndarray) else workers.shape
-        rows = np.empty((*shape, _OPERANDS + len(self._operand_padding)), np.int64)
+        events = np.empty((*shape, _OPERANDS + len(self._operand_padding)), np.int64)
         recorded_ns = np.maximum(time_ns, earliest_ns)
-        rows[..., _TIME] = recorded_ns
-        rows[..., _LAG] = recorded_ns - time_ns
+        events[..., _TIME] = recorded_ns
+        events[..., _LAG] = recorded_ns - time_ns
         # One integer orders simultaneous events by phase, and then by worker.
-        rows[..., _PRIORITY] = phase * self._n + (0 if phase == SYNC else workers)
-        rows[..., _DURATION] = duration_ns
-        rows[..., _OP] = self._codes[op.name]
-        rows[..., _OPERANDS] = workers
-        rows[..., _OPERANDS + 1 :] = -1 if second is None else second[:, None]  # -1 marks unused operands.
-        rows = rows.reshape(-1, rows.shape[-1])
-        self._chunks.append(rows)
-        self._size += len(rows)
+        events[..., _PRIORITY] = phase * self._n + (0 if phase == SYNC else workers)
+        events[..., _DURATION] = duration_ns
+        events[..., _OP] = self._codes[op.name]
+        events[..., _OPERANDS] = workers
+        events[..., _OPERANDS + 1 :] = -1 if second is None else second[:, None]  # -1 marks unused operands.
+        events = events.reshape(-1, events.shape[-1])
+        self._chunks.append(events)
+        self._size += len(events)
 
     def add_table(self, *columns: np.ndarray, reusable: bool = False) -> int:
         """Store a table and return its index. Unless ``reusable``, it is dropped after one event.
@@ -126,51 +126,51 @@ class RoundLog:
 
         The caller must not add earlier events afterward.
         """
-        rows = self._sorted_rows()
-        due_rows = rows[: np.searchsorted(rows[:, _TIME], before_ns)]
+        events = self._sorted_events()
+        due_events = events[: np.searchsorted(events[:, _TIME], before_ns)]
         # cumulative_sizes[k] is the size of the first k events, including their tables.
-        cumulative_sizes = np.concatenate([[0], np.cumsum(self._sizes(due_rows))])
+        cumulative_sizes = np.concatenate([[0], np.cumsum(self._sizes(due_events))])
         start = 0
         while cumulative_sizes[-1] - cumulative_sizes[start] >= self.piece_size:
             size_limit = cumulative_sizes[start] + self.piece_size
             largest_stop = int(np.searchsorted(cumulative_sizes, size_limit, side="right")) - 1
             stop = max(largest_stop, start + 1)  # An oversized event forms a piece of its own.
-            yield self._trace(due_rows[start:stop])
+            yield self._trace(due_events[start:stop])
             start = stop
         # The last call yields at least one piece, even if it is empty.
-        if last and (start < len(due_rows) or start == 0):
-            yield self._trace(due_rows[start:])
-        self._chunks = [rows[start:].copy()]
+        if last and (start < len(due_events) or start == 0):
+            yield self._trace(due_events[start:])
+        self._chunks = [events[start:].copy()]
         self._size -= int(cumulative_sizes[start])
 
     def take_all(self) -> Trace:
         """Remove all events from the log and return them."""
-        rows = self._sorted_rows()
+        events = self._sorted_events()
         self._chunks = [self._chunks[0][:0]]
         self._size = 0
-        return self._trace(rows)
+        return self._trace(events)
 
-    def _sorted_rows(self) -> np.ndarray:
-        rows = np.concatenate(self._chunks)
-        return rows.take(np.lexsort((rows[:, _PRIORITY], rows[:, _TIME])), axis=0)
+    def _sorted_events(self) -> np.ndarray:
+        events = np.concatenate(self._chunks)
+        return events.take(np.lexsort((events[:, _PRIORITY], events[:, _TIME])), axis=0)
 
-    def _group_events(self, rows: np.ndarray) -> tuple[np.ndarray, list[int]]:
-        """Return the positions of the group events in ``rows``, and the indices of their tables."""
+    def _group_events(self, events: np.ndarray) -> tuple[np.ndarray, list[int]]:
+        """Return the positions of the group events in ``events``, and the indices of their tables."""
         op = self.ops[-1]
-        indices = np.flatnonzero((rows[:, _OP] == len(self.ops) - 1) & op.is_group)
-        return indices, rows[indices, _OPERANDS + len(op.operands) - 1].tolist()
+        indices = np.flatnonzero((events[:, _OP] == len(self.ops) - 1) & op.is_group)
+        return indices, events[indices, _OPERANDS + len(op.operands) - 1].tolist()
 
-    def _sizes(self, rows: np.ndarray) -> np.ndarray:
+    def _sizes(self, events: np.ndarray) -> np.ndarray:
         """Return the size of each event: 1 plus the length of its single-use table."""
-        sizes = np.ones(len(rows), np.int64)
-        indices, numbers = self._group_events(rows)
+        sizes = np.ones(len(events), np.int64)
+        indices, numbers = self._group_events(events)
         sizes[indices] = [1 + self._single_use_sizes.get(number, 0) for number in numbers]
         return sizes
 
-    def _trace(self, rows: np.ndarray) -> Trace:
-        """Build a trace from sorted rows, and drop their single-use tables."""
-        operands = rows[:, _OPERANDS:].astype(np.int32)
-        group_events, table_numbers = self._group_events(rows)
+    def _trace(self, events: np.ndarray) -> Trace:
+        """Build a trace from sorted events, and drop their single-use tables."""
+        operands = events[:, _OPERANDS:].astype(np.int32)
+        group_events, table_numbers = self._group_events(events)
         # A piece numbers its tables from 0, in order of first use.
         renumbered = {number: position for position, number in enumerate(dict.fromkeys(table_numbers))}
         table_operand = len(self.ops[-1].operands) - 1
@@ -178,10 +178,10 @@ class RoundLog:
         groups = self._groups([self._tables[number] for number in renumbered])
         for number in renumbered.keys() & self._single_use_sizes.keys():
             del self._tables[number], self._single_use_sizes[number]
-        time_s = rows[:, _TIME] / 1e9
-        duration_s = rows[:, _DURATION] / 1e9
-        codes = rows[:, _OP].astype(np.uint8)
-        lag_s = rows[:, _LAG] / 1e9 if rows[:, _LAG].any() else None
+        time_s = events[:, _TIME] / 1e9
+        duration_s = events[:, _DURATION] / 1e9
+        codes = events[:, _OP].astype(np.uint8)
+        lag_s = events[:, _LAG] / 1e9 if events[:, _LAG].any() else None
         return Trace(
             time_s, codes, operands, self.ops, self._n, groups=groups, duration_s=duration_s, lag_s=lag_s
         )

@@ -1,9 +1,9 @@
-"""The computation of a batch of independent events, which is called a *row*.
+"""The computation of a batch of independent events, which is called a *wave*.
 
-The state is stored in *banks*, which are arrays with one element per worker, server or buffer slot. The core, :func:`row_step`,
-is a pure function of the banks, a row and the context, so it supports ``vmap`` and differentiation.
+The state is stored in *banks*, which are arrays with one element per worker, server or buffer slot. The core, :func:`wave_step`,
+is a pure function of the banks, a wave and the context, so it supports ``vmap`` and differentiation.
 
-A *place* such as ``("exchange", 1)`` stands for the second operand of every exchange in a row.
+A *place* such as ``("exchange", 1)`` stands for the second operand of every exchange in a wave.
 
 A *replica* is the workers of one seed. A *group op* (an all-reduce or a mixing step) computes weighted sums over a replica.
 Its inputs, ``group``, have a leading replica axis: whether it takes place (``active``), the time since each state's last
@@ -34,8 +34,8 @@ Banks = dict[str, Any]
 """The state arrays (banks) by name. Each is a pytree whose leaves have one element per index of their first axis."""
 
 
-def row_step(program: Program, banks: Banks, row: dict, context: ExecutionContext) -> Banks:
-    """Gather the states of a row from ``BatchPlan.rows``, compute its events, and scatter the results.
+def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionContext) -> Banks:
+    """Gather the states of a wave from ``BatchPlan.waves``, compute its events, and scatter the results.
 
     All ops share one gather and one scatter per leaf, because separate scatters would make XLA copy the whole bank.
     """
@@ -43,7 +43,7 @@ def row_step(program: Program, banks: Banks, row: dict, context: ExecutionContex
     inputs: dict[str, dict[tuple[str, int], Any]] = {}
     gathered: dict[str, Any] = {}
     for bank, elements in banks.items():
-        places, indices = indices_of(program, row, bank, "reads")
+        places, indices = indices_of(program, wave, bank, "reads")
         if not places:
             continue
         index = jnp.concatenate(indices)
@@ -51,10 +51,10 @@ def row_step(program: Program, banks: Banks, row: dict, context: ExecutionContex
         gathered[bank] = jax.tree.map(lambda leaf, index=index: leaf.at[index].get(mode="clip"), elements)
         parts = _split(gathered[bank], [len(part) for part in indices])
         inputs[bank] = dict(zip(places, parts, strict=True))
-    results = results_of(program, banks, row, inputs, context)
+    results = results_of(program, banks, wave, inputs, context)
     new_banks = {}
     for bank, elements in banks.items():
-        places, indices = indices_of(program, row, bank, "writes")
+        places, indices = indices_of(program, wave, bank, "writes")
         if not places:
             new_banks[bank] = elements
             continue
@@ -66,13 +66,13 @@ def row_step(program: Program, banks: Banks, row: dict, context: ExecutionContex
 
 
 def results_of(
-    program: Program, banks: Banks, row: dict, inputs: dict, context: ExecutionContext
+    program: Program, banks: Banks, wave: dict, inputs: dict, context: ExecutionContext
 ) -> dict[tuple[str, int], Any]:
     """Return the new values of each place, given ``inputs[bank][place]``, with one ``vmap`` per op."""
     results: dict[tuple[str, int], Any] = {}
     shapes = {name: element_of(bank) for name, bank in banks.items()}
     for op in program.active():
-        events = row[op.name]
+        events = wave[op.name]
         states = tuple(
             inputs[operand.bank][op.name, position] if operand.reads else None
             for position, operand in enumerate(op.operands)
@@ -121,29 +121,29 @@ def _after(index, gathered):
 
 
 def indices_of(
-    program: Program, row: dict, bank: str, access: str
+    program: Program, wave: dict, bank: str, access: str
 ) -> tuple[list[tuple[str, int]], list[jax.Array]]:
-    """Return the places at which a row ``"reads"`` or ``"writes"`` a bank, and their indices."""
+    """Return the places at which a wave ``"reads"`` or ``"writes"`` a bank, and their indices."""
     places = []
     indices = []
     for op in program.active():
         for k, operand in enumerate(op.operands):
             if operand.bank == bank and getattr(operand, access):
                 places.append((op.name, k))
-                indices.append(row[op.name]["operands"][:, k])
+                indices.append(wave[op.name]["operands"][:, k])
     return places, indices
 
 
-def scan_rows(program: Program, banks: Banks, rows: dict, context: ExecutionContext) -> Banks:
-    """Execute rows with ``lax.scan``, which supports ``vmap`` and differentiation."""
-    return lax.scan(lambda state, row: (row_step(program, state, row, context), None), banks, rows)[0]
+def scan_waves(program: Program, banks: Banks, waves: dict, context: ExecutionContext) -> Banks:
+    """Execute waves with ``lax.scan``, which supports ``vmap`` and differentiation."""
+    return lax.scan(lambda state, wave: (wave_step(program, state, wave, context), None), banks, waves)[0]
 
 
-def group_step(program: Program, banks: Banks, row: dict, context: ExecutionContext) -> Banks:
-    """Execute the group ops whose inputs ``row`` has by name. Replicas in which they are inactive do not change."""
+def group_step(program: Program, banks: Banks, groups: dict, context: ExecutionContext) -> Banks:
+    """Execute the group ops whose inputs ``groups`` has by name. Replicas in which they are inactive do not change."""
     banks = dict(banks)
     for op in program.active_groups():
-        group = row[op.name]
+        group = groups[op.name]
         if op.is_reduction:  # An all-reduce of gradients updates the global model.
             bank = "server"
             # An overlapped all-reduce frees (closes) a slot with the parameters that it loaded earlier.
@@ -246,26 +246,26 @@ def _communicate(op: Op, program: Program, states, group: dict, context: Executi
     return communicate(map_workers, lambda messages: jax.tree.map(received_sums, messages), is_receiver)
 
 
-class RowLoops:
-    """The compiled loops over the rows of one program, which update the banks in place."""
+class WaveLoops:
+    """The compiled loops over the waves of one program, which update the banks in place."""
 
     def __init__(self, program: Program) -> None:
         self.program = program
 
     @cached_property
-    def run_rows(self):
-        """The loop over the rows ``first:last``, whose dynamic bounds skip the padding."""
+    def run_waves(self):
+        """The loop over the waves ``first:last``, whose dynamic bounds skip the padding."""
 
-        def run(banks, rows, first, last, context):
-            return self._rows(banks, rows, first, last, context)
+        def run(banks, waves, first, last, context):
+            return self._waves(banks, waves, first, last, context)
 
         return jax.jit(run, donate_argnums=0)
 
     @cached_property
     def run_sections(self):
-        """The loop over rows and group ops, in which ``ends[k]`` rows precede group op k."""
+        """The loop over waves and group ops, in which ``ends[k]`` waves precede group op k."""
 
-        def run(banks, rows, groups, ends, n_groups, n_rows, context):
+        def run(banks, waves, groups, ends, n_groups, n_waves, context):
             def group_ops(k, state):
                 group = jax.tree.map(
                     lambda column: lax.dynamic_index_in_dim(column, k, keepdims=False), groups
@@ -274,27 +274,27 @@ class RowLoops:
 
             def section(k, state):
                 first = jnp.where(k > 0, ends[k - 1], 0)
-                state = self._rows(state, rows, first, jnp.where(k < n_groups, ends[k], n_rows), context)
-                # This loop runs once, or not at all after the last rows. Unlike lax.cond, it updates the banks in place.
+                state = self._waves(state, waves, first, jnp.where(k < n_groups, ends[k], n_waves), context)
+                # This loop runs once, or not at all after the last waves. Unlike lax.cond, it updates the banks in place.
                 return lax.fori_loop(k, jnp.minimum(k + 1, n_groups), group_ops, state)
 
-            # The last rows form one more section, so that the loop over rows is compiled only once.
+            # The last waves form one more section, so that the loop over waves is compiled only once.
             return lax.fori_loop(0, n_groups + 1, section, banks)
 
         return jax.jit(run, donate_argnums=0)
 
-    def _rows(self, banks, rows, first, last, context):
-        if not rows:
+    def _waves(self, banks, waves, first, last, context):
+        if not waves:
             return banks
 
         def step(r, state):
-            row = jax.tree.map(lambda column: lax.dynamic_index_in_dim(column, r, keepdims=False), rows)
-            return row_step(self.program, state, row, context)
+            wave = jax.tree.map(lambda column: lax.dynamic_index_in_dim(column, r, keepdims=False), waves)
+            return wave_step(self.program, state, wave, context)
 
         return lax.fori_loop(first, last, step, banks)
 
 
 @lru_cache(maxsize=KEPT_PROGRAMS)
-def row_loops(program: Program) -> RowLoops:
+def wave_loops(program: Program) -> WaveLoops:
     """Return the cached loops of a program."""
-    return RowLoops(program)
+    return WaveLoops(program)
