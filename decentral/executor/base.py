@@ -41,7 +41,7 @@ class Piece(NamedTuple):
     end_wave: int
     first_section: int
     end_section: int
-    barrier: int = -1
+    evaluation: int = -1
 
     @property
     def has_events(self) -> bool:
@@ -302,21 +302,21 @@ def cut_into_pieces(
 ) -> list[Piece]:
     """Divide a window into pieces of at most ``capacity`` waves and ``group_capacity`` sections.
 
-    No piece crosses an evaluation (a *barrier*). The barriers divide the window into *segments*. ``section_waves`` has the
+    No piece crosses an evaluation. The evaluations divide the window into *segments*. ``section_waves`` has the
     first wave of each section, and ``segment_sections`` the first section of each segment. Both end with the total.
     """
     pieces = []
-    n_evaluations = len(window.barriers)
+    n_evaluations = len(window.evaluations)
     for segment, (section, end_section) in enumerate(itertools.pairwise(segment_sections)):
         # Only the last piece of a segment gets the index of the evaluation. The last segment has none (-1).
-        barrier = window.first_barrier + segment if segment < n_evaluations else -1
+        evaluation = window.first_evaluation + segment if segment < n_evaluations else -1
         wave = int(section_waves[section])
         while True:
             # A piece has as many whole sections as fit. A section that does not fit is cut between its waves.
             end_of_fitting = int(np.searchsorted(section_waves, wave + capacity, side="right")) - 1
             piece_end_section = min(end_of_fitting, section + group_capacity, end_section)
             if piece_end_section >= end_section:
-                pieces.append(Piece(wave, int(section_waves[end_section]), section, end_section, barrier))
+                pieces.append(Piece(wave, int(section_waves[end_section]), section, end_section, evaluation))
                 break
             if piece_end_section > section:
                 piece = Piece(wave, int(section_waves[piece_end_section]), section, piece_end_section)
@@ -325,4 +325,4 @@ def cut_into_pieces(
             pieces.append(piece)
             wave = piece.end_wave
             section = piece.end_section
-    return [piece for piece in pieces if piece.has_events or piece.barrier >= 0]
+    return [piece for piece in pieces if piece.has_events or piece.evaluation >= 0]

@@ -1,6 +1,6 @@
 """A running simulation, which advances step by step and can be saved and restored.
 
-A *window* is the part of the events that is in memory, and a *barrier* is the index of an evaluation of the metrics.
+A *window* is the part of the events that is in memory.
 ``RunLayout`` describes the attributes that a simulation shares with its executor.
 """
 
@@ -281,7 +281,7 @@ class Simulation:
         self._past_windows = ColumnHash()  # The hash of the events before the current window.
         self._membership: Membership | None = None  # This tracks which workers are up.
         if stream is None:
-            self._windows = iter([Window(trace, first=0, barriers=self.events, first_barrier=0)])
+            self._windows = iter([Window(trace, first=0, evaluations=self.events, first_evaluation=0)])
             self.last_window = 0
         else:
             self._windows = stream.windows()
@@ -335,10 +335,10 @@ class Simulation:
                 self.executor.advance(
                     piece.first_wave, piece.end_wave, piece.first_section, piece.end_section
                 )
-        ends_at_evaluation = piece.barrier >= 0
+        ends_at_evaluation = piece.evaluation >= 0
         if ends_at_evaluation:
             with self._timed("record"):
-                self._record(piece.barrier)
+                self._record(piece.evaluation)
         self.position += 1
         if self.done and not ends_at_evaluation:
             self._check_final_state()
@@ -366,12 +366,12 @@ class Simulation:
         records = len(self.recorded)
         return self.members_after(self.events[records] if records < len(self.events) else len(self.trace))
 
-    def elapsed_at(self, barrier: int) -> np.ndarray:
+    def elapsed_at(self, evaluation: int) -> np.ndarray:
         """Return the time units from each model's last update to an evaluation."""
         if self.holder == "stage":  # Stages are written at different times and have no flow.
             return self._no_time
-        written_s = self.executor.last_write_s(barrier - self.window.first_barrier)
-        return self._elapsed(written_s, self.times_s[:, barrier])
+        written_s = self.executor.last_write_s(evaluation - self.window.first_evaluation)
+        return self._elapsed(written_s, self.times_s[:, evaluation])
 
     def elapsed_at_end(self) -> np.ndarray:
         """Return the time units from each model's last update to the end, or zeros before it."""
@@ -390,8 +390,10 @@ class Simulation:
             written_s = written_s[workers:][: len(now_s) * servers : servers]
         return ((now_s - written_s) / self.unit_s).astype(self.dtype)
 
-    def _record(self, barrier: int) -> None:
-        metrics = self.executor.measure(self.elapsed_at(barrier), self.members_after(self.events[barrier]))
+    def _record(self, evaluation: int) -> None:
+        metrics = self.executor.measure(
+            self.elapsed_at(evaluation), self.members_after(self.events[evaluation])
+        )
         # A finite state can still have an infinite loss. The problem's other scores do not indicate divergence.
         numbers = [
             value
@@ -500,7 +502,7 @@ class Simulation:
         if not 0 < n_records <= len(self.events):
             return "their records"
         # Move to the window of the shorter run's last evaluation, and compare the runs up to there.
-        while self.window.first_barrier + len(self.window.barriers) < n_records:
+        while self.window.first_evaluation + len(self.window.evaluations) < n_records:
             self.next_window()
         difference = self.fingerprint(int(self.events[n_records - 1])).difference(arrays)
         if difference:
@@ -510,7 +512,7 @@ class Simulation:
         # The shorter run's final state is not the final state of this run, so its metrics are dropped.
         final_metrics = [key for key in arrays if key.startswith("final_")]
         self._load(LazyArrays.merge(arrays, without=final_metrics), grow=True)
-        last_executed_piece = [piece.barrier for piece in self.pieces].index(n_records - 1)
+        last_executed_piece = [piece.evaluation for piece in self.pieces].index(n_records - 1)
         self.position = last_executed_piece + 1
         return ""
 

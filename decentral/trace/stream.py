@@ -72,14 +72,14 @@ class Window(NamedTuple):
     Attributes:
         trace: The events of the window.
         first: The number of events before the window.
-        barriers: For each evaluation point in the window, the number of the window's events that precede it.
-        first_barrier: The number of evaluation points before the window.
+        evaluations: For each evaluation point in the window, the number of the window's events that precede it.
+        first_evaluation: The number of evaluation points before the window.
     """
 
     trace: Trace
     first: int
-    barriers: np.ndarray
-    first_barrier: int
+    evaluations: np.ndarray
+    first_evaluation: int
 
 
 class Stream:

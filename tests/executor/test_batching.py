@@ -29,7 +29,7 @@ def traces(draw, ops=(GRADIENT, EXCHANGE, READ, COPY)):
     return Trace.from_arrays(np.cumsum(gaps), codes, np.array(operands).reshape(-1, 2), n_workers=n, ops=ops)
 
 
-def check_order(trace, plan, barriers):
+def check_order(trace, plan, evaluations):
     """Check that each read sees exactly the writes that precede it in the trace. A batch of events reads before it writes."""
     wave = np.empty(len(trace), int)
     for r in range(plan.n_waves):
@@ -44,19 +44,19 @@ def check_order(trace, plan, barriers):
                 assert wave[b] > wave[a], "a read or write comes after the write before it"
             elif second.writes:
                 assert wave[b] >= wave[a], "a write comes not before the read before it"
-    for barrier, end in zip(barriers, plan.segment_waves[1:-1], strict=True):
-        assert (wave[:barrier] < end).all()
-        assert (wave[barrier:] >= end).all()
+    for evaluation, end in zip(evaluations, plan.segment_waves[1:-1], strict=True):
+        assert (wave[:evaluation] < end).all()
+        assert (wave[evaluation:] >= end).all()
     return wave
 
 
 @settings(max_examples=150, deadline=None)
 @given(traces(), st.data())
 def test_waves_respect_read_and_write_dependencies(trace, data):
-    barriers = sorted(data.draw(st.lists(st.integers(0, len(trace)), max_size=3)))
+    evaluations = sorted(data.draw(st.lists(st.integers(0, len(trace)), max_size=3)))
     widths = [data.draw(st.integers(1, 3)) for _ in trace.ops]
-    plan = make_plan(trace, barriers, widths)
-    wave = check_order(trace, plan, barriers)
+    plan = make_plan(trace, evaluations, widths)
+    wave = check_order(trace, plan, evaluations)
     for code, width in enumerate(widths):
         mine = trace.op == code
         assert (np.bincount(wave[mine], minlength=1) <= width).all()
@@ -153,7 +153,7 @@ def test_padding_is_distinct_and_out_of_range():
 def test_each_synchronous_step_is_one_wave_unless_an_evaluation_splits_it():
     workers = np.tile(np.arange(48), 20)
     trace = Trace.from_arrays(np.arange(960.0), [0] * 960, np.stack([workers, workers], 1), n_workers=48)
-    assert choose_widths(trace, barriers=[100])[0] == 48
+    assert choose_widths(trace, evaluations=[100])[0] == 48
 
 
 def test_a_wave_never_has_a_single_operand():
@@ -170,8 +170,8 @@ def test_a_wave_never_has_a_single_operand():
 @pytest.mark.parametrize(
     ("arguments", "rejected"),
     [
-        ({"barriers": [3]}, raises_invalid("barriers")),
-        ({"barriers": [2, 1]}, raises_invalid("barriers")),
+        ({"evaluations": [3]}, raises_invalid("evaluations")),
+        ({"evaluations": [2, 1]}, raises_invalid("evaluations")),
         ({"widths": [1]}, raises_invalid("widths", got=(1,))),
         ({"widths": [0, 1]}, raises_invalid("widths", got=(0, 1))),
     ],

@@ -120,7 +120,7 @@ def test_wave_widths_do_not_matter():
 
 @pytest.mark.slow
 def test_recording_changes_nothing():
-    """An evaluation point only adds a barrier to the execution schedule."""
+    """An evaluation point only starts a new wave in the execution schedule."""
     algorithm = A2CiD2(optimizer=MOMENTUM)
     trace = timeline(algorithm)
     often, once = (

@@ -157,7 +157,7 @@ def test_group_ops_end_sections_and_replicas_share_them():
     ]
     plan = make_plan(merge(copies), [4, 8])
     assert plan.group_event.shape == (5, 2), (
-        "two sections to a barrier and one that is left, two and none after it"
+        "two sections to an evaluation and one that is left, two and none after it"
     )
     assert (plan.group_event >= 0).sum() == 4
     assert plan.n_waves == 2

@@ -301,17 +301,21 @@ def test_windows_are_planned_as_the_whole_is(name, cluster, windows):
     carry = Carry.start(found.sample, found.slots, found.group_entries)
     done = records = waves = 0
     for window in found.windows():
-        own = make_plan(window.trace, window.barriers, plan.widths, carry=carry)
+        own = make_plan(window.trace, window.evaluations, plan.widths, carry=carry)
         here = slice(done, done + len(window.trace))
-        assert (window.first, window.first_barrier) == (done, records)
+        assert (window.first, window.first_evaluation) == (done, records)
         np.testing.assert_array_equal(window.trace.time_s, whole.time_s[here])
         np.testing.assert_array_equal(numbers(window.trace, own), numbers(whole, plan)[here])
         for name in ("elapsed", "count"):
             np.testing.assert_array_equal(getattr(own, name), getattr(plan, name)[here])
         np.testing.assert_array_equal(
-            own.last_write_s, plan.last_write_s[records : records + len(window.barriers)]
+            own.last_write_s, plan.last_write_s[records : records + len(window.evaluations)]
         )
-        done, records, waves = done + len(window.trace), records + len(window.barriers), waves + own.n_waves
+        done, records, waves = (
+            done + len(window.trace),
+            records + len(window.evaluations),
+            waves + own.n_waves,
+        )
         plans.append(own)
     assert (done, records) == (len(whole), len(events))
     assert len(plans) > 1
@@ -371,8 +375,8 @@ def test_where_windows_are_cut(monkeypatch):
     at = (0, 40, 90, 110, 350)
     found = stream_of([Poisson().stream(environment, StopAtGradients(300), 0)], Record(events=at))
     assert found.cuts.tolist()[:5] == [0, 90, 190, 290, 390]
-    barriers = [(window.first + window.barriers).tolist() for window in found.windows()]
-    assert barriers[:4] == [[0, 40, 90], [110], [], [350]]
+    evaluations = [(window.first + window.evaluations).tolist() for window in found.windows()]
+    assert evaluations[:4] == [[0, 40, 90], [110], [], [350]]
 
 
 @pytest.mark.slow

@@ -2,7 +2,7 @@
 
 A *wave* is a batch of independent events, and its *widths* are the number of events of each type (*op*) that it holds.
 A *window* is the part of the events that is in memory. A stored trace is one window, and a *stream* is a long trace that
-is generated window by window. A *barrier* is the number of events before an evaluation. A *bank* stacks the states or
+is generated window by window. A *bank* stacks the states or
 the *slots* (gradients and messages in flight) of one kind. A *replica* is the workers of one seed.
 """
 
@@ -89,7 +89,7 @@ class BatchedExecutor(Executor):
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:
         """Schedule a window's events into waves, and divide these into pieces for :meth:`advance`.
 
-        The first window also sets the widths, capacities and slots of the run. ``events`` has all barriers of the run.
+        The first window also sets the widths, capacities and slots of the run. ``events`` locates all its evaluations.
         """
         if is_first:
             self._widths = self._fixed_widths(trace, events)
@@ -98,7 +98,7 @@ class BatchedExecutor(Executor):
                 # The carry passes the counters and the occupied slots from one window to the next.
                 self._carry = Carry.start(self._stream.sample, self._stream.slots, self._stream.group_entries)
         self.plan = make_plan(
-            trace, window.barriers, self._widths, self._event_bytes(), self.layout.unit_s, self._carry
+            trace, window.evaluations, self._widths, self._event_bytes(), self.layout.unit_s, self._carry
         )
         if is_first:
             # These sizes are array shapes of the compiled loop, so later windows must keep them.
@@ -110,7 +110,7 @@ class BatchedExecutor(Executor):
             window, self.plan.section_waves, segment_sections, self.capacity, self.group_capacity
         )
 
-    def _fixed_widths(self, trace: Trace, actual_barriers: np.ndarray) -> tuple[int, ...] | None:
+    def _fixed_widths(self, trace: Trace, actual_evaluations: np.ndarray) -> tuple[int, ...] | None:
         """Return the widths that the waves must have, or None if the plan may choose them."""
         layout = self.layout
         # A run that extends a finished one keeps that run's evaluation times. The widths affect the rounding,
@@ -129,10 +129,10 @@ class BatchedExecutor(Executor):
         earlier = self._earlier_shapes()
         if earlier is not None and earlier.widths:
             return earlier.widths  # Equal widths let this run reuse an earlier run's compiled code.
-        uninterrupted_barriers = evaluation_points.before(layout.trace, first=0)
-        if np.array_equal(uninterrupted_barriers, actual_barriers):
+        uninterrupted_evaluations = evaluation_points.before(layout.trace, first=0)
+        if np.array_equal(uninterrupted_evaluations, actual_evaluations):
             return None
-        return choose_widths(trace, self._event_bytes(), uninterrupted_barriers)
+        return choose_widths(trace, self._event_bytes(), uninterrupted_evaluations)
 
     def _adopt_earlier_sizes(self) -> None:
         """Take an earlier run's capacities and numbers of slots, in order to reuse its compiled code."""

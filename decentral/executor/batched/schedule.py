@@ -5,8 +5,8 @@ written. A reader therefore comes at least one wave after the last writer of its
 the last writer, and not before the last reader. Reads do not constrain each other. Within these bounds, an event goes into the
 first wave that has spare capacity for its op. Waves have a fixed width per op, so that all waves run the same array program.
 
-A *barrier* is an evaluation point. It starts a new wave, so that all earlier events are complete and no later event has begun.
-The events between two barriers form a *segment*.
+An evaluation starts a new wave, so that all earlier events are complete and no later event has begun.
+The events between two evaluations form a *segment*.
 
 A *group op* (a mixing step or an all-reduce) involves all workers of its replica and is not part of any wave. It ends a
 *section*. The waves of a section are executed first, and then its group ops, at most one per replica, are executed together.
@@ -68,16 +68,16 @@ class BatchPlan:
         slots: The size of each array of buffer slots, which is the largest number of slots that are in use at once.
         section_waves: The first wave of each section, int64 of shape ``(sections + 1,)``. Section s consists of the waves
             ``section_waves[s] ... section_waves[s + 1] - 1``, followed by its group ops.
-        segment_sections: The first section of each segment, int64 of shape ``(barriers + 2,)``. Segment b consists of the
-            sections ``segment_sections[b] ... segment_sections[b + 1] - 1`` and ends at barrier b. The last segment follows the
-            last barrier.
+        segment_sections: The first section of each segment, int64 of shape ``(evaluations + 2,)``. Segment b consists of the
+            sections ``segment_sections[b] ... segment_sections[b + 1] - 1`` and ends at evaluation b. The last segment follows
+            the last evaluation.
         group_event: The group event that ends each section in each replica, or -1, int64 of shape ``(sections, replicas)``.
         group_elapsed: The time since the last write to each worker (or to the server) of each group event, in trace order,
             float64 of shape ``(group events, workers of a replica)``.
         entry_count: For each gradient that a group op sums, the number of earlier such gradients of the same worker, uint32.
-        barriers: The number of events before each barrier, int64 of shape ``(barriers,)``.
-        last_write_s: The time of the last write to each permanent element before each barrier, or 0 if there was none, float64 of
-            shape ``(barriers, permanent elements)``. The workers come first, then the servers, then the pipeline stages.
+        evaluations: The number of events before each evaluation, int64 of shape ``(evaluations,)``.
+        last_write_s: The time of the last write to each permanent element before each evaluation, or 0 if there was none, float64
+            of shape ``(evaluations, permanent elements)``. The workers come first, then the servers, then the pipeline stages.
         final_write_s: The time of the last write to each permanent element in the whole trace, float64.
         group_entries: The number of entries in the largest table of each group op, over the whole run.
     """
@@ -96,7 +96,7 @@ class BatchPlan:
     group_event: np.ndarray
     group_elapsed: np.ndarray
     entry_count: np.ndarray
-    barriers: np.ndarray
+    evaluations: np.ndarray
     last_write_s: np.ndarray
     final_write_s: np.ndarray
     group_entries: dict[str, int]
@@ -285,7 +285,7 @@ class Carry:
 
 def make_plan(
     trace: Trace,
-    barriers: Sequence[int] | np.ndarray = (),
+    evaluations: Sequence[int] | np.ndarray = (),
     widths: Sequence[int] | None = None,
     event_bytes: float | Sequence[float] = 0,
     unit_s: float = 1.0,
@@ -293,10 +293,10 @@ def make_plan(
 ) -> BatchPlan:
     """Schedule the events of a trace into waves.
 
-    ``barriers`` has the number of events before each evaluation. ``widths`` defaults to :func:`choose_widths`. A ``carry``
+    ``evaluations`` has the number of events before each evaluation. ``widths`` defaults to :func:`choose_widths`. A ``carry``
     from the previous window needs explicit widths, and is updated in place.
     """
-    barriers_array = _checked_barriers(trace, barriers)
+    evaluations_array = _checked_evaluations(trace, evaluations)
     # In `operands`, the IDs of gradients and messages are replaced by the indices of their slots.
     if carry is None:
         operands, slots = assign_slots(trace)
@@ -306,13 +306,13 @@ def make_plan(
         slots = carry.slots
     accesses = _accesses(trace, operands, slots)
     if widths is None:
-        wave_widths = _choose(trace, trace.counts, accesses, barriers_array, event_bytes)
+        wave_widths = _choose(trace, trace.counts, accesses, evaluations_array, event_bytes)
     else:
         wave_widths = tuple(int(width) for width in widths)
         _check_widths(trace, wave_widths)
-    sections = _sections(trace, barriers_array)
+    sections = _sections(trace, evaluations_array)
     waves = _pack(accesses, sections, wave_widths)
-    clocks = _clocks(trace, accesses, barriers_array, carry)
+    clocks = _clocks(trace, accesses, evaluations_array, carry)
     # Tabulate the group event that ends each section in each replica, with -1 for none.
     group_indices = np.flatnonzero(_is_group(trace))
     group_event = np.full((sections.first[-1], len(trace.replicas)), -1, np.int64)
@@ -334,19 +334,19 @@ def make_plan(
         group_event=group_event,
         group_elapsed=clocks.group_elapsed_s / unit_s,
         entry_count=_entry_count(trace, carry.gradients),
-        barriers=barriers_array,
+        evaluations=evaluations_array,
         last_write_s=clocks.last_write_s,
         final_write_s=carry.last_write_s[:n_permanent].copy(),
         group_entries=carry.group_entries,
     )
 
 
-def _checked_barriers(trace: Trace, barriers: Sequence[int] | np.ndarray) -> np.ndarray:
-    array = np.asarray(barriers, np.int64)
+def _checked_evaluations(trace: Trace, evaluations: Sequence[int] | np.ndarray) -> np.ndarray:
+    array = np.asarray(evaluations, np.int64)
     if (np.diff(array, prepend=0, append=len(trace)) < 0).any():
         raise InvalidInput(
-            "barriers",
-            list(barriers)[:5],
+            "evaluations",
+            list(evaluations)[:5],
             f"a non-decreasing list of integers from 0 to {len(trace)}",
             "Each entry is the number of events that precede one evaluation of the metrics.",
         )
@@ -382,14 +382,14 @@ class _Sections(NamedTuple):
     first: np.ndarray
 
 
-def _sections(trace: Trace, barriers: np.ndarray) -> _Sections:
-    """Assign each event to a section. Every barrier, and every group op of its replica, starts a new one."""
-    segment = np.searchsorted(barriers, np.arange(len(trace)), side="right")
+def _sections(trace: Trace, evaluations: np.ndarray) -> _Sections:
+    """Assign each event to a section. Every evaluation, and every group op of its replica, starts a new one."""
+    segment = np.searchsorted(evaluations, np.arange(len(trace)), side="right")
     is_group = _is_group(trace)
     is_in_wave = _in_waves(trace)[trace.op]
     if not is_group.any():
         return _Sections(
-            order=np.flatnonzero(is_in_wave), of_event=segment, first=np.arange(len(barriers) + 2)
+            order=np.flatnonzero(is_in_wave), of_event=segment, first=np.arange(len(evaluations) + 2)
         )
     replica = trace.replica_of_event
     # Within its segment, an event's section is the number of its replica's group ops that precede it.
@@ -398,11 +398,11 @@ def _sections(trace: Trace, barriers: np.ndarray) -> _Sections:
         events = np.flatnonzero(replica == replica_index)
         # Entry k counts the group ops among the replica's first k events.
         groups_before = np.concatenate([[0], np.cumsum(is_group[events])])
-        segment_starts = np.searchsorted(segment[events], np.arange(len(barriers) + 1))
+        segment_starts = np.searchsorted(segment[events], np.arange(len(evaluations) + 1))
         groups_before_segment = groups_before[segment_starts]
         section_in_segment[events] = groups_before[:-1] - groups_before_segment[segment[events]]
     # A segment has one section per group op of the replica that has the most, and one more for the remaining events.
-    most_groups = np.zeros(len(barriers) + 1, np.int64)
+    most_groups = np.zeros(len(evaluations) + 1, np.int64)
     np.maximum.at(most_groups, segment, section_in_segment + is_group)
     first_section_of_segment = np.concatenate([[0], np.cumsum(most_groups + 1)])
     section_of_event = first_section_of_segment[segment] + section_in_segment
@@ -471,7 +471,7 @@ class BatchShapes(NamedTuple):
 def choose_widths(
     trace: Trace,
     event_bytes: float | Sequence[float] = 0,
-    barriers: Sequence[int] | np.ndarray = (),
+    evaluations: Sequence[int] | np.ndarray = (),
     counts: dict[str, int] | None = None,
 ) -> tuple[int, ...]:
     """Choose how many events of each op a wave holds, so that waves are nearly full and fit the cache.
@@ -480,11 +480,11 @@ def choose_widths(
     """
     operands, slots = assign_slots(trace)
     accesses = _accesses(trace, operands, slots)
-    return _choose(trace, counts or trace.counts, accesses, np.asarray(barriers, np.int64), event_bytes)
+    return _choose(trace, counts or trace.counts, accesses, np.asarray(evaluations, np.int64), event_bytes)
 
 
 def _choose(
-    trace: Trace, counts_by_op: dict[str, int], accesses: _Accesses, barriers: np.ndarray, event_bytes
+    trace: Trace, counts_by_op: dict[str, int], accesses: _Accesses, evaluations: np.ndarray, event_bytes
 ) -> tuple[int, ...]:
     """Choose the number of events per wave, and divide it among the ops in proportion to their counts."""
     in_waves = _in_waves(trace)
@@ -492,7 +492,7 @@ def _choose(
     if not counts.sum():
         return tuple(map(int, in_waves))  # No event goes into a wave, so a width of 1 suffices.
     op_share = counts / counts.sum()
-    independent_events = _parallelism(trace, accesses, barriers)
+    independent_events = _parallelism(trace, accesses, evaluations)
     arity = np.array([len(op.operands) for op in trace.ops], float)
     bytes_by_op = np.broadcast_to(np.asarray(event_bytes, float), counts.shape)
     mean_event_bytes = float((op_share * bytes_by_op).sum())
@@ -506,7 +506,7 @@ def _choose(
     return tuple(int(width) for width in widths)
 
 
-def _parallelism(trace: Trace, accesses: _Accesses, barriers: np.ndarray) -> float:
+def _parallelism(trace: Trace, accesses: _Accesses, evaluations: np.ndarray) -> float:
     """Return how many events a wave should hold, by scheduling the first ones without a limit."""
     stop = min(len(trace), sampled_events(trace.total_workers))
     beginning = dataclasses.replace(
@@ -517,7 +517,7 @@ def _parallelism(trace: Trace, accesses: _Accesses, barriers: np.ndarray) -> flo
         duration_s=None,
         lag_s=None,
     )
-    sections = _sections(beginning, barriers[barriers <= stop])
+    sections = _sections(beginning, evaluations[evaluations <= stop])
     waves = _pack(accesses.until(stop), sections, (stop,) * len(trace.ops))
     filled = np.bincount(waves.of_event[waves.of_event >= 0], minlength=1)
     # If all waves are about equally full, keep their width, because a slightly smaller one would split every wave in two.
@@ -688,7 +688,7 @@ class _EventClocks(NamedTuple):
     last_write_s: np.ndarray
 
 
-def _clocks(trace: Trace, accesses: _Accesses, barriers: np.ndarray, carry: Carry) -> _EventClocks:
+def _clocks(trace: Trace, accesses: _Accesses, evaluations: np.ndarray, carry: Carry) -> _EventClocks:
     """Compute the elapsed times and the counts of all events, and update ``carry``.
 
     For each operand, these are the time since its last write and the number of its earlier uses by the same
@@ -712,29 +712,29 @@ def _clocks(trace: Trace, accesses: _Accesses, barriers: np.ndarray, carry: Carr
         count=np.zeros(shape, np.uint32),
         # A window without group events gets one unused entry.
         group_elapsed_s=np.zeros((max(1, len(group_events)), 1 if writes_only_servers else trace.n_workers)),
-        last_write_s=np.zeros((len(barriers), n_permanent)),
+        last_write_s=np.zeros((len(evaluations), n_permanent)),
     )
     # This compiled loop over the events fills the arrays in place.
-    _tick(trace.time_s, accesses, group_writes, barriers, carry.last_write_s, carry.seen, clocks)
+    _tick(trace.time_s, accesses, group_writes, evaluations, carry.last_write_s, carry.seen, clocks)
     return clocks
 
 
 @njit
-def _tick(time_s, accesses, group_writes, barriers, written_s, seen, clocks):
+def _tick(time_s, accesses, group_writes, evaluations, written_s, seen, clocks):
     """Fill ``clocks`` with each operand's time since its last write and its number of earlier uses.
 
     ``written_s[element]`` (the last write) and ``seen[op, element]`` (the uses) are updated in place. ``group_writes`` has
     ``(event, first element, number of elements)`` for what each group event writes.
     """
-    next_barrier = 0
+    next_evaluation = 0
     next_group = 0
     n_permanent = clocks.last_write_s.shape[1]
-    # The additional iteration serves the barriers after the last event.
+    # The additional iteration serves the evaluations after the last event.
     for event in range(time_s.size + 1):
-        while next_barrier < barriers.size and barriers[next_barrier] == event:
+        while next_evaluation < evaluations.size and evaluations[next_evaluation] == event:
             for element in range(n_permanent):
-                clocks.last_write_s[next_barrier, element] = written_s[element]
-            next_barrier += 1
+                clocks.last_write_s[next_evaluation, element] = written_s[element]
+            next_evaluation += 1
         if event == time_s.size:
             break
         code = accesses.op[event]

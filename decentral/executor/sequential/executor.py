@@ -60,9 +60,9 @@ class SequentialExecutor(Executor):
 
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:  # noqa: D102
         self._trace = trace
-        self._barriers = window.barriers
+        self._evaluations = window.evaluations
         self.slots = {bank: size for bank, size in assign_slots(trace)[1].items() if bank in self.layout.used}
-        waves = np.concatenate([[0], window.barriers, [len(trace)]])
+        waves = np.concatenate([[0], window.evaluations, [len(trace)]])
         self._stops = set(waves.tolist())
         return cut_into_pieces(window, waves, range(len(waves)), STEP_EVENTS, STEP_EVENTS)
 
@@ -82,7 +82,7 @@ class SequentialExecutor(Executor):
         if is_reordered == self._is_reordered:
             return
         self._is_reordered = is_reordered
-        trace = with_consecutive_local_steps(self._trace, self._barriers) if is_reordered else self._trace
+        trace = with_consecutive_local_steps(self._trace, self._evaluations) if is_reordered else self._trace
         self.interpreter.clock = EventClock(trace, self.layout.unit_s)
 
     def compile(self) -> None:

@@ -12,13 +12,13 @@ from decentral.trace.trace import Trace
 _LOCAL_OPS = frozenset(op.name for op in (GRADIENT, GRADIENT_START, GRADIENT_COMMIT, ABANDON))
 
 
-def with_consecutive_local_steps(trace: Trace, barriers: np.ndarray) -> Trace:
+def with_consecutive_local_steps(trace: Trace, evaluations: np.ndarray) -> Trace:
     """Reorder the events so that each worker takes all local steps between two of its communications at once.
 
-    Each worker's events keep their order and times, so no result changes. No event crosses one of the ``barriers``, which are
-    the numbers of events before the records. The returned trace is not sorted by time, and can only be executed.
+    Each worker's events keep their order and times, so no result changes. No event crosses one of the ``evaluations``, which are
+    given as numbers of preceding events. The returned trace is not sorted by time, and can only be executed.
     """
-    order = np.argsort(_first_of_streaks(trace, barriers), kind="stable")
+    order = np.argsort(_first_of_streaks(trace, evaluations), kind="stable")
     return dataclasses.replace(
         trace,
         time_s=trace.time_s[order],
@@ -29,15 +29,15 @@ def with_consecutive_local_steps(trace: Trace, barriers: np.ndarray) -> Trace:
     )
 
 
-def _first_of_streaks(trace: Trace, barriers: np.ndarray) -> np.ndarray:
+def _first_of_streaks(trace: Trace, evaluations: np.ndarray) -> np.ndarray:
     """Return for each local step the first event of its streak, and for other events their own index.
 
     A *streak* is a sequence of one worker's local steps. It ends at any other executed event that involves the worker,
-    and at an evaluation. ``barriers`` has the number of events before each evaluation.
+    and at an evaluation. ``evaluations`` has the number of events before each evaluation.
     """
     streak_starts = np.arange(len(trace))
     streak_start_by_worker: dict[int, int] = {}
-    after_evaluations = set(barriers.tolist())
+    after_evaluations = set(evaluations.tolist())
     for event, op_index in enumerate(trace.op.tolist()):
         op = trace.ops[op_index]
         operand_indices = trace.operands[event].tolist()
