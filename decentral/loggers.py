@@ -1,8 +1,8 @@
 """Callbacks that log metrics to a CSV file, to TensorBoard or to Weights & Biases while a run is in progress.
 
 Pass a logger as ``callback=`` to :func:`decentral.simulate` or :func:`decentral.run`, or its name in ``log=`` to
-:func:`decentral.run`. A *record* is an evaluation point, at which the metrics are computed. A logger writes nothing before its
-first record and flushes after every record.
+:func:`decentral.run`. A logger writes nothing before its
+first evaluation and flushes after every evaluation.
 
 Example:
     >>> import decentral
@@ -117,7 +117,7 @@ class CSVLogger(Logger):
         logged_run = self._latest.setdefault(name, _LoggedRun(number=1))
         to_log = [evaluation]
         if logged_run.contradicts(evaluation):
-            # Two runs often agree at first, so the records that were taken for repetitions belong to the new one too.
+            # Two runs often agree at first, so the evaluations that were taken for repetitions belong to the new one too.
             logged_run = _LoggedRun(logged_run.number + 1)
             to_log = received
             self._latest[name] = logged_run

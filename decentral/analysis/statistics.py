@@ -143,7 +143,7 @@ def final_metrics(metrics: Mapping[str, ArrayLike]) -> dict[str, dict[str, float
     """Return the mean over seeds of each metric's final value, with the half-width of its 95% confidence interval.
 
     Args:
-        metrics: The values of each metric by name, shape ``(seeds, records)``, such as ``result.metrics``.
+        metrics: The values of each metric by name, shape ``(seeds, evaluations)``, such as ``result.metrics``.
 
     Returns:
         A dictionary that maps each metric's name to ``{"mean": ..., "half_width": ...}``. An unknown half-width, as for a single
@@ -202,8 +202,8 @@ def time_to_target(
     - A record that is not finite never reaches the target and is not used for interpolation.
 
     Args:
-        x: The time or another non-decreasing cost at each record, shape ``(records,)`` or ``(seeds, records)``.
-        y: The metric at each record, shape ``(records,)`` or ``(seeds, records)``.
+        x: The time or another non-decreasing cost at each evaluation, shape ``(evaluations,)`` or ``(seeds, evaluations)``.
+        y: The metric at each evaluation, shape ``(evaluations,)`` or ``(seeds, evaluations)``.
         target: The value to reach.
         direction: The condition for reaching it, which is ``"below"`` for y <= target or ``"above"`` for y >= target.
 

@@ -203,7 +203,7 @@ class Executor(abc.ABC):
     def advance(self, first: int, last: int, section: int, end: int) -> None:
         """Execute the waves ``first:last`` and complete the sections ``section:end``.
 
-        The devices may still be computing afterward, unless a record or the end of the run follows.
+        The devices may still be computing afterward, unless an evaluation or the end of the run follows.
         """
 
     @abc.abstractmethod

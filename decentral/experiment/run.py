@@ -1,7 +1,7 @@
 """Execution of the run that a spec describes. The results are written to a run folder.
 
-A *setup* holds the inputs of one algorithm's simulation, and a *trial* is a run that tunes hyperparameters. A
-*record* is one evaluation of the metrics. A result's ``session`` holds the parts that exist only in memory.
+A *setup* holds the inputs of one algorithm's simulation, and a *trial* is a run that tunes hyperparameters.
+A result's ``session`` holds the parts that exist only in memory.
 """
 
 from __future__ import annotations
@@ -321,17 +321,17 @@ def _run_one(
 ) -> Result:
     """Run one simulation with checkpoints, and keep its stored metrics up to date, also if it fails."""
     outcome = RunOutcome(simulation)  # This view reads the metrics that have been recorded so far.
-    written_records = 0
+    written_evaluations = 0
     next_write_s = 0.0
 
     def after_step() -> None:
-        nonlocal written_records, next_write_s
+        nonlocal written_evaluations, next_write_s
         began_s = time.perf_counter()
         # Other processes can load the run while it is in progress.
-        if len(simulation.recorded) > written_records and began_s >= next_write_s:
+        if len(simulation.recorded) > written_evaluations and began_s >= next_write_s:
             writer.write_metrics(simulation.name, outcome.metrics())
             ended_s = time.perf_counter()
-            written_records = len(simulation.recorded)
+            written_evaluations = len(simulation.recorded)
             # Writing takes at most about a twentieth of the time.
             next_write_s = ended_s + max(METRICS_EVERY_S, 20 * (ended_s - began_s))
 

@@ -1,6 +1,6 @@
 """Plots of metrics against time or cost: the mean over the seeds with its confidence interval.
 
-``results`` holds arrays of shape ``(seeds, records)`` by algorithm and metric. ``x`` names the quantity on
+``results`` holds arrays of shape ``(seeds, evaluations)`` by algorithm and metric. ``x`` names the quantity on
 the horizontal axis. A ``venue`` selects the figure style of a conference or journal.
 """
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from decentral.plotting.figure import ShownFigure
 
 Results = Mapping[str, Mapping[str, ArrayLike]]
-"""The arrays of shape ``(seeds, records)`` by algorithm and metric."""
+"""The arrays of shape ``(seeds, evaluations)`` by algorithm and metric."""
 
 AXES = {
     "time_s": "simulated time (s)",
@@ -287,7 +287,7 @@ class _Curve(NamedTuple):
 
 
 def _curve(results: Results, algorithm: str, metric: str, x: str, notes: list[str]) -> _Curve:
-    """Average over the seeds at the records where all are finite, and append any remarks to ``notes``."""
+    """Average over the seeds at the evaluations where all are finite, and append any remarks to ``notes``."""
     records = results[algorithm]
     x_metric, x_unit = axis_metric(x)
     if x_metric not in records:

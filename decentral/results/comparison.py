@@ -129,7 +129,7 @@ class Comparison:
 
     @property
     def metrics(self) -> dict[str, dict[str, np.ndarray]]:
-        """The recorded metrics of all results. ``metrics[result_name][metric_name]`` is a float64 array ``(seeds, records)``."""
+        """The metrics of all results. ``metrics[result_name][metric_name]`` is a float64 array ``(seeds, evaluations)``."""
         return {name: result.metrics for name, result in self.results.items()}
 
     def table(
@@ -344,7 +344,7 @@ def _check_unfinished(run: RunFolder) -> None:
         advice += folders.before_extension_advice(run.path, run.manifest)
         message = f"The run in {run.path}, whose status is {status!r}, cannot be loaded. {advice}"
         raise Conflict("DIR", message, str(run.path))
-    # Metrics have the shape (seeds, records), so this is the last time of the first seed.
+    # Metrics have the shape (seeds, evaluations), so this is the last time of the first seed.
     last_times = ", ".join(
         f"{name} {result.metrics['time_s'][0, -1]:g} s" for name, result in run.results.items()
     )

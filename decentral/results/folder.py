@@ -302,7 +302,7 @@ def _damaged(what: str, path: Path, reason: str) -> InvalidInput:
 
 
 def read_metrics(folder: Path) -> dict[str, np.ndarray]:
-    """Return a run's metrics by ``ALGORITHM/METRIC``, each of shape ``(seeds, records)``."""
+    """Return a run's metrics by ``ALGORITHM/METRIC``, each of shape ``(seeds, evaluations)``."""
     path = folder / "metrics.npz"
     arrays = read_arrays(path, "metrics")
     for key, values in arrays.items():

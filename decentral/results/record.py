@@ -22,19 +22,19 @@ SPACINGS = ("linear", "log")
 class Record:
     """Options that specify when a run evaluates its metrics and what it keeps.
 
-    A *record* is one evaluation of all metrics. It becomes one column of the arrays in :attr:`Result.metrics`.
+    Each evaluation of the metrics becomes one column of the arrays in :attr:`Result.metrics`.
 
     Args:
-        count: The number of records, not counting the initial one at time 0. The last record is at the end of the run.
+        count: The number of evaluations, not counting the initial one at time 0. The last evaluation is at the end of the run.
         spacing: ``"linear"`` for evenly spaced times, or ``"log"`` for logarithmically spaced times that start at a thousandth of
             the run's duration.
         times_s: Increasing simulated times in seconds at which to record. They replace ``count`` and ``spacing``.
         events: Increasing event counts at which to record, instead of times. For example, ``(10, 20)`` records after the 10th and
             the 20th event.
-        evaluate: Whether to compute losses and accuracies. With False, a record needs no data and costs only O(n d) operations
-            for n workers and d parameters.
-        states: Whether ``Result.states`` keeps every worker's complete state at every record. A worker's state is stored as it
-            was just after the worker's latest event.
+        evaluate: Whether to compute losses and accuracies. With False, an evaluation needs no data and costs only O(n d)
+            operations for n workers and d parameters.
+        states: Whether ``Result.states`` keeps every worker's complete state at every evaluation. A worker's state is stored as
+            it was just after the worker's latest event.
         trace: Whether to keep the list of all events (the trace) and save it in the run folder. The trace is needed for Gantt
             charts and idle times. With False, only a hash of the events is kept, so memory use does not grow with the length of
             the run. Runs that use optical processing units or ``executor="sequential"`` still hold all events in memory while
@@ -137,7 +137,7 @@ class Record:
 
     @property
     def number(self) -> int:
-        """The total number of records (evaluations of the metrics), including the one at time 0 if there is one."""
+        """The total number of evaluations, including the one at time 0 if there is one."""
         listed = self.events if self.times_s is None else self.times_s
         return self.count + 1 if listed is None else len(listed)
 
@@ -221,7 +221,7 @@ class Record:
             run_fractions = np.linspace(0.0, 1.0, self.count + 1)
         else:
             run_fractions = np.concatenate([[0.0], np.geomspace(1e-3, 1.0, self.count)])
-        # With a count of 1, geomspace returns only its start, but the last record must be at the end.
+        # With a count of 1, geomspace returns only its start, but the last evaluation must be at the end.
         run_fractions[-1] = 1.0
         return Marks(horizons_s[:, None] * run_fractions, run_fractions, "share")
 

@@ -51,7 +51,7 @@ class Evaluation(NamedTuple):
 
 
 Callback = Callable[[Evaluation], Any]
-"""A function that receives the metrics of every record. An exception that it raises ends the run."""
+"""A function that receives the metrics of every evaluation. An exception that it raises ends the run."""
 
 
 class Info(Mapping[str, Any]):
@@ -184,9 +184,9 @@ class Result:
         name: The name of the algorithm. If :func:`decentral.load` finds the same name in several folders, it prefixes the name of
             the folder.
         seeds: The seeds of the run.
-        metrics: The recorded metrics by name, each a float64 array of shape ``(seeds, records)``. A record is one evaluation of
-            the metrics during the run. The metrics include the simulated time ``time_s`` and counters such as ``gradients`` and
-            ``bytes``. The page :doc:`/metrics` defines all of them.
+        metrics: The recorded metrics by name, each a float64 array of shape ``(seeds, evaluations)``. The metrics include the
+            simulated time ``time_s`` and counters such as ``gradients`` and ``bytes``. The page :doc:`/metrics` defines all of
+            them.
         info: A read-only mapping of further facts about the run, such as the numbers of events. All values can be written as
             JSON. The mapping also gives the event rates, both as assumed and as realized. Its keys include:
 
@@ -230,9 +230,9 @@ class Result:
     place: Place | None = field(default=None)
 
     def __repr__(self) -> str:
-        records = next(iter(self.metrics.values())).shape[1] if self.metrics else 0
+        count = next(iter(self.metrics.values())).shape[1] if self.metrics else 0
         protocol = f"protocol {self.info['protocol']}, " if "protocol" in self.info else ""
-        return f"<Result {self.name}: seeds {list(self.seeds)}, {records} records, {protocol}metrics {', '.join(self.metrics)}>"
+        return f"<Result {self.name}: seeds {list(self.seeds)}, {count} records, {protocol}metrics {', '.join(self.metrics)}>"
 
     def __getstate__(self) -> bytes:
         import cloudpickle  # Algorithms hold closures, such as the functions of an optax optimizer.
@@ -549,7 +549,7 @@ class Result:
             metric: A key of :attr:`metrics`.
 
         Returns:
-            Two arrays ``(mean, half_width)`` of shape ``(records,)``. The half-width is NaN if there is only one seed.
+            Two arrays ``(mean, half_width)`` of shape ``(evaluations,)``. The half-width is NaN if there is only one seed.
 
         Raises:
             InvalidInput: The metric was not recorded.
@@ -624,15 +624,17 @@ class Result:
             import pandas
         except ImportError:
             raise MissingExtra("to_dataframe()", "pandas", "notebooks") from None
-        seeds, records = next(iter(self.metrics.values())).shape
+        seeds, evaluations = next(iter(self.metrics.values())).shape
         columns: dict[str, Any] = {
-            "algorithm": np.repeat(self.name, seeds * records),
-            "seed": np.repeat(np.array(self.seeds), records),
-            "record": np.tile(np.arange(records), seeds),
+            "algorithm": np.repeat(self.name, seeds * evaluations),
+            "seed": np.repeat(np.array(self.seeds), evaluations),
+            "record": np.tile(np.arange(evaluations), seeds),
         }
         columns |= {metric: values.ravel() for metric, values in self.metrics.items()}
         settings = (self.place and self.place.settings) or {}
-        columns |= {key: [value] * (seeds * records) for key, value in settings.items() if key not in columns}
+        columns |= {
+            key: [value] * (seeds * evaluations) for key, value in settings.items() if key not in columns
+        }
         return pandas.DataFrame(columns)
 
     def plot(self, metric: str | None = None, against: str = "seconds", *, log: bool | None = None) -> Figure:
@@ -780,7 +782,7 @@ class RunFolder:
 
     @cached_property
     def metrics(self) -> dict[str, dict[str, np.ndarray]]:
-        """The arrays ``(seeds, records)`` by algorithm, in the spec's order, and by metric."""
+        """The arrays ``(seeds, evaluations)`` by algorithm, in the spec's order, and by metric."""
         if not self.finished and not (self.path / "metrics.npz").is_file():
             return {}
         by_algorithm: dict[str, dict[str, np.ndarray]] = {}
@@ -796,7 +798,7 @@ class RunFolder:
         return list(self.metrics)
 
     def metric(self, algorithm: str, name: str) -> np.ndarray:
-        """Return one metric of one algorithm, as an array of shape ``(seeds, records)``."""
+        """Return one metric of one algorithm, as an array of shape ``(seeds, evaluations)``."""
         recorded = {
             f"{owner}/{key}": values
             for owner, metrics in self.metrics.items()

@@ -174,7 +174,7 @@ class RunWriter:
             self._metrics = folders.read_metrics(self.path) if file.exists() else {}
         arrays = self._metrics
         for key, values in metrics.items():
-            # A run that resumes from a checkpoint has fewer records than the file until it has caught up.
+            # A run that resumes from a checkpoint has fewer evaluations than the file until it has caught up.
             before = arrays.get(f"{name}/{key}")
             if values.size and (is_complete or before is None or before.shape[1] <= values.shape[1]):
                 arrays[f"{name}/{key}"] = values

@@ -55,7 +55,7 @@ def run_to_end(
     """
     callbacks = as_callbacks(callback)
     outcome = RunOutcome(simulation)
-    reported_records = len(simulation.recorded)
+    reported_evaluations = len(simulation.recorded)
     # This also detects ranks that have restored different checkpoints.
     ranks.barrier(f"step {simulation.position} of {simulation.name}")
     # In a collective block, an error on one rank ends the job, since the others would wait for it forever.
@@ -76,9 +76,9 @@ def run_to_end(
             simulation.step()
             if simulation.has_diverged:
                 raise _divergence_error(simulation)
-            if callbacks and len(simulation.recorded) > reported_records:
-                _report(outcome, reported_records, callbacks)
-                reported_records += 1
+            if callbacks and len(simulation.recorded) > reported_evaluations:
+                _report(outcome, reported_evaluations, callbacks)
+                reported_evaluations += 1
             progress_bar.update(simulation.reached_s - progress_bar.n)
             after_step()
     issue(outcome.warnings)
@@ -117,14 +117,14 @@ def _divergence_error(run: Simulation) -> Diverged:
     # A finite state can still overflow its loss, which may be a sum of squares.
     symptom = "too large for a finite loss" if np.isfinite(magnitudes[largest_model]) else "NaN or infinite"
     # The state diverged between the latest record and the next. run.events counts the events before each.
-    n_records = len(run.recorded)
-    since_s = run.times_s[seed_index, n_records - 1] if n_records else 0.0
-    if n_records == len(run.events):  # The divergence followed the last record.
+    n_evaluations = len(run.recorded)
+    since_s = run.times_s[seed_index, n_evaluations - 1] if n_evaluations else 0.0
+    if n_evaluations == len(run.events):  # The divergence followed the last evaluation.
         time_s = float(replica.horizon_s)
         executed_events = len(run.trace)
     else:
-        time_s = float(run.times_s[seed_index, n_records])
-        executed_events = int(run.events[n_records])
+        time_s = float(run.times_s[seed_index, n_evaluations])
+        executed_events = int(run.events[n_evaluations])
     owner = {
         "worker": worker_name(replica.labels, worker),
         "server": "the server",

@@ -21,7 +21,7 @@ from decentral.simulation.simulation import Simulation
 from decentral.trace.stream import Marks, Stream
 from decentral.trace.trace import Trace
 
-MOST_NEW_RECORDS = 10
+MOST_NEW_EVALUATIONS = 10
 """The maximum number of evaluation points that extending a run adds, as a multiple of ``Record.count``."""
 
 
@@ -44,8 +44,8 @@ class ExtendedRecord(Record):
         """Return the time of each evaluation and the number of events before it."""
         times_s, events = super().schedule(trace)
         if isinstance(trace, Trace) and trace.one_horizon and self.events is None:
-            # A stop by gradients ends a run before other events of the same instant, and so does its last record.
-            # If the next event is earlier than that record, the count belongs to other events and must not be used.
+            # A stop by gradients ends a run before other events of the same instant, and so does its last evaluation.
+            # If the next event is earlier than that evaluation, the count belongs to other events and must not be used.
             events = events.copy()
             for last, done in self.earlier_stops:
                 if done < events[last] and trace.time_s[done] == self.earlier_times_s[last]:
@@ -74,11 +74,11 @@ class ExtendedRecord(Record):
             ends = np.log(ends)
             evenly_spaced = np.geomspace
         last_interval, remaining = np.diff(ends)
-        n_new_records = MOST_NEW_RECORDS * self.count
+        n_new_evaluations = MOST_NEW_EVALUATIONS * self.count
         if last_interval:
-            n_new_records = min(max(1, round(remaining / last_interval)), n_new_records)
+            n_new_evaluations = min(max(1, round(remaining / last_interval)), n_new_evaluations)
         # The first of these times is dropped, because it is the last of the earlier ones.
-        return evenly_spaced(earlier[-1], horizon_s, int(n_new_records) + 1)[1:]
+        return evenly_spaced(earlier[-1], horizon_s, int(n_new_evaluations) + 1)[1:]
 
 
 def extended(setup: Setup, earlier_times_s: ArrayLike, earlier: Mapping[str, Any]) -> Setup:
@@ -108,7 +108,7 @@ def continue_from(simulation: Simulation, checkpoint: Mapping[str, np.ndarray] |
     elif not simulation.trace.one_horizon:
         reason = "its seeds stop at different times"
     elif simulation.record.states:
-        reason = "the states at its records are needed"
+        reason = "the states at its evaluations are needed"
     else:
         difference = simulation.continue_after(checkpoint)
         if not difference:

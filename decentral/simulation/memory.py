@@ -19,8 +19,8 @@ from decentral.trace.stream import window_events
 
 BYTES_PER_EVENT = 200
 """The bytes of trace and execution plan per event with up to four operands, and per gradient in an all-reduce."""
-BYTES_PER_RECORD = 4000
-"""The measured bytes of one record's metrics and their names. Each worker's last update time is counted separately."""
+BYTES_PER_EVALUATION = 4000
+"""The measured bytes of one evaluation's metrics and their names. Each worker's last update time is counted separately."""
 BYTES_PER_WORKER = 700
 """The bytes per worker that are needed to build a graph, measured with networkx on a ring."""
 
@@ -72,15 +72,15 @@ def check_memory(
     """
     n = environment.topology.n if n is None else n
     workers = n * replicas
-    records = record.number
+    evaluations = record.number
     events = replicas * expected_events(protocol, stop, environment, n)
     is_streamed = may_stream and can_stream(protocol, record, environment)
     events_in_memory = min(events, window_events(workers)) if is_streamed else events
     bytes_by_purpose = {
         f"a graph of {n:,} workers": BYTES_PER_WORKER * n,
         f"{events:.3g} events": BYTES_PER_EVENT * events_in_memory,
-        # A record also has the float64 time of each worker's last update.
-        f"{records:,} records": records * (BYTES_PER_RECORD + 8.0 * workers),
+        # An evaluation also has the float64 time of each worker's last update.
+        f"{evaluations:,} records": evaluations * (BYTES_PER_EVALUATION + 8.0 * workers),
     }
     sequential_bytes = 0.0
     device_bytes = 0.0

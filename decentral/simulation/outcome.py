@@ -47,8 +47,8 @@ class RunOutcome:
     If the simulation computes several runs, ``member`` selects one, whose seeds begin at the position ``first``. Wall times
     and execution statistics still cover the whole simulation.
 
-    A *replica* is the set of workers of one seed, and a *record* is one evaluation of the metrics.
-    ``times_s`` and ``events`` give the time of each record and the number of events before it. ``slots``
+    A *replica* is the set of workers of one seed.
+    ``times_s`` and ``events`` give the time of each evaluation and the number of events before it. ``slots``
     counts the buffers in each *bank*, the array for one kind of state or message. ``run.holder`` is the kind
     of node that stores the models, and ``run.served`` says whether both workers and servers have states.
     """
@@ -79,12 +79,12 @@ class RunOutcome:
         return named(self.setup.name, findings_of(self.ending, after_run.CHECKS))
 
     def metrics(self, first: int = 0) -> dict[str, np.ndarray]:
-        """Return the metrics from the evaluation ``first`` on, each of shape ``(seeds, records)``."""
+        """Return the metrics from the evaluation ``first`` on, each of shape ``(seeds, evaluations)``."""
         recorded = self.run.recorded[first:]
-        records = slice(first, len(self.run.recorded))
-        metrics = {"time_s": self.times_s[:, records].copy()}
+        evaluations = slice(first, len(self.run.recorded))
+        metrics = {"time_s": self.times_s[:, evaluations].copy()}
         for name, values in self._counts.items():
-            metrics[name] = values[:, records].copy()
+            metrics[name] = values[:, evaluations].copy()
         if not self._has_exchanges:
             del metrics["exchanges"]  # A count of zero would wrongly suggest that nothing was sent.
         # Some algorithms compute further gradients for their messages, which are not events of the trace.
@@ -211,21 +211,21 @@ class RunOutcome:
 
     @cached_property
     def _counts(self) -> dict[str, np.ndarray]:
-        """The cumulative counters, such as gradients and messages, as float64 arrays of shape ``(replicas, records)``."""
+        """The cumulative counters, such as gradients and messages, as float64 arrays of shape ``(replicas, evaluations)``."""
         trace = self.trace
-        records = len(self.events)
+        evaluations = len(self.events)
         if self.run.stream is not None:
             totals = self.run.stream.totals
         else:
-            # Each event is counted at the first record that follows it.
-            next_record = np.searchsorted(self.events, np.arange(len(trace)), side="right")
-            totals = count_events(trace, next_record, records + 1, unequal_samples(self.problems))
-        # The slice drops the extra column of the events after the last record.
-        counts = {name: values.cumsum(-1)[..., :records] for name, values in totals.items()}
+            # Each event is counted at the first evaluation that follows it.
+            next_evaluation = np.searchsorted(self.events, np.arange(len(trace)), side="right")
+            totals = count_events(trace, next_evaluation, evaluations + 1, unequal_samples(self.problems))
+        # The slice drops the extra column of the events after the last evaluation.
+        counts = {name: values.cumsum(-1)[..., :evaluations] for name, values in totals.items()}
         # A model that accumulates gradients is updated only once per events_per_update events.
         updates = counts["updates"] // self.algorithms[0].events_per_update
         # A pipeline has one row of updates per stage, and these are summed within each replica.
-        counts["updates"] = updates.reshape(len(trace.replicas), -1, records).sum(1)
+        counts["updates"] = updates.reshape(len(trace.replicas), -1, evaluations).sum(1)
         counts_by_op = counts.pop("ops")
         # A worker fetches another one's state after an outage.
         if FETCH in trace.ops:

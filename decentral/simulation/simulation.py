@@ -79,7 +79,7 @@ class Simulation:
         self.name = setup.name
         self.record = setup.record
         self.tolerant = tolerant
-        # The metrics of the initial and the final state, if no record falls there. They serve to detect divergence.
+        # The metrics of the initial and the final state, if no evaluation falls there. They serve to detect divergence.
         self.unrecorded: dict[str, dict[str, np.ndarray]] = {}
         self.dtype = np.dtype(self.problems[0].dtype)
         if self.environments[0] is None:
@@ -338,7 +338,7 @@ class Simulation:
         ends_at_evaluation = piece.evaluation >= 0
         if ends_at_evaluation:
             with self._timed("record"):
-                self._record(piece.evaluation)
+                self._record_evaluation(piece.evaluation)
         self.position += 1
         if self.done and not ends_at_evaluation:
             self._check_final_state()
@@ -363,8 +363,10 @@ class Simulation:
     @property
     def members(self) -> np.ndarray | None:
         """The mask of :meth:`members_after` at the end of the run, or at the evaluation at which it stopped."""
-        records = len(self.recorded)
-        return self.members_after(self.events[records] if records < len(self.events) else len(self.trace))
+        evaluations = len(self.recorded)
+        return self.members_after(
+            self.events[evaluations] if evaluations < len(self.events) else len(self.trace)
+        )
 
     def elapsed_at(self, evaluation: int) -> np.ndarray:
         """Return the time units from each model's last update to an evaluation."""
@@ -390,7 +392,7 @@ class Simulation:
             written_s = written_s[workers:][: len(now_s) * servers : servers]
         return ((now_s - written_s) / self.unit_s).astype(self.dtype)
 
-    def _record(self, evaluation: int) -> None:
+    def _record_evaluation(self, evaluation: int) -> None:
         metrics = self.executor.measure(
             self.elapsed_at(evaluation), self.members_after(self.events[evaluation])
         )
@@ -498,13 +500,13 @@ class Simulation:
         If the runs differ, load nothing and return a phrase that says how, such as ``"their problem"``.
         """
         # Each array "metric_*" has one row per evaluation of the shorter run.
-        n_records = max((len(arrays[key]) for key in arrays if key.startswith("metric_")), default=0)
-        if not 0 < n_records <= len(self.events):
-            return "their records"
+        n_evaluations = max((len(arrays[key]) for key in arrays if key.startswith("metric_")), default=0)
+        if not 0 < n_evaluations <= len(self.events):
+            return "their evaluations"
         # Move to the window of the shorter run's last evaluation, and compare the runs up to there.
-        while self.window.first_evaluation + len(self.window.evaluations) < n_records:
+        while self.window.first_evaluation + len(self.window.evaluations) < n_evaluations:
             self.next_window()
-        difference = self.fingerprint(int(self.events[n_records - 1])).difference(arrays)
+        difference = self.fingerprint(int(self.events[n_evaluations - 1])).difference(arrays)
         if difference:
             if self.window_number > 0:  # Rewind to the first window.
                 self._begin()
@@ -512,7 +514,7 @@ class Simulation:
         # The shorter run's final state is not the final state of this run, so its metrics are dropped.
         final_metrics = [key for key in arrays if key.startswith("final_")]
         self._load(LazyArrays.merge(arrays, without=final_metrics), grow=True)
-        last_executed_piece = [piece.evaluation for piece in self.pieces].index(n_records - 1)
+        last_executed_piece = [piece.evaluation for piece in self.pieces].index(n_evaluations - 1)
         self.position = last_executed_piece + 1
         return ""
 
@@ -525,8 +527,8 @@ class Simulation:
             if end in ("initial", "final"):
                 self.unrecorded.setdefault(end, {})[metric] = arrays[key]
         columns = {key.removeprefix("metric_"): arrays[key] for key in arrays if key.startswith("metric_")}
-        records = zip(*columns.values(), strict=True)
-        self.recorded = [dict(zip(columns, values, strict=True)) for values in records]
+        evaluations = zip(*columns.values(), strict=True)
+        self.recorded = [dict(zip(columns, values, strict=True)) for values in evaluations]
 
 
 def _wire_bytes(op: Op, element_bytes: dict[str, int]) -> int:

@@ -115,11 +115,13 @@ class Unroll:
         self.algorithm = simulation.context.algorithm
         self.program = simulation.program
         plan = self._executor.plan
-        events_before_record = simulation.events
-        # If several records follow the same event, the last of them ends the chunk.
-        is_last = np.diff(events_before_record, append=-1) != 0
-        # Records of the initial state end no chunk.
-        chunk_ends = np.flatnonzero(is_last & (events_before_record > 0) & (simulation.times_s.max(0) > 0))
+        events_before_evaluation = simulation.events
+        # If several evaluations follow the same event, the last of them ends the chunk.
+        is_last = np.diff(events_before_evaluation, append=-1) != 0
+        # Evaluations of the initial state end no chunk.
+        chunk_ends = np.flatnonzero(
+            is_last & (events_before_evaluation > 0) & (simulation.times_s.max(0) > 0)
+        )
         if not chunk_ends.size:
             message = (
                 "The run records no metrics after its first event, so there is nothing to differentiate. Use Record(count=1) to "
@@ -137,7 +139,7 @@ class Unroll:
             plan.group_inputs(0, n_sections, n_sections + 1, dtype) if self.program.active_groups() else {}
         )
         members = [
-            self._executor.layout.among_models(simulation.members_after(events_before_record[end]))
+            self._executor.layout.among_models(simulation.members_after(events_before_evaluation[end]))
             for end in chunk_ends
         ]
         self.chunks = Chunk(

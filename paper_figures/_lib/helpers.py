@@ -50,7 +50,7 @@ def curves(
         axes: The axes to draw on.
         run: The run folder.
         metric: The name of a metric, or a function such as :func:`relative` that maps ``(run, algorithm)`` to an array of shape
-            ``(seeds, records)``.
+            ``(seeds, evaluations)``.
         line_styles: The :func:`series` of each algorithm to draw. An algorithm is skipped if the run diverged before reaching
             it. By default all algorithms are drawn and labeled with their names.
         against: The quantity on the horizontal axis, a key of ``decentral.plotting.metrics.AXES``.
@@ -137,7 +137,7 @@ def seeds(run: RunFolder) -> int:
 
 
 def relative(run: RunFolder, algorithm: str, metric: str = "distance_to_optimum") -> np.ndarray:
-    """Return a metric divided by its initial value, shape ``(seeds, records)``."""
+    """Return a metric divided by its initial value, shape ``(seeds, evaluations)``."""
     values = run.metric(algorithm, metric)
     return values / values[:, :1]
 

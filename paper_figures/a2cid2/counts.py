@@ -17,7 +17,7 @@ COUNTS = {  # Panel title -> algorithm, metric, expected count per worker and ti
 
 
 def counted(run, algorithm: str, metric: str, per_worker: float) -> tuple[np.ndarray, np.ndarray]:
-    """Return the measured counts and their expectations, both of shape ``(seeds, records)``."""
+    """Return the measured counts and their expectations, both of shape ``(seeds, evaluations)``."""
     return run.metric(algorithm, metric), 16 * per_worker * run.metric(algorithm, "time_s")
 
 

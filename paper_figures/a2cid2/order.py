@@ -17,7 +17,7 @@ ORDERS = {
 
 
 def drift(run, name: str) -> np.ndarray:
-    """Return the squared drift of the workers' mean since the start, shape ``(seeds, records)``.
+    """Return the squared drift of the workers' mean since the start, shape ``(seeds, evaluations)``.
 
     The distance of the mean from the optimum is sqrt(2 (f - f*)). The initial distance is much larger than the drift, so the
     mean stays on the same side of the optimum.

@@ -22,7 +22,7 @@ LABELS = {
 
 
 def distances(run, algorithm: str, axis: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return the counts on ``axis`` and the stored parameters' distances to the optimum, both of shape ``(seeds, records)``.
+    """Return the counts on ``axis`` and the stored parameters' distances to the optimum, both of shape ``(seeds, evaluations)``.
 
     A communication is one use of an edge, in which both of its workers send a message.
     """

@@ -37,8 +37,8 @@ def settled(x: np.ndarray, loss: np.ndarray, level: np.ndarray) -> np.ndarray:
     Momentum can swing the loss below a level long before training gets there, so the first crossing would mislead.
 
     Args:
-        x: Time or another count at each record, ``(seeds, records)``.
-        loss: The loss at each record, ``(seeds, records)``.
+        x: Time or another count at each evaluation, ``(seeds, evaluations)``.
+        loss: The loss at each evaluation, ``(seeds, evaluations)``.
         level: The level for each seed, ``(seeds,)``.
 
     Returns:

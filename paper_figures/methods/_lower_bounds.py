@@ -62,7 +62,7 @@ class Bounds(NamedTuple):
         * ``bound_synchronous`` requires one such batch in which all workers compute the same number of gradients.
 
         Args:
-            time_s: The times in seconds, shape ``(records,)``.
+            time_s: The times in seconds, shape ``(evaluations,)``.
             gap: The initial suboptimality :math:`\Delta`. The bounds are capped at :math:`2 L \Delta`, which is the largest
                 possible initial squared gradient norm.
         """
@@ -139,7 +139,7 @@ def bounds_of(problem: Problem, environment: Environment, seed: int) -> Bounds:
 
 
 def bounds_of_run(run: RunFolder, algorithm: str) -> dict[str, np.ndarray]:
-    """Return ``time_s`` and the bounds of :meth:`Bounds.at` at the record times of one algorithm, each ``(seeds, records)``.
+    """Return ``time_s`` and the bounds of :meth:`Bounds.at` at the record times of one algorithm, each ``(seeds, evaluations)``.
 
     Raises:
         InvalidInput: The theorems do not cover the problem or the cluster of the run.

@@ -299,25 +299,25 @@ def test_windows_are_planned_as_the_whole_is(name, cluster, windows):
     assert (found.slots, found.group_entries) == (plan.slots, plan.group_entries)
     plans = []
     carry = Carry.start(found.sample, found.slots, found.group_entries)
-    done = records = waves = 0
+    done = n_evaluations = waves = 0
     for window in found.windows():
         own = make_plan(window.trace, window.evaluations, plan.widths, carry=carry)
         here = slice(done, done + len(window.trace))
-        assert (window.first, window.first_evaluation) == (done, records)
+        assert (window.first, window.first_evaluation) == (done, n_evaluations)
         np.testing.assert_array_equal(window.trace.time_s, whole.time_s[here])
         np.testing.assert_array_equal(numbers(window.trace, own), numbers(whole, plan)[here])
         for name in ("elapsed", "count"):
             np.testing.assert_array_equal(getattr(own, name), getattr(plan, name)[here])
         np.testing.assert_array_equal(
-            own.last_write_s, plan.last_write_s[records : records + len(window.evaluations)]
+            own.last_write_s, plan.last_write_s[n_evaluations : n_evaluations + len(window.evaluations)]
         )
-        done, records, waves = (
+        done, n_evaluations, waves = (
             done + len(window.trace),
-            records + len(window.evaluations),
+            n_evaluations + len(window.evaluations),
             waves + own.n_waves,
         )
         plans.append(own)
-    assert (done, records) == (len(whole), len(events))
+    assert (done, n_evaluations) == (len(whole), len(events))
     assert len(plans) > 1
     assert waves >= plan.n_waves
     counts = np.concatenate([own.entry_count for own in plans])

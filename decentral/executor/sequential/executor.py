@@ -25,9 +25,9 @@ from decentral.executor.sequential.clock import EventClock
 from decentral.executor.sequential.final import final_models, final_states
 from decentral.executor.sequential.gathering import gather, stack
 from decentral.executor.sequential.initial import start_interpreter
+from decentral.executor.sequential.measurement import Measurement, model_magnitudes
 from decentral.executor.sequential.memory import guarded_store, plan_memory
 from decentral.executor.sequential.order import with_consecutive_local_steps
-from decentral.executor.sequential.records import Measurement, model_magnitudes
 from decentral.executor.sequential.views import StateReader
 from decentral.results.model import FinalModels
 from decentral.trace.slots import assign_slots
@@ -94,7 +94,7 @@ class SequentialExecutor(Executor):
     def advance(self, first: int, last: int, section: int, end: int) -> None:  # noqa: D102
         self.interpreter.advance(first, last)
         if last in self._stops:
-            # A record would wait anyway, and the time of the queued events would then count as its own.
+            # An evaluation would wait anyway, and the time of the queued events would then count as its own.
             self.interpreter.runner.wait()
 
     def last_write_s(self, record: int | None) -> np.ndarray:  # noqa: D102

@@ -23,7 +23,7 @@ from decentral.executor.base import RunLayout
 from decentral.executor.devices import free_device_bytes
 from decentral.executor.memory import COPIES, size_of
 from decentral.executor.sequential.initial import start_interpreter
-from decentral.executor.sequential.records import Measurement
+from decentral.executor.sequential.measurement import Measurement
 from decentral.executor.sequential.store import Store
 from decentral.executor.sequential.views import StateReader
 from decentral.trace.slots import assign_slots
@@ -258,7 +258,7 @@ class _Planner:
         return max(self._gradient_bytes - copy_bytes, evaluation_bytes, self._temporary_bytes)
 
     def _dry_run(self, capacity_bytes: float) -> StateReader:
-        """Execute the first events and a record on shapes only, so that the reader's store has their peak memory."""
+        """Execute the first events and an evaluation on shapes only, so that the reader's store has their peak memory."""
         store = Store(self._devices, capacity_bytes, is_dry=True)
         interpreter = start_interpreter(self._layout, self._trace, store)
         interpreter.runner.on_call = self._compile

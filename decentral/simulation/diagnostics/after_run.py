@@ -63,13 +63,13 @@ class Ending:
         curves = self.error_curves
         if not curves:
             return [None] * len(self.trace.replicas)
-        # The curves include the initial and the final state, even if no record falls there.
+        # The curves include the initial and the final state, even if no evaluation falls there.
         initial_progress = [0.0] if "initial" in run.unrecorded else []
         final_progress = [1.0] if "final" in run.unrecorded else []
         growths = []
         for index, replica in enumerate(self.trace.replicas):
-            record_progress = self.times_s[index] / (replica.horizon_s or 1.0)
-            progress = np.concatenate([initial_progress, record_progress, final_progress])
+            evaluation_progress = self.times_s[index] / (replica.horizon_s or 1.0)
+            progress = np.concatenate([initial_progress, evaluation_progress, final_progress])
             seed_curves = {name: values[index] for name, values in curves.items()}
             growths.append(growth(seed_curves, progress, float(np.finfo(run.dtype).eps)))
         if not error_metrics(curves):

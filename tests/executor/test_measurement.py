@@ -76,7 +76,7 @@ def test_an_algorithms_metric_has_the_mean_and_the_worst_of_the_workers_that_are
 
 @pytest.mark.slow
 def test_ranks_share_evaluations_results_and_errors():
-    run_ranks(2, ["-W", "error", "-m", "tests.executor.test_records"])
+    run_ranks(2, ["-W", "error", "-m", "tests.executor.test_measurement"])
 
 
 def check_shared_evaluation(problem, result):
