@@ -32,7 +32,7 @@ class NetworkLoop:
         self.events = _events(trace)
         self.batches = _batches(self.events, problem, keys)
         self.initial_key = jax.random.fold_in(
-            jax.random.key(trace.replicas[0].seed or 0), int(Draw.INITIAL_POINT)
+            jax.random.key(trace.seed_runs[0].seed or 0), int(Draw.INITIAL_POINT)
         )
         self.gradient_step = jax.jit(self._gradient_step, donate_argnums=0)
         self.exchange = jax.jit(self._exchange, donate_argnums=(0, 1))

@@ -34,11 +34,11 @@ class Draw(IntEnum):
 
 @partial(jax.jit, static_argnums=1)
 def worker_keys(roots: Sequence[jax.Array], n: int) -> jax.Array:
-    """Derive the keys of ``n`` workers from each replica's root, shape ``(len(roots) * n,)``."""
+    """Derive the keys of ``n`` workers from each seed's root, shape ``(len(roots) * n,)``."""
     # Folding in 1 separates the workers' keys from the draws that all workers share.
-    replica_keys = jax.vmap(jax.random.fold_in, (0, None))(jnp.stack(roots), 1)
+    seed_keys = jax.vmap(jax.random.fold_in, (0, None))(jnp.stack(roots), 1)
     of_workers = jax.vmap(jax.random.fold_in, (None, 0))
-    return jax.vmap(of_workers, (0, None))(replica_keys, jnp.arange(n)).reshape(-1)
+    return jax.vmap(of_workers, (0, None))(seed_keys, jnp.arange(n)).reshape(-1)
 
 
 def micro_batch_key(key: jax.Array, index: Any) -> jax.Array:

@@ -26,7 +26,7 @@ from decentral.analysis.events import (
     events_of,
     members,
     read_at,
-    require_one_replica,
+    require_one_seed,
     slots_of,
     sort_keys,
     spans_s,
@@ -138,13 +138,13 @@ def activity(trace: Trace) -> Activity:
     instantaneous rounds are left out.
 
     Args:
-        trace: A trace with one replica (seed). Use ``trace.replica(index)`` to select one.
+        trace: A trace with one seed. Use ``trace.of_seed(index)`` to select one.
 
     Returns:
         The intervals of computation, of communication and of individual messages.
 
     Raises:
-        InvalidInput: The trace has several replicas, or an event uses a gradient or message that no earlier event started.
+        InvalidInput: The trace has several seeds, or an event uses a gradient or message that no earlier event started.
     """
     slots = slots_of(trace)
     direct_messages = _joined([*_instant_messages(trace, slots), _messages_in_slots(trace, slots)])
@@ -459,7 +459,7 @@ class Served(NamedTuple):
 
 def served(trace: Trace) -> Served:
     """Return when each request to an OPU arrived, started and finished."""
-    require_one_replica(trace)
+    require_one_seed(trace)
     requests = events_of(trace, REQUEST)
     serves = events_of(trace, SERVE)
     empty = Served(*np.zeros((3, 0), np.int64), *np.zeros((3, 0)))
@@ -527,14 +527,14 @@ def utilization(trace: Trace, done: Activity | None = None) -> Utilization:
     """Return the seconds that each worker spent computing and communicating, and the fraction of the run in which it was idle.
 
     Args:
-        trace: A trace with one replica (seed). Use ``trace.replica(index)`` to select one.
+        trace: A trace with one seed. Use ``trace.of_seed(index)`` to select one.
         done: The result of :func:`activity` for this trace, if it has already been computed.
 
     Returns:
         A :class:`Utilization` with one value per worker for each of the three quantities.
 
     Raises:
-        InvalidInput: The trace has several replicas.
+        InvalidInput: The trace has several seeds.
     """
     done = done or activity(trace)
 
@@ -570,7 +570,7 @@ def throughput(trace: Trace, cycle: int = 1) -> Throughput:
     warm-up, and the rates are measured over the rest.
 
     Args:
-        trace: A trace with one replica (seed). Use ``trace.replica(index)`` to select one.
+        trace: A trace with one seed. Use ``trace.of_seed(index)`` to select one.
         cycle: The length of one period if the timing of the trace is periodic, counted in events that apply gradients. The
             measurement then covers only complete periods.
 
@@ -578,9 +578,9 @@ def throughput(trace: Trace, cycle: int = 1) -> Throughput:
         A :class:`Throughput` with the gradients per simulated second and the gradient-applying events per simulated second.
 
     Raises:
-        InvalidInput: The trace has several replicas, is too short for one period, or has all measured events at one instant.
+        InvalidInput: The trace has several seeds, is too short for one period, or has all measured events at one instant.
     """
-    require_one_replica(trace)
+    require_one_seed(trace)
     events = np.flatnonzero(trace.gradients_of_events)
     events = events[len(events) // 3 :]
     cycle = check_integer("cycle", cycle)

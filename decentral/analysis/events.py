@@ -20,13 +20,13 @@ from decentral.trace.ops import Op
 from decentral.trace.trace import Trace
 
 
-def require_one_replica(trace: Trace) -> None:
-    """Reject a trace with several replicas (seeds)."""
-    if len(trace.replicas) != 1:
+def require_one_seed(trace: Trace) -> None:
+    """Reject a trace with several seeds."""
+    if len(trace.seed_runs) != 1:
         raise Conflict(
             "trace",
-            f"This analysis needs the events of a single seed, but the trace has {len(trace.replicas)} replicas (seeds). "
-            "Select one with trace.replica(index).",
+            f"This analysis needs the events of a single seed, but the trace has {len(trace.seed_runs)} seeds. "
+            "Select one with trace.of_seed(index).",
         )
 
 
@@ -105,7 +105,7 @@ class _Accesses(NamedTuple):
 
 def slots_of(trace: Trace, *kinds: str) -> Slots:
     """List the uses of the slots of some ``kinds``, such as ``"message"``, or of all slots."""
-    require_one_replica(trace)
+    require_one_seed(trace)
     # The accesses are sorted by slot and then by event, so each opening is directly followed by its uses.
     accesses = _accesses(trace, kinds)
     latest_open = _latest_true_index(accesses.opens)

@@ -84,7 +84,7 @@ def write_cluster(trace: Trace, path: str | os.PathLike) -> str:
             f"Use the trace of a run with at most {MOST_WORKERS} workers and without pipeline parallelism.",
             got=trace,
         )
-    trace = trace.replica(0)
+    trace = trace.of_seed(0)
     intervals = activity(trace)
     times_s = _gradient_times_s(trace)
     exposed_s = None

@@ -60,7 +60,7 @@ def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> Lin
 
     Messages that are still in flight at the end, and those lost in mixing steps, are not counted.
     """
-    seed = trace.replicas[0].seed or 0
+    seed = trace.seed_runs[0].seed or 0
     is_mix = where(trace, lambda op: op.pattern == MIX.pattern)
     # Messages on no known link, such as those of collectives and state downloads, are only counted.
     n_omitted = int(trace.messages_of_events[where(trace, lambda op: op.is_group) & ~is_mix].sum())
@@ -71,7 +71,7 @@ def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> Lin
         (sent.outcome != Outcome.IN_PROGRESS) & (sent.receiver != UNKNOWN) & ~is_mix[sent.event]
     )
     mixing_keys, mixing_counts = _mixing_messages(trace, np.flatnonzero(is_mix))
-    # A pipeline declares all its links, even if its replicas also exchange parameters.
+    # A pipeline declares all its links, even if its seeds also exchange parameters.
     has_exchanges = any(op.pattern == EXCHANGE.pattern for op in trace.ops) and not trace.has_stages
     sender = sent.sender
     receiver = sent.receiver

@@ -72,7 +72,7 @@ def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tu
     """Return the utilization, waiting times and energy of each optical processing unit (OPU) in a trace.
 
     Args:
-        trace: A trace with one replica (seed). Use ``trace.replica(index)`` to select one.
+        trace: A trace with one seed. Use ``trace.of_seed(index)`` to select one.
         cluster: The cluster that contains the OPUs.
         service: A ``Service`` object, which describes the random projection that an OPU computes for each gradient. A run
             stores it in ``environment.costs.service``. Pass None if the algorithm uses no OPU.
@@ -81,7 +81,7 @@ def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tu
         One entry per OPU, or an empty tuple if the algorithm does not use OPUs.
 
     Raises:
-        InvalidInput: The trace has several replicas, or refers to an OPU that the cluster does not have.
+        InvalidInput: The trace has several seeds, or refers to an OPU that the cluster does not have.
     """
     if service is None or service.task is None:
         return ()
@@ -129,13 +129,13 @@ def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tu
 def accounts_of(
     trace: Trace, environments: Sequence[Environment | None]
 ) -> tuple[tuple[OpticalUnitUsage, ...], ...]:
-    """Return the usage of the OPUs in each replica, or an empty tuple if no replica uses any."""
+    """Return the usage of the OPUs in each seed, or an empty tuple if no seed uses any."""
     known = [
         (index, environment) for index, environment in enumerate(environments) if environment is not None
     ]
     if not any(environment.costs.service for _, environment in known):
         return ()
     return tuple(
-        unit_accounts(trace.replica(index), environment.cluster_or_default, environment.costs.service)
+        unit_accounts(trace.of_seed(index), environment.cluster_or_default, environment.costs.service)
         for index, environment in known
     )

@@ -64,13 +64,13 @@ def _entries(traces: Mapping[str, Trace]) -> Iterator[dict[str, object]]:
     first_process = 1  # Viewers reserve process 0 for the idle task.
     ids = itertools.count(1)  # Asynchronous events with distinct IDs may overlap.
     for name, all_seeds in traces.items():
-        for index, replica in enumerate(all_seeds.replicas):
-            trace = all_seeds.replica(index)
+        for index, seed_run in enumerate(all_seeds.seed_runs):
+            trace = all_seeds.of_seed(index)
             units = int(served(trace).unit.max(initial=-1)) + 1
-            labels = [worker_name(replica.labels, worker) for worker in range(trace.n_workers)]
+            labels = [worker_name(seed_run.labels, worker) for worker in range(trace.n_workers)]
             labels += [f"unit {unit}" for unit in range(units)]
             for process, label in enumerate(labels, start=first_process):
-                title = {"name": f"{name}, seed {replica.seed}: {label}"}
+                title = {"name": f"{name}, seed {seed_run.seed}: {label}"}
                 yield {"ph": "M", "name": "process_name", "pid": process, "tid": process, "args": title}
             for bar in itertools.chain(_worker_bars(trace, labels), _optical_bars(trace, labels)):
                 process = first_process + bar.row

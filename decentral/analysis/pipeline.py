@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.analysis.events import require_one_replica, slots_of, sort_keys, spans_s, where
+from decentral.analysis.events import require_one_seed, slots_of, sort_keys, spans_s, where
 from decentral.errors import Conflict, check_integer
 from decentral.trace.trace import Trace
 
@@ -21,7 +21,7 @@ __all__ = ["Delays", "InFlight", "batch_ends_s", "delays", "in_flight", "stage_b
 
 def shape_of(trace: Trace) -> tuple[int, int]:
     """Return the number of pipelines and the number of stages per pipeline in a trace."""
-    require_one_replica(trace)
+    require_one_seed(trace)
     last_stage_op = next((op for op in trace.ops if op.is_of_pipeline and op.gradients), None)
     if last_stage_op is None:
         raise Conflict(
@@ -108,14 +108,14 @@ def delays(trace: Trace, k: int = 1) -> Delays:
       ``streams=2``).
 
     Args:
-        trace: A pipeline-parallel trace with one replica (seed).
+        trace: A pipeline-parallel trace with one seed.
         k: The number of backward passes that are accumulated into one update.
 
     Returns:
         A :class:`Delays` with one entry per completed backward pass of a batch at a stage.
 
     Raises:
-        InvalidInput: The trace is not pipeline-parallel or has several replicas, or ``k`` is not a positive integer.
+        InvalidInput: The trace is not pipeline-parallel or has several seeds, or ``k`` is not a positive integer.
     """
     check_integer("k", k, 1)
     shape = shape_of(trace)
@@ -159,14 +159,14 @@ def batch_ends_s(trace: Trace) -> np.ndarray:
     The total time needed for the first m batches (their makespan) is the maximum of the first m values.
 
     Args:
-        trace: A pipeline-parallel trace with one replica (seed).
+        trace: A pipeline-parallel trace with one seed.
 
     Returns:
         A float64 array of shape ``(pipelines, batches)``. It includes only as many batches as every stage of every pipeline has
         completed.
 
     Raises:
-        InvalidInput: The trace is not pipeline-parallel or has several replicas.
+        InvalidInput: The trace is not pipeline-parallel or has several seeds.
     """
     shape = shape_of(trace)
     worker, _, backward = passes(trace)
@@ -202,13 +202,13 @@ def in_flight(trace: Trace) -> InFlight:
     In a lock-step pipeline with J stages, stage j (counted from 1) has 2 (J - j) + 1 batches in flight.
 
     Args:
-        trace: A pipeline-parallel trace with one replica (seed).
+        trace: A pipeline-parallel trace with one seed.
 
     Returns:
         An :class:`InFlight`, whose arrays have the shape ``(pipelines, stages)``.
 
     Raises:
-        InvalidInput: The trace is not pipeline-parallel or has several replicas.
+        InvalidInput: The trace is not pipeline-parallel or has several seeds.
     """
     shape = shape_of(trace)
     return InFlight(

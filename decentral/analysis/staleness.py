@@ -51,13 +51,13 @@ def staleness(trace: Trace) -> Staleness:
     """Return the staleness of every applied gradient, in updates and in seconds, and the age of every delayed message.
 
     Args:
-        trace: A trace with one replica (seed). Use ``trace.replica(index)`` to select one.
+        trace: A trace with one seed. Use ``trace.of_seed(index)`` to select one.
 
     Returns:
         The arrays that :class:`Staleness` describes.
 
     Raises:
-        InvalidInput: The trace has several replicas, or an event uses a gradient or message that no earlier event started.
+        InvalidInput: The trace has several seeds, or an event uses a gradient or message that no earlier event started.
 
     Example:
         Worker 0 starts a gradient at 0 s and applies it at 2 s. In between, two exchanges change its parameters.

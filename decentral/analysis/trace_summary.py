@@ -26,7 +26,7 @@ _STATISTICS = {
 
 def _quantities(trace: Trace) -> dict[str, np.ndarray]:
     """Return the values of each quantity, concatenated over the seeds."""
-    seeds = [_quantities_of_seed(trace.replica(index)) for index in range(len(trace.replicas))]
+    seeds = [_quantities_of_seed(trace.of_seed(index)) for index in range(len(trace.seed_runs))]
     return {name: np.concatenate([quantities[name] for quantities in seeds]) for name in seeds[0]}
 
 
@@ -89,14 +89,14 @@ def trace_table(traces: Mapping[str, Trace]) -> str:
         totals += f"{name}: {trace.messages_of_events.sum()} messages sent, {quantities['lost'].sum()} lost\n"
         totals += f"{name}: hash {', '.join(digest[:12] for digest in trace.hashes)}\n"
         if trace.has_stages:
-            stage_tables += f"\n{name}, seed {trace.replicas[0].seed}\n{_stage_table(trace.replica(0))}"
+            stage_tables += f"\n{name}, seed {trace.seed_runs[0].seed}\n{_stage_table(trace.of_seed(0))}"
     event_table = comparison_table(event_rows, first="trace, event type")
     spread_table = comparison_table(spread_rows, first="trace, quantity")
     return f"{event_table}\n{spread_table}\n{totals}{stage_tables}"
 
 
 def _event_rows(name: str, trace: Trace) -> dict[str, Row]:
-    seconds = sum(replica.horizon_s for replica in trace.replicas)
+    seconds = sum(seed_run.horizon_s for seed_run in trace.seed_runs)
     return {
         f"{name}, {op}": {"events": events, "events per second": events / seconds if seconds else None}
         for op, events in trace.counts.items()

@@ -44,7 +44,7 @@ def bytes_per_link(trace: Trace, message_bytes: float, model_bytes: float | None
     A trace does not record the sizes of messages, so they are given as arguments.
 
     Args:
-        trace: A trace with one replica (seed). Use ``trace.replica(index)`` to select one.
+        trace: A trace with one seed. Use ``trace.of_seed(index)`` to select one.
         message_bytes: The size in bytes of the algorithm's own message, which may be compressed. It applies to:
 
             - Messages between workers, and all-reduces of such messages.
@@ -60,7 +60,7 @@ def bytes_per_link(trace: Trace, message_bytes: float, model_bytes: float | None
         A :class:`Traffic` with one entry per directed link.
 
     Raises:
-        InvalidInput: The trace has several replicas.
+        InvalidInput: The trace has several seeds.
     """
     model_bytes = message_bytes if model_bytes is None else model_bytes
     sent = activity(trace).messages

@@ -99,9 +99,9 @@ class RunLayout:
     unit_s: float
 
     @property
-    def replicas(self) -> int:
-        """The number of seeds. Each seed has its own set of workers, which is called a replica."""
-        return len(self.trace.replicas)
+    def n_seeds(self) -> int:
+        """The number of seeds. Each seed has its own set of workers."""
+        return len(self.trace.seed_runs)
 
     @property
     def dtype(self) -> np.dtype:
@@ -125,12 +125,12 @@ class RunLayout:
             names = ["worker", "server"]
         else:
             names = [name for name, _ in self.trace.banks] or [self.holder]
-        return {name: self.trace.persistent[name] * self.replicas for name in names}
+        return {name: self.trace.persistent[name] * self.n_seeds for name in names}
 
     @property
     def roots(self) -> list[jax.Array]:
         """The JAX random key of each seed, from which the keys of its workers are derived."""
-        return [jax.random.key(replica.seed or 0) for replica in self.trace.replicas]
+        return [jax.random.key(seed_run.seed or 0) for seed_run in self.trace.seed_runs]
 
     def among_models(self, members: np.ndarray | None) -> np.ndarray | None:
         """Return the mask ``members`` if workers hold the evaluated models, and otherwise None."""
@@ -267,11 +267,11 @@ class Executor(abc.ABC):
         The first axis of each leaf indexes the seeds, and the second the workers or servers that hold a state.
         """
         layout = self.layout
-        return _by_replica(self.states(model_state_of, layout.model_state_bank), layout.replicas)
+        return _by_seed(self.states(model_state_of, layout.model_state_bank), layout.n_seeds)
 
 
-def _by_replica(tree: PyTree, replicas: int) -> Any:
-    return jax.tree.map(lambda leaf: leaf.reshape(replicas, len(leaf) // replicas, *leaf.shape[1:]), tree)
+def _by_seed(tree: PyTree, n_seeds: int) -> Any:
+    return jax.tree.map(lambda leaf: leaf.reshape(n_seeds, len(leaf) // n_seeds, *leaf.shape[1:]), tree)
 
 
 def stored_array(arrays: Mapping[str, np.ndarray], name: str, dtype: Any) -> np.ndarray:

@@ -11,13 +11,13 @@ import numpy as np
 
 
 class EdgeWeights(NamedTuple):
-    """The edge weights of all replicas (seeds), with one sparse row per worker.
+    """The edge weights of all seeds, with one sparse row per worker.
 
     The matrix is stored in compressed sparse row format, so that compiled code can look up a weight by binary search.
 
     Attributes:
         first: The position of each worker's first entry, int32 of shape ``(total_workers + 1,)``.
-        neighbor: The column of each entry, which is the neighbor's index within its replica, int32. Each row is sorted by it.
+        neighbor: The column of each entry, which is the neighbor's index within its seed, int32. Each row is sorted by it.
         weight: The weight of each entry.
         strides: The step lengths of the binary search, int32. They are descending powers of two, enough for the longest row.
     """
@@ -31,12 +31,12 @@ class EdgeWeights(NamedTuple):
     def of(
         cls, n: int, edges: Sequence[np.ndarray], weights: Sequence[np.ndarray | None], dtype
     ) -> EdgeWeights:
-        """Build the matrix from each replica's edges ``(edges, 2)`` and weights, where None means 1."""
-        worker = np.concatenate([ends.ravel() + replica * n for replica, ends in enumerate(edges)])
+        """Build the matrix from each seed's edges ``(edges, 2)`` and weights, where None means 1."""
+        worker = np.concatenate([ends.ravel() + seed_index * n for seed_index, ends in enumerate(edges)])
         neighbor = np.concatenate([ends[:, ::-1].ravel() for ends in edges])
         values = [
-            np.broadcast_to(1.0 if of_replica is None else of_replica, len(ends))
-            for ends, of_replica in zip(edges, weights, strict=True)
+            np.broadcast_to(1.0 if of_seed is None else of_seed, len(ends))
+            for ends, of_seed in zip(edges, weights, strict=True)
         ]
         order = np.lexsort((neighbor, worker))
         degrees = np.bincount(worker, minlength=n * len(edges))

@@ -117,24 +117,24 @@ def state_recorder(program: Program, holder: str, state_bank: str | None, per_pr
     def measure(banks, elapsed, context: ExecutionContext, targets: Targets) -> tuple[Metrics, Models | None]:
         n_models = elapsed.shape[0]
         states = held(program, context, banks, holder, n_models)
-        replicas = context.replica_of.shape[0] // program.n_workers
+        n_seeds = context.seed_of.shape[0] // program.n_workers
 
-        def estimates(state, elapsed, replica):
-            return model_view(program.algorithm_of(context, replica), state, elapsed)
+        def estimates(state, elapsed, seed_index):
+            return model_view(program.algorithm_of(context, seed_index), state, elapsed)
 
-        replica = jnp.repeat(jnp.arange(replicas), n_models // replicas)
-        views = jax.vmap(estimates)(states, elapsed, replica)
+        seed_index = jnp.repeat(jnp.arange(n_seeds), n_models // n_seeds)
+        views = jax.vmap(estimates)(states, elapsed, seed_index)
         model_states = None
         if program.model_state is not None:
             model_states = (states if state_bank is None else banks[state_bank]).model_state
         (stored, flowed, reported), model_states = jax.tree.map(
-            partial(_split, parts=replicas), (views, model_states)
+            partial(_split, parts=n_seeds), (views, model_states)
         )
         target_axes = Targets(0, 0 if per_problem else None, 0, 0, 0)
         metrics, models = jax.vmap(of_seed, (0, 0, 0, target_axes))(stored, flowed, model_states, targets)
         reported = {name: values.astype(elapsed.dtype) for name, values in reported.items()}
         metrics |= over_workers(reported, targets.members)
-        metrics["finite"] = _are_finite(states, replicas)
+        metrics["finite"] = _are_finite(states, n_seeds)
         return packed(metrics, program.problem.dtype), models
 
     return measure
@@ -147,9 +147,9 @@ def _mean_state(leaf: jax.Array, members: jax.Array | None) -> jax.Array:
     return leaf[0 if members is None else members.argmax()]
 
 
-def _are_finite(states: PyTree, replicas: int) -> jax.Array:
+def _are_finite(states: PyTree, n_seeds: int) -> jax.Array:
     leaves = [leaf for leaf in jax.tree.leaves(states) if jnp.issubdtype(leaf.dtype, jnp.inexact)]
-    of_leaves = [jnp.isfinite(leaf).reshape(replicas, leaf.size // replicas).all(1) for leaf in leaves]
+    of_leaves = [jnp.isfinite(leaf).reshape(n_seeds, leaf.size // n_seeds).all(1) for leaf in leaves]
     return jnp.stack(of_leaves).all(0)
 
 

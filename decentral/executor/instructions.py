@@ -32,19 +32,19 @@ __all__ = ["INSTRUCTIONS"]
 class Actor(NamedTuple):
     """A worker, server or pipeline stage that takes part in one event.
 
-    The functions that compute events receive one ``Actor`` per participant. A replica is the set of workers of one seed.
+    The functions that compute events receive one ``Actor`` per participant.
 
     Attributes:
         state: The current state, or None if the event does not read it.
         elapsed: The time since the state was last written, in the time unit of ``Algorithm.flow`` (the algorithm's continuous
             dynamics between events).
         count: The number of earlier events of this type on this state. It selects the random draws of the event.
-        algorithm: The algorithm with the hyperparameters of the worker's replica.
+        algorithm: The algorithm with the hyperparameters of the worker's seed.
         oracle: The function ``oracle(params, key, count)`` that returns a gradient of the worker's local objective. Its ``key``
             comes from :meth:`stream`.
-        key: The worker's random key, derived from the seed of its replica and its index within the replica.
+        key: The worker's random key, derived from its seed and its index within the seed.
         start: The initial state of the worker, to which it is reset after a failure, or None if no worker is ever reset.
-        number: The index of the worker within its replica.
+        number: The index of the worker within its seed.
         stage: In a pipeline, the ``StagePass`` that computes this stage's part of the model on the event's batch.
         weight_to: A function that returns the weight of an exchange with a given worker, or None if all weights are 1.
     """
@@ -453,7 +453,7 @@ INSTRUCTIONS: dict[str, Callable] = {
 """The function that computes each event type, by name. Each returns every operand's new value, or None if it is unchanged."""
 
 
-# -- group ops: all workers of a replica at once ------------------------------------------------------------------------
+# -- group ops: all workers of a seed at once ------------------------------------------------------------------------
 
 
 def step(mean_gradient: Callable, server: Actor):

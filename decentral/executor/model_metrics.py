@@ -23,7 +23,7 @@ def log_of(state: TrainingState) -> BatchLog:
 
 def batch_metrics(layout: RunLayout, logs: BatchLog, members: np.ndarray | None) -> dict[str, np.ndarray]:
     """Average the stacked logs of ``layout.log_bank`` over the workers that are up, for each seed."""
-    is_set = logs.is_set.reshape(layout.replicas, -1)
+    is_set = logs.is_set.reshape(layout.n_seeds, -1)
     if members is not None and (layout.served or layout.holder == "worker"):
         is_set = is_set & members
     metrics = {}
@@ -35,21 +35,21 @@ def batch_metrics(layout: RunLayout, logs: BatchLog, members: np.ndarray | None)
     return metrics
 
 
-def alignments(layout: RunLayout, replica: int, params: PyTree, state: PyTree) -> dict[str, float]:
+def alignments(layout: RunLayout, seed_index: int, params: PyTree, state: PyTree) -> dict[str, float]:
     """Return the cosine between each hidden layer's update by random feedback and its gradient.
 
     The result is empty unless the run uses direct feedback alignment with random matrices, outside a
-    pipeline. ``replica`` is the index of the seed. The batch is the same in every evaluation.
+    pipeline. ``seed_index`` is the index of the seed. The batch is the same in every evaluation.
     """
     feedback = layout.context.algorithm.feedback
     if layout.context.feedback_keys is None or not feedback.is_random or layout.holder == "stage":
         return {}
-    recorded_workers = np.asarray(layout.targets.recorded)[replica]
+    recorded_workers = np.asarray(layout.targets.recorded)[seed_index]
     # Workers with private feedback matrices are averaged. Otherwise, the first worker stands for all.
     if feedback.units != "private" or not len(recorded_workers):
         recorded_workers = [0]
-    feedback_keys = layout.context.feedback_keys.reshape(layout.replicas, -1)[replica]
-    batch = example_batch(layout.problems[replica], AT_ONCE)
+    feedback_keys = layout.context.feedback_keys.reshape(layout.n_seeds, -1)[seed_index]
+    batch = example_batch(layout.problems[seed_index], AT_ONCE)
     layer_cosines = _alignment(feedback, layout.program.problem.stages)
     cosines = np.mean(
         [layer_cosines(params, state, batch, feedback_keys[worker]) for worker in recorded_workers], axis=0

@@ -26,14 +26,14 @@ from decentral.trace.ops import COPY, Op, Operand
 class ExecutionContext(NamedTuple):
     """The read-only inputs of a run's events: the hyperparameters, the data and the random keys.
 
-    A run may simulate several seeds at once. The workers of one seed are called a *replica*, and ``total_workers`` is the number
-    of workers in all replicas together.
+    A run may simulate several seeds at once. ``total_workers`` is the number
+    of workers in all seeds together.
 
     Attributes:
-        algorithm: The algorithm. Its leaves have a leading replica axis if ``Program.per_replica`` is true.
+        algorithm: The algorithm. Its leaves have a leading seed axis if ``Program.per_seed`` is true.
         shards: The problem's data, with one shard per index of the first axis.
         shard_of: The shard of each worker, int32 of shape ``(total_workers,)``.
-        replica_of: The replica of each worker, int32 of shape ``(total_workers,)``.
+        seed_of: The seed of each worker, int32 of shape ``(total_workers,)``.
         keys: The JAX random key of each worker, shape ``(total_workers,)``.
         gradient_scale: The factor by which each worker's gradients are multiplied, shape ``(total_workers,)``, or None.
         start: The initial states of the workers, to which they are reset after a failure, or None if no worker is ever reset.
@@ -42,7 +42,7 @@ class ExecutionContext(NamedTuple):
         exchange_weights: The edge weights that ``Algorithm.receive`` gets in pairwise exchanges, or None if they are all 1.
         update_weights: The weight of each worker's updates, which is passed to ``Algorithm.with_update_weight``, shape
             ``(total_workers,)``, or None.
-        model_state: The initial non-trainable state of a model, with a leading replica axis, or None.
+        model_state: The initial non-trainable state of a model, with a leading seed axis, or None.
         gradient: A function that replaces the problem's gradient oracle, or None. The sequential executor sets it while JAX
             traces the computation of an event.
     """
@@ -50,7 +50,7 @@ class ExecutionContext(NamedTuple):
     algorithm: Any
     shards: PyTree
     shard_of: jax.Array
-    replica_of: jax.Array
+    seed_of: jax.Array
     keys: jax.Array
     gradient_scale: jax.Array | None = None
     start: PyTree = None
@@ -67,14 +67,14 @@ class Program:
 
     The configuration is hashable, so that runs with equal configurations share their compiled code.
 
-    A run may simulate several seeds at once. The workers of one seed are called a *replica*.
+    A run may simulate several seeds at once.
 
     Attributes:
         problem: The problem, which supplies ``gradient(params, shards, shard, key, count)``.
         ops: The event types (ops) of the trace.
         occurs: The names of the ops that occur in the trace. The other ops are not compiled.
-        per_replica: Whether the hyperparameters differ between replicas, and are therefore gathered for each event.
-        n_workers: The number of workers in one replica.
+        per_seed: Whether the hyperparameters differ between seeds, and are therefore gathered for each event.
+        n_workers: The number of workers in one seed.
         persistent: The names of the state arrays that last for the whole run (workers, servers and pipeline stages), as opposed
             to those for gradients and messages in transit.
         model_state: The rule for averaging a model's non-trainable state, such as BatchNorm statistics, or None if the problem is
@@ -85,7 +85,7 @@ class Program:
     problem: Any
     ops: tuple[Op, ...]
     occurs: tuple[str, ...]
-    per_replica: bool
+    per_seed: bool
     n_workers: int
     persistent: tuple[str, ...] = ("worker", "server")
     model_state: StateRule | None = None
@@ -102,36 +102,38 @@ class Program:
             return replace(op, operands=(Operand("worker"), op.operands[1]))
         return op
 
-    def algorithm_of(self, context: ExecutionContext, replica, kind: str = "") -> Any:
-        """Return a replica's algorithm for whole models or one ``kind`` of stage, with any model state."""
+    def algorithm_of(self, context: ExecutionContext, seed_index, kind: str = "") -> Any:
+        """Return a seed's algorithm for whole models or one ``kind`` of stage, with any model state."""
         algorithm = context.algorithm
-        if self.per_replica:
-            algorithm = jax.tree.map(lambda leaf: leaf[replica], algorithm)
+        if self.per_seed:
+            algorithm = jax.tree.map(lambda leaf: leaf[seed_index], algorithm)
         if self.model_state is None:
             return algorithm
         algorithm = for_problem(algorithm, self.problem, kind)
-        return self.model_state.wrap(algorithm, jax.tree.map(lambda leaf: leaf[replica], context.model_state))
+        return self.model_state.wrap(
+            algorithm, jax.tree.map(lambda leaf: leaf[seed_index], context.model_state)
+        )
 
     def actor(
-        self, context: ExecutionContext, state, worker, elapsed, count, kind: str = "", replica=None
+        self, context: ExecutionContext, state, worker, elapsed, count, kind: str = "", seed_index=None
     ) -> Actor:
         """Return an event's participant: a state with its algorithm, and the gradient oracle and key of ``worker``.
 
         ``elapsed`` is the time since the state's last write, and ``count`` the number of earlier such events on it. ``kind``
-        is that of a pipeline stage, or empty. The hyperparameters are those of ``replica``, by default the worker's.
+        is that of a pipeline stage, or empty. The hyperparameters are those of ``seed_index``, by default the worker's.
         """
-        if replica is None:
-            replica = context.replica_of[worker]
-        algorithm = self.algorithm_of(context, replica, kind)
+        if seed_index is None:
+            seed_index = context.seed_of[worker]
+        algorithm = self.algorithm_of(context, seed_index, kind)
         if context.update_weights is not None:
             algorithm = algorithm.with_update_weight(context.update_weights[worker])
         oracle = self._oracle(context, algorithm, worker)
-        worker_in_replica = worker - context.replica_of[worker] * self.n_workers
+        worker_in_seed = worker - context.seed_of[worker] * self.n_workers
         reset_state = None
         if context.start is not None:
             reset_state = jax.tree.map(lambda leaf: leaf[worker], context.start)
         actor = Actor(
-            state, elapsed, count, algorithm, oracle, context.keys[worker], reset_state, worker_in_replica
+            state, elapsed, count, algorithm, oracle, context.keys[worker], reset_state, worker_in_seed
         )
         if context.exchange_weights is not None:
             actor = actor._replace(weight_to=partial(context.exchange_weights.between, worker))
@@ -141,7 +143,7 @@ class Program:
         batch_reader = partial(
             read_batches, self.readers or [self.problem], context.shards, context.shard_of[worker]
         )
-        stage_index = worker_in_replica % self.problem.workers_per_model
+        stage_index = worker_in_seed % self.problem.workers_per_model
         feedback_key = None if context.feedback_keys is None else context.feedback_keys[worker]
         gradient_key = actor.stream(Draw.GRADIENT)
         return actor._replace(
@@ -223,7 +225,7 @@ def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm,
                 "Vary only numeric hyperparameters between seeds, or run the algorithms separately."
             )
             raise Conflict("algorithm", message, other)
-    # A scalar is broadcast if another replica has an array in its place, such as one step size per edge.
+    # A scalar is broadcast if another seed has an array in its place, such as one step size per edge.
     stacked_leaves = []
     for values in zip(*map(jax.tree.leaves, algorithms), strict=True):
         arrays = [np.asarray(value, dtype) for value in values]

@@ -79,9 +79,9 @@ class Start:
         """Whether the workers start from different parameters instead of a common initial point."""
         return starts_differ(self.problems, self.initial)
 
-    def points_of(self, replica: int, root: jax.Array, workers: Sequence[int]) -> Iterator[Any]:
+    def points_of(self, seed_index: int, root: jax.Array, workers: Sequence[int]) -> Iterator[Any]:
         """Yield the initial parameters of some workers of one seed, only once if they are all equal."""
-        problem = self.problems[replica]
+        problem = self.problems[seed_index]
         keys = worker_keys([root], self.trace.n_workers)
         for worker in workers if self.differs_by_worker else [0]:
             if self.initial is not None:
@@ -101,7 +101,7 @@ class Start:
 
             def for_all_workers(array, leaf):
                 one_per_worker = np.broadcast_to(array, (n_workers, *leaf.shape))
-                n_seeds = len(self.trace.replicas)
+                n_seeds = len(self.trace.seed_runs)
                 return np.tile(one_per_worker, (n_seeds,) + (1,) * leaf.ndim)
 
             return jax.tree.map(for_all_workers, self._user_params, self._shapes)
@@ -182,7 +182,7 @@ def checked_states(given: PyTree, like: PyTree) -> PyTree:
 def _starter(program: Program, models: int, servers: int) -> Callable:
     """Return a compiled function from the stacked parameters of all workers to the initial states.
 
-    ``models`` and ``servers`` are numbers per seed (replica). Without servers there is one state per model. With them,
+    ``models`` and ``servers`` are numbers per seed. Without servers there is one state per model. With them,
     the result has the states of all workers and of all servers.
     """
     n_workers = program.n_workers
@@ -191,11 +191,11 @@ def _starter(program: Program, models: int, servers: int) -> Callable:
         def initialized(init_method: str, workers: slice | np.ndarray, keys: jax.Array) -> PyTree:
             """Return one stacked state for each of ``workers``, created from that worker's parameters."""
 
-            def start(params, key, replica):
-                return initial_state(program.algorithm_of(context, replica), init_method, params, key)
+            def start(params, key, seed_index):
+                return initial_state(program.algorithm_of(context, seed_index), init_method, params, key)
 
             worker_params = jax.tree.map(lambda leaf: leaf[workers], params)
-            return jax.vmap(start)(worker_params, keys, context.replica_of[workers])
+            return jax.vmap(start)(worker_params, keys, context.seed_of[workers])
 
         # A model that several workers share starts from the first of them.
         workers = slice(None) if servers else slice(None, None, n_workers // models)

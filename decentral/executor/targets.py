@@ -53,9 +53,9 @@ def targets_of(
     """
     dtype = problems[0].dtype
     evaluated_models = []
-    for replica in trace.replicas:
+    for seed_run in trace.seed_runs:
         # One uniform number per model, which depends only on the seed.
-        draws = uniforms(replica.seed or 0, int(Purpose.RECORDED_WORKERS), (0, 0), 0, models)
+        draws = uniforms(seed_run.seed or 0, int(Purpose.RECORDED_WORKERS), (0, 0), 0, models)
         shuffled_models = np.argsort(draws)
         evaluated_models.append(np.sort(shuffled_models[:workers]))
 

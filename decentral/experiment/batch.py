@@ -1,4 +1,4 @@
-"""Execution of the runs of a sweep, either one at a time or batched as replicas of one simulation.
+"""Execution of the runs of a sweep, either one at a time or batched in one simulation.
 
 Runs can be batched if they differ only in numeric values. Each run gets an ordinary run folder, and the manifest of a failed
 run contains the error.

@@ -135,7 +135,7 @@ def _check_size(experiment: Experiment, may_stream: bool) -> None:
             stop,
             experiment.record,
             environment,
-            replicas=len(experiment.seeds),
+            n_seeds=len(experiment.seeds),
             may_stream=may_stream,
             n=experiment.n_workers,
         )

@@ -14,7 +14,7 @@ Index = tuple[int, ...]
 """A point of a grid, given by one index into the list of values of each hyperparameter."""
 
 BATCH_SIZE = 8
-"""The number of trials that run together, as replicas of one simulation."""
+"""The number of trials that run together in one simulation."""
 INITIAL_TRIALS = 2 * BATCH_SIZE
 """The number of initial trials, which are spread over the grid before Bayesian optimization starts.
 

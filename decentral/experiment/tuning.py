@@ -3,7 +3,7 @@
 A *trial* is a run at one *point*, a combination of hyperparameter values. ``sign`` is 1 if a lower metric is
 better, and -1 otherwise.
 
-Trials that differ only in numeric values are replicas of one simulation. On a given seed, they see the same mini-batches and
+Trials that differ only in numeric values run in one simulation. On a given seed, they see the same mini-batches and
 compute times. Trials that differ in the structure of the algorithm, such as its compressor, run one after another.
 
 A search runs in *rounds*, each of which tries several points. A finished trial is a dict with its point
@@ -92,9 +92,9 @@ def _set_up(experiment: Experiment, trials: Mapping[str, list[Point]]) -> dict[s
         batches = [[setups[trial_name] for trial_name in group] for group in group_by_kind(batching_keys)]
         rounds[name] = Trials(trial_points, batches)
         for batch in batches:
-            replicas = len(batch) * len(of_trials.seeds)
-            data_sets = replicas if takes_seed(of_trials.problems[0], PROBLEMS) else 1
-            batch[0].checked_size(replicas, data_sets)  # This rejects a batch that does not fit into memory.
+            n_seeds = len(batch) * len(of_trials.seeds)
+            data_sets = n_seeds if takes_seed(of_trials.problems[0], PROBLEMS) else 1
+            batch[0].checked_size(n_seeds, data_sets)  # This rejects a batch that does not fit into memory.
     return rounds
 
 

@@ -400,7 +400,7 @@ def _run_seeds(
         environments = _with_measured_time_unit(environments, traces[0])
     # Store the unit of time and the workers' names in each trace.
     marked_traces = [
-        dataclasses.replace(trace, replicas=(environment.marked(trace.replicas[0]),))
+        dataclasses.replace(trace, seed_runs=(environment.marked(trace.seed_runs[0]),))
         for trace, environment in zip(traces, environments, strict=True)
     ]
     return marked_traces, logged_states, environments

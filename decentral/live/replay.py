@@ -83,7 +83,7 @@ class _Replay:
         self.initial = initial
         self.elements = dict(initial)
         self.trace = trace
-        self.clock = EventClock(trace, trace.replicas[0].unit_s or 1.0)
+        self.clock = EventClock(trace, trace.seed_runs[0].unit_s or 1.0)
 
     def advance(self, first: int, last: int) -> int:
         for event in range(first, last):

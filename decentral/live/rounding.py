@@ -1,6 +1,6 @@
 """Comparisons of a live run's summary, metrics and final states with a replay, up to rounding.
 
-A *replica* is the index of a seed. The *exact* replay runs the processes' own kernels, and the *fast* one is
+The *exact* replay runs the processes' own kernels, and the *fast* one is
 an ordinary simulation of the same events.
 """
 
@@ -50,11 +50,11 @@ def _agree(stored: object, replayed: object, tolerance: float) -> bool:
 
 
 def metric_difference(
-    stored: Mapping[str, np.ndarray], replayed: Mapping[str, np.ndarray], replica: int, dtype: np.dtype
+    stored: Mapping[str, np.ndarray], replayed: Mapping[str, np.ndarray], seed_index: int, dtype: np.dtype
 ) -> str | None:
-    """Describe the first metric of a replica that differs by more than rounding, if any.
+    """Describe the first metric of a seed that differs by more than rounding, if any.
 
-    Each metric has shape ``(replicas, evaluation points)``.
+    Each metric has shape ``(seeds, evaluation points)``.
     """
     eps = float(np.finfo(dtype).eps)
     for name in {**replayed, **stored}:
@@ -64,8 +64,8 @@ def metric_difference(
             return f"in the metric {name}, which the replay does not record"
         if stored[name].shape != replayed[name].shape:
             return f"in the metric {name}: it has shape {stored[name].shape}, but the replay gives {replayed[name].shape}"
-        claimed = stored[name][replica]
-        expected = replayed[name][replica]
+        claimed = stored[name][seed_index]
+        expected = replayed[name][seed_index]
         # The number of threads changes the order of sums. A metric that decays to zero keeps the rounding error of its start.
         initial_magnitude = np.abs(np.nan_to_num(expected[:1], posinf=0.0, neginf=0.0)).sum()
         is_exact = name in COUNTS
@@ -79,11 +79,11 @@ def metric_difference(
     return None
 
 
-def relative_error(fast: Elements, exact: Elements, replica: int, n_workers: int) -> float:
-    """Return ``max|fast - exact| / max|exact|`` for one replica. ``fast`` holds all replicas."""
+def relative_error(fast: Elements, exact: Elements, seed_index: int, n_workers: int) -> float:
+    """Return ``max|fast - exact| / max|exact|`` for one seed. ``fast`` holds all seeds."""
     # Keys are (bank, index), such as ("worker", 3). Other banks hold buffers, which are not compared.
-    # In the fast replay, the indices run on across the replicas.
-    offsets = {"worker": replica * n_workers, "server": replica}
+    # In the fast replay, the indices run on across the seeds.
+    offsets = {"worker": seed_index * n_workers, "server": seed_index}
     fast_parts = []
     exact_parts = []
     for (bank, index), exact_state in exact.items():

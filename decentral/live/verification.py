@@ -2,7 +2,7 @@
 
 A *claim* is what a run reported for one algorithm: its trace, its metrics and its logged states (``kept``).
 The *exact* replay runs the processes' own kernels and must give the same bits. The *fast* replay is an
-ordinary simulation, which gives the metrics. A *replica* is the index of a seed.
+ordinary simulation, which gives the metrics.
 """
 
 from __future__ import annotations
@@ -340,7 +340,7 @@ def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarra
     file = folder.path / f"trace_{name}.npz"
     with _reading(file):
         trace = Trace.load(file)
-    stored_seeds = [replica.seed for replica in trace.replicas]
+    stored_seeds = [seed_run.seed for seed_run in trace.seed_runs]
     if stored_seeds != seeds or trace.n_workers != n:
         raise _Mismatch(
             f"{file.name} has the seeds {stored_seeds} and {trace.n_workers} workers, but the spec has {seeds} and {n}."
@@ -355,7 +355,7 @@ def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarra
     environments = setup.environments
     if setup.cluster is None:  # The unit of time was measured during the run.
         environments = tuple(
-            environment.with_time_unit(trace.replicas[0].unit_s or 1.0) for environment in environments
+            environment.with_time_unit(trace.seed_runs[0].unit_s or 1.0) for environment in environments
         )
     return _Claim(
         dataclasses.replace(setup, events=trace, environments=environments, is_live=True),
@@ -377,15 +377,15 @@ def _check(
     """
     verdicts = []
     exact_states = []
-    for replica, kept in enumerate(claim.kept):
-        trace = claim.setup.trace.replica(replica)
-        difference, final_states = _compare_states(launcher, claim, trace, replica)
+    for seed_index, kept in enumerate(claim.kept):
+        trace = claim.setup.trace.of_seed(seed_index)
+        difference, final_states = _compare_states(launcher, claim, trace, seed_index)
         # The manifest lists one trace hash per seed. The slice is empty if that list is too short.
-        if difference is None and hashes is not None and [trace.hash] != hashes[replica : replica + 1]:
+        if difference is None and hashes is not None and [trace.hash] != hashes[seed_index : seed_index + 1]:
             difference = "in its trace, which does not have the hash in the manifest, although all logged states are equal"
         verdict = Checked(
             name=claim.setup.name,
-            seed=trace.replicas[0].seed or 0,
+            seed=trace.seed_runs[0].seed or 0,
             events=len(trace),
             states=kept.event.size,
             difference=difference,
@@ -413,10 +413,12 @@ def _check_metrics(
         if n_points != 0
     }
     fast_states = states_of(fast_replay)
-    for replica, verdict in enumerate(verdicts):
-        rounding = relative_error(fast_states, exact_states[replica], replica, claim.setup.trace.n_workers)
-        difference = metric_difference(claim.metrics, replayed_metrics, replica, fast_replay.dtype)
-        verdicts[replica] = verdict._replace(difference=difference, rounding=rounding)
+    for seed_index, verdict in enumerate(verdicts):
+        rounding = relative_error(
+            fast_states, exact_states[seed_index], seed_index, claim.setup.trace.n_workers
+        )
+        difference = metric_difference(claim.metrics, replayed_metrics, seed_index, fast_replay.dtype)
+        verdicts[seed_index] = verdict._replace(difference=difference, rounding=rounding)
         # The negation also catches NaN.
         if not rounding < FAR:
             warn(
@@ -455,15 +457,15 @@ def _exact_replay(
 
 
 def _compare_states(
-    launcher: Launcher, claim: _Claim, trace: Trace, replica: int
+    launcher: Launcher, claim: _Claim, trace: Trace, seed_index: int
 ) -> tuple[str | None, Elements]:
     """Replay one seed exactly, and describe its first difference from the log, if any.
 
     Also return the states at which the replay stopped, or none if the log is too damaged to replay.
     """
-    seed = trace.replicas[0].seed or 0
-    kept = claim.kept[replica]
-    problem = claim.setup.problems[replica]
+    seed = trace.seed_runs[0].seed or 0
+    kept = claim.kept[seed_index]
+    problem = claim.setup.problems[seed_index]
     malformed = first_malformed(kept, trace)
     if malformed:
         return malformed, {}
@@ -477,7 +479,7 @@ def _compare_states(
             f"No state changed in the run of {claim.setup.name}, seed {seed}, so there is nothing to verify. Use a longer run.",
         )
     kernel_code, initial_states, shapes = at_start(
-        trace.ops, problem, claim.setup.algorithms[replica], claim.setup.environments[replica], seed
+        trace.ops, problem, claim.setup.algorithms[seed_index], claim.setup.environments[seed_index], seed
     )
     if log_fault is not None:
         # Replay anyway to look for an earlier difference, unless the log names a node without a state.

@@ -175,12 +175,12 @@ class TraceTask:
         n_workers = simulation.trace.n_workers
         objective_weights = problem.worker_weights(context.shards)
 
-        def evaluate(params, key, replica):
-            """Return a model's loss on a mini-batch of a random worker of its seed (``replica``)."""
+        def evaluate(params, key, seed_index):
+            """Return a model's loss on a mini-batch of a random worker of its seed (``seed_index``)."""
             key = jax.random.fold_in(jax.random.fold_in(key, int(Draw.META_LOSS)), step)
             worker_key, batch_key = jax.random.split(key)
             # The workers of all seeds are numbered consecutively.
-            worker = replica * n_workers + jax.random.randint(worker_key, (), 0, n_workers, jnp.int32)
+            worker = seed_index * n_workers + jax.random.randint(worker_key, (), 0, n_workers, jnp.int32)
             shard = context.shard_of[worker]
             batch_index = jnp.zeros((), jnp.uint32)
             loss, _ = problem.value_and_gradient(params, context.shards, shard, batch_key, batch_index)
@@ -189,7 +189,7 @@ class TraceTask:
         # Select one worker per model: every worker, or the first of each seed if they share a model.
         workers_per_model = n_workers // simulation.models
         model_owners = slice(None, None, workers_per_model)
-        losses = jax.vmap(evaluate)(models, run_state.keys[model_owners], context.replica_of[model_owners])
+        losses = jax.vmap(evaluate)(models, run_state.keys[model_owners], context.seed_of[model_owners])
         is_up = None if chunk.members is None else chunk.members.ravel()
         return (run_state, step + 1), losses.mean(where=is_up)
 

@@ -82,7 +82,7 @@ def check_hyperparameter(key: str, value: Any) -> Any:
     if isinstance(value, bool | str | list | tuple | Mapping) or value is None:
         raise InvalidInput(key, value, "a finite number, at least 0")
     if not isinstance(value, Real):
-        return value  # This is an array with one value per replica, or a traced value.
+        return value  # This is an array with one value per seed, or a traced value.
     if not 0 <= float(value) < float("inf"):
         raise InvalidInput(key, value, "a finite number, at least 0")
     return float(value)

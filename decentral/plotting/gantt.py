@@ -230,8 +230,8 @@ def gantt_figure(
 
     if until_s is not None and not 0 < until_s < np.inf:
         raise InvalidInput("until_s", until_s, "a positive, finite number of seconds")
-    replicas = trace.replicas
-    trace = trace.replica(0)
+    seed_runs = trace.seed_runs
+    trace = trace.of_seed(0)
     chart = chart_of(trace)
     # A run of zero duration still needs a time axis of positive length.
     until_s = min(until_s or chart.beginning_s, trace.horizon_s) or 1.0
@@ -243,11 +243,11 @@ def gantt_figure(
         grid = figure.add_gridspec(2, 8, height_ratios=(0.5 + chart_height_in, 2.6))
         chart_axes = figure.add_subplot(grid[0, :6])
         _draw_bars(chart_axes, chart, until_s)
-        chart_axes.set_ylabel("node" if trace.replicas[0].labels else "worker")
+        chart_axes.set_ylabel("node" if trace.seed_runs[0].labels else "worker")
         chart_axes.set_title("The beginning of the run" if until_s < trace.horizon_s else "The whole run")
         notes = [chart.note, _draw_lines(chart_axes, chart, until_s)]
-        if len(replicas) > 1:
-            notes.insert(0, f"Seed {replicas[0].seed}, the first of {len(replicas)}.")
+        if len(seed_runs) > 1:
+            notes.insert(0, f"Seed {seed_runs[0].seed}, the first of {len(seed_runs)}.")
         if trace.duration_s is not None:
             notes.append("In the time shares, communication that overlaps computation counts as computation.")
         _draw_shares(figure.add_subplot(grid[0, 6:], sharey=chart_axes), utilization(trace), chart.workers)

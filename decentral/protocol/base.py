@@ -27,7 +27,7 @@ from decentral.protocol.service import Service
 from decentral.protocol.stop import Stop
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 from decentral.trace.ops import StageShape
-from decentral.trace.trace import Replica, Trace
+from decentral.trace.trace import SeedRun, Trace
 
 COMMUNICATION_PATTERNS = {
     "exchange": "pairwise exchanges between neighbors",
@@ -395,17 +395,17 @@ class Environment:
         """Whether a worker that has missed an ``average`` must download the result before it takes part again."""
         return self.on_return == "copy" and self.requirements.patterns[0] == "average"
 
-    def marked(self, replica: Replica) -> Replica:
-        """Return a copy of ``replica``, the metadata of one seed's run, with the workers' names and the time unit filled in.
+    def marked(self, seed_run: SeedRun) -> SeedRun:
+        """Return a copy of ``seed_run``, the metadata of one seed's run, with the workers' names and the time unit filled in.
 
         The names come from ``topology.labels``. The time unit is ``time_unit_s``, the number of seconds to which the edges'
         exchange rates refer. On a cluster, it is the mean time between two gradients of a worker.
 
         Args:
-            replica: A ``Replica`` object, which holds the run's seed and end time. It is stored with the run's events.
+            seed_run: A ``SeedRun`` object, which holds the run's seed and end time. It is stored with the run's events.
         """
         labels = tuple(map(str, self.topology.labels))
-        return dataclasses.replace(replica, labels=labels or replica.labels, unit_s=self.time_unit_s)
+        return dataclasses.replace(seed_run, labels=labels or seed_run.labels, unit_s=self.time_unit_s)
 
     def with_time_unit(self, unit_s: float) -> Environment:
         """Return a copy of this environment in which one time unit lasts ``unit_s`` seconds.

@@ -20,7 +20,7 @@ from decentral.protocol.service import gradient_rate
 from decentral.protocol.stop import Stop, StopAtGradients
 from decentral.topology import DirectedTopology, Topology
 from decentral.trace.merging import joined
-from decentral.trace.trace import Replica, Trace
+from decentral.trace.trace import SeedRun, Trace
 
 PIECE_EVENTS = 2**18
 """The number of events per piece when a whole trace is generated."""
@@ -262,7 +262,7 @@ class Pieces:
         _require_equal(self.passes.setdefault(key, digest), digest)  # The first reading stores its digest.
 
     def _labeled(self, trace: Trace) -> Trace:
-        return dataclasses.replace(trace, replicas=(Replica(self.seed, self.horizon_s),))
+        return dataclasses.replace(trace, seed_runs=(SeedRun(self.seed, self.horizon_s),))
 
     def _run(self, events: int) -> Iterator[Trace]:
         warning = yield from self.run(self.until_s, events)

@@ -28,7 +28,7 @@ from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
 from decentral.topology.rates import optimal_rates_within
 from decentral.trace.merging import joined
 from decentral.trace.ops import CANCEL, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, GRADIENT, Op
-from decentral.trace.trace import Replica, Trace
+from decentral.trace.trace import SeedRun, Trace
 
 
 @dataclass(frozen=True)
@@ -471,8 +471,8 @@ class _IdealTrace:
                 worker = worker[kept]
             gradients_left -= len(gradient_ns)
             exchange_ns, edge = edge_clocks.until(border_ns, span_ns / 1e9 * exchanges_per_s)
-            replica = Replica(self.seed, end_s)
-            yield _ordered(gradient_ns, worker, exchange_ns, topology.edges[edge], topology.n, replica)
+            seed_run = SeedRun(self.seed, end_s)
+            yield _ordered(gradient_ns, worker, exchange_ns, topology.edges[edge], topology.n, seed_run)
 
 
 class _TimeVaryingClocks:
@@ -518,7 +518,7 @@ def _ordered(
     exchange_ns: np.ndarray,
     ends: np.ndarray,
     n: int,
-    replica: Replica,
+    seed_run: SeedRun,
 ) -> Trace:
     """Merge gradients and exchanges into a trace. At equal times, gradients come first."""
     ticks_ns = np.concatenate([gradient_ns, exchange_ns])
@@ -528,7 +528,7 @@ def _ordered(
     operands = np.full((len(ticks_ns), 2), -1, np.int32)
     operands[: len(gradient_ns), 0] = worker
     operands[len(gradient_ns) :] = ends
-    return Trace(ticks_ns[order] / 1e9, op[order], operands[order], (GRADIENT, EXCHANGE), n, (replica,))
+    return Trace(ticks_ns[order] / 1e9, op[order], operands[order], (GRADIENT, EXCHANGE), n, (seed_run,))
 
 
 def _no_gradients(stop: StopAtGradients) -> InvalidInput:

@@ -52,7 +52,7 @@ class Recorded:
         """The file's events, and their start in seconds on its own clock, such as Unix time."""
         is_archive = str(self.path).endswith(".npz")
         if is_archive and files.read_arrays(self.path, "protocol.path", "a trace file", only=("header",)):
-            return Trace.load(self.path).replica(0), 0.0
+            return Trace.load(self.path).of_seed(0), 0.0
         return read_log(self.path)
 
     def environment(
@@ -99,7 +99,7 @@ class Recorded:
             )
         gradients = int(trace.gradients_of_events.sum())
         rate = gradients / (trace.n_workers * trace.horizon_s) if trace.horizon_s else 0.0
-        unit_s = trace.replicas[0].unit_s or (1 / rate if rate else 1.0)
+        unit_s = trace.seed_runs[0].unit_s or (1 / rate if rate else 1.0)
         return Environment(
             trace.realized_topology(unit_s) or topology, rate, unit_s, requirements, costs=costs
         )
@@ -116,12 +116,12 @@ class Recorded:
             InvalidInput: The file ends before the stopping condition is met.
         """
         trace = self.trace
-        replica = dataclasses.replace(trace.replicas[0], seed=int(seed))
-        trace = dataclasses.replace(trace, replicas=(replica,))
+        seed_run = dataclasses.replace(trace.seed_runs[0], seed=int(seed))
+        trace = dataclasses.replace(trace, seed_runs=(seed_run,))
         if isinstance(stop, StopAtTime):
             stop_s = self._elapsed_s(stop.time_s)
             cut = trace.cut(int(np.searchsorted(trace.time_s, stop_s, side="right")))
-            return dataclasses.replace(cut, replicas=(dataclasses.replace(replica, horizon_s=stop_s),))
+            return dataclasses.replace(cut, seed_runs=(dataclasses.replace(seed_run, horizon_s=stop_s),))
         most = int(trace.gradients_of_events.sum())
         if most < stop.gradients:
             raise InvalidInput(

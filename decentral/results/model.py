@@ -84,14 +84,14 @@ class FinalModels:
             models, leaves=[[[] for _ in models.names] for _ in parameters], averages=models.leaves
         )
 
-    def select(self, replica: int, worker: int | None, like: Any = None) -> Any:
+    def select(self, seed_index: int, worker: int | None, like: Any = None) -> Any:
         """Return a copy of a worker's parameters, or for None the average, structured as ``like``.
 
-        ``replica`` is the index of the seed. Without ``like``, the result has the stored structure.
+        ``seed_index`` is the index of the seed. Without ``like``, the result has the stored structure.
         """
-        stacked = self.leaves[replica]  # The leaves of one seed, each indexed by worker.
+        stacked = self.leaves[seed_index]  # The leaves of one seed, each indexed by worker.
         if worker is None:
-            leaves = [self._average(replica, index) for index in range(len(stacked))]
+            leaves = [self._average(seed_index, index) for index in range(len(stacked))]
         elif len(stacked[0]):  # This is the number of workers whose models are stored.
             check_integer("worker", worker, 0, len(stacked[0]) - 1)
             leaves = [np.array(leaf[worker]) for leaf in stacked]
@@ -116,10 +116,12 @@ class FinalModels:
             )
         return jax.tree.unflatten(structure, leaves)
 
-    def _average(self, replica: int, index: int) -> np.ndarray:
+    def _average(self, seed_index: int, index: int) -> np.ndarray:
         if self.averages:
-            return np.array(self.averages[replica][index])
-        return average(self.leaves[replica][index], None if self.members is None else self.members[replica])
+            return np.array(self.averages[seed_index][index])
+        return average(
+            self.leaves[seed_index][index], None if self.members is None else self.members[seed_index]
+        )
 
     def save(self, path: Path, seeds: Sequence[int]) -> None:
         """Write all models and their averages to a safetensors file atomically."""
@@ -151,13 +153,13 @@ class FinalModels:
         return tensors, json.dumps(header)
 
     def _tensors(self, seeds: Sequence[int]) -> Iterator[tuple[str, np.ndarray]]:
-        for replica, (seed, leaves) in enumerate(zip(seeds, self.leaves, strict=True)):
+        for seed_index, (seed, leaves) in enumerate(zip(seeds, self.leaves, strict=True)):
             for index, (name, leaf) in enumerate(zip(self.names, leaves, strict=True)):
                 if isinstance(leaf, list):
                     parts = {f"worker_{worker}": tensor for worker, tensor in enumerate(leaf)}
                 else:
                     parts = {"workers": leaf}
-                parts["average"] = self._average(replica, index)
+                parts["average"] = self._average(seed_index, index)
                 for part, tensor in parts.items():
                     yield f"seed_{seed}/{part}/{name}", np.asarray(tensor, order="C")
 

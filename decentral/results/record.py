@@ -158,13 +158,13 @@ class Record:
         """
         if isinstance(trace, Stream):
             return trace.times_s, trace.events
-        marks = self.marks(np.array([replica.horizon_s for replica in trace.replicas]), trace.one_horizon)
+        marks = self.marks(np.array([seed_run.horizon_s for seed_run in trace.seed_runs]), trace.one_horizon)
         if marks.times_s is not None:
             return marks.times_s, marks.before(trace, 0)
         if marks.values[-1] > len(trace):
             raise self.beyond(len(trace))
         times_s = np.concatenate([[0.0], trace.time_s])[marks.values]
-        return np.broadcast_to(times_s, (len(trace.replicas), len(times_s))), marks.values
+        return np.broadcast_to(times_s, (len(trace.seed_runs), len(times_s))), marks.values
 
     def marks(self, horizons_s: np.ndarray, one_horizon: bool) -> Marks:
         """Return the points of a run at which its metrics are evaluated.

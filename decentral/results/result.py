@@ -356,8 +356,8 @@ class Result:
             >>> result.model().shape, result.model(worker=3).shape
             ((5,), (5,))
         """
-        models, replica = self._models_of(seed)
-        return models.select(replica, worker, like)
+        models, seed_index = self._models_of(seed)
+        return models.select(seed_index, worker, like)
 
     def model_state(self, worker: int | None = None, *, seed: int | None = None, like: Any = None) -> Any:
         """Return the non-trainable state of the model, such as BatchNorm statistics, at the end of the run.
@@ -373,8 +373,8 @@ class Result:
         Returns:
             A pytree of NumPy arrays, or None if the model has no non-trainable state.
         """
-        models, replica = self._models_of(seed)
-        return None if models.state is None else models.state.select(replica, worker, like)
+        models, seed_index = self._models_of(seed)
+        return None if models.state is None else models.state.select(seed_index, worker, like)
 
     def _models_of(self, seed: int | None) -> tuple[FinalModels, int]:
         if seed is not None and seed not in self.seeds:
@@ -539,7 +539,7 @@ class Result:
         trace = self.trace
         if trace is None or trace.duration_s is None or not trace.horizon_s:
             return None
-        per_seed = [utilization(trace.replica(index)) for index in range(len(trace.replicas))]
+        per_seed = [utilization(trace.of_seed(index)) for index in range(len(trace.seed_runs))]
         return float(np.mean([usage.idle_share for usage in per_seed]))
 
     def interval(self, metric: str) -> tuple[np.ndarray, np.ndarray]:

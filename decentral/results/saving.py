@@ -36,7 +36,7 @@ def save_results(results: Sequence[Any], out: str | os.PathLike, *, overwrite: b
         trace_hash = tuple(info.get("trace_hash", name))
         trace_names[name] = name_by_hash.setdefault(trace_hash, name)
     traces = {result.name: result.trace for result in results if result.name in name_by_hash.values()}
-    node_labels = next((trace.replicas[0].labels for trace in traces.values() if trace is not None), ())
+    node_labels = next((trace.seed_runs[0].labels for trace in traces.values() if trace is not None), ())
     trace_hashes = {name: infos[name].get("trace_hash", ()) for name in traces}
     manifest = new_manifest(
         Path(out).resolve().name,

@@ -225,7 +225,7 @@ def replay(
             name=name,
             devices=devices,
         )
-    has_time_unit = trace.replicas[0].unit_s or not isinstance(environment, Topology | None)
+    has_time_unit = trace.seed_runs[0].unit_s or not isinstance(environment, Topology | None)
     checks = REPLAY_CHECKS if has_time_unit else (missing_time_unit, *REPLAY_CHECKS)
     simulation = Simulation(setup)
     simulation.warnings += [*noticed, *named(setup.name, findings_of(setup, checks))]

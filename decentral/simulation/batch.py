@@ -1,4 +1,4 @@
-"""Batched execution of several runs as independent replicas in one simulation, for tuning trials and small runs of a sweep."""
+"""Batched execution of several runs as independent seeds in one simulation, for tuning trials and small runs of a sweep."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def kind_of(setup: Setup) -> tuple:
     environments = setup.environments
     algorithms = setup.algorithms
     environment = environments[0]
-    # A simulation reads its time unit, cluster and message sizes from its first replica, so they must agree.
+    # A simulation reads its time unit, cluster and message sizes from its first seed, so they must agree.
     has_unequal_speeds = environment.cluster is not None and environment.cluster.unequal
     timing = environment.time_unit_s, has_unequal_speeds, trace.duration_s is None
     sizes = (
@@ -41,7 +41,7 @@ def kind_of(setup: Setup) -> tuple:
         environment.costs.reply_bytes,
     )
     exchange_weights, _ = step_weights(algorithms, environments, np.float32)
-    # One environment that does not specify whether its exchanges overlap would switch off the step weights of all replicas.
+    # One environment that does not specify whether its exchanges overlap would switch off the step weights of all seeds.
     missing_weights = environment.exchanges_overlap is None, exchange_weights is None
     # The communication patterns that occur decide where the model is stored and how gradients are scaled.
     patterns = {op.pattern for op in trace.ops if trace.counts[op.name]}

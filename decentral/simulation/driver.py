@@ -113,31 +113,31 @@ def _divergence_error(run: Simulation) -> Diverged:
     is_in_diverged_seed = np.repeat(run.bad, run.models)
     largest_model = int(np.argmax(np.where(is_in_diverged_seed, magnitudes, -1.0)))
     seed_index, worker = divmod(largest_model, run.models)
-    replica = run.trace.replicas[seed_index]
+    seed_run = run.trace.seed_runs[seed_index]
     # A finite state can still overflow its loss, which may be a sum of squares.
     symptom = "too large for a finite loss" if np.isfinite(magnitudes[largest_model]) else "NaN or infinite"
     # The state diverged between the latest record and the next. run.events counts the events before each.
     n_evaluations = len(run.recorded)
     since_s = run.times_s[seed_index, n_evaluations - 1] if n_evaluations else 0.0
     if n_evaluations == len(run.events):  # The divergence followed the last evaluation.
-        time_s = float(replica.horizon_s)
+        time_s = float(seed_run.horizon_s)
         executed_events = len(run.trace)
     else:
         time_s = float(run.times_s[seed_index, n_evaluations])
         executed_events = int(run.events[n_evaluations])
     owner = {
-        "worker": worker_name(replica.labels, worker),
+        "worker": worker_name(seed_run.labels, worker),
         "server": "the server",
         "stage": f"pipeline {worker}",
     }[run.holder]
     message = (
-        f"the state of {owner} (seed {replica.seed}) became {symptom} "
+        f"the state of {owner} (seed {seed_run.seed}) became {symptom} "
         f"between {since_s:.6g} and {time_s:.6g} s. "
         + remedy(run.algorithms[seed_index], run.environments[seed_index], run.holder)
     )
     if executed_events == 0:
         message = (
-            f"a metric or the state (seed {replica.seed}) is NaN or infinite before the first update. Check the initial "
+            f"a metric or the state (seed {seed_run.seed}) is NaN or infinite before the first update. Check the initial "
             "parameters, the loss function, and the training and validation data. Class labels must be integers from 0 to the "
             "number of classes minus 1."
         )
@@ -146,6 +146,6 @@ def _divergence_error(run: Simulation) -> Diverged:
         executed_events,
         time_s,
         worker,
-        replica.seed,
+        seed_run.seed,
         RunOutcome(run).result(),
     )

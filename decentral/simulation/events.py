@@ -21,7 +21,7 @@ from decentral.topology.nodes import naming
 from decentral.trace import stream as windows
 from decentral.trace.merging import merge
 from decentral.trace.stream import Stream
-from decentral.trace.trace import Replica, Trace
+from decentral.trace.trace import SeedRun, Trace
 
 MANY_GRADIENTS = 10
 """The expected number of gradients per worker at or above which a run without any gradient is an error."""
@@ -98,16 +98,16 @@ def _events_of(setup: Setup) -> Trace | Stream:
 def _stream_of(setup: Setup) -> Stream:
     """Return the events of all seeds as a stream, which generates them in parts instead of storing them."""
     sources = []
-    replicas = []
+    seed_runs = []
     for environment, seed in zip(setup.environments, setup.seeds, strict=True):
         source = setup.protocol.stream(environment, setup.stop, seed)
         sources.append(source)
-        # A replica is the metadata of one seed, to which `marked` adds the worker labels and the time unit.
-        replicas.append(environment.marked(Replica(seed, source.horizon_s)))
+        # `marked` adds the worker labels and the time unit.
+        seed_runs.append(environment.marked(SeedRun(seed, source.horizon_s)))
     record = setup.record
     # Creating the stream runs through all events once, to count them and to locate the evaluations.
     with naming(setup.environments[0].topology.labels):
-        stream = Stream(sources, tuple(replicas), record.marks, unequal_samples(setup.problems))
+        stream = Stream(sources, tuple(seed_runs), record.marks, unequal_samples(setup.problems))
     # Evaluations may be requested after given numbers of events, which the run must reach.
     if record.events is not None and record.events[-1] > len(stream):
         raise record.beyond(len(stream))
@@ -117,23 +117,23 @@ def _stream_of(setup: Setup) -> Stream:
 def _timeline(protocol: Protocol, environment: Environment, stop: Stop, seed: int) -> Trace:
     with naming(environment.topology.labels):
         trace = protocol.timeline(environment, stop, seed)
-    return dataclasses.replace(trace, replicas=(environment.marked(trace.replicas[0]),))
+    return dataclasses.replace(trace, seed_runs=(environment.marked(trace.seed_runs[0]),))
 
 
 def _require_gradients(trace: Trace | Stream, environments: Sequence[Environment]) -> None:
     """Raise ``NoGradients`` for a seed that has none, although many were expected."""
     gradients_per_seed = trace.gradients_of_workers.reshape(len(environments), -1).sum(1)
-    for replica, environment, n_gradients in zip(
-        trace.replicas, environments, gradients_per_seed, strict=True
+    for seed_run, environment, n_gradients in zip(
+        trace.seed_runs, environments, gradients_per_seed, strict=True
     ):
-        expected = environment.gradients_per_s * replica.horizon_s
+        expected = environment.gradients_per_s * seed_run.horizon_s
         if n_gradients or expected < MANY_GRADIENTS:
             continue
         advice = "If you wrote the protocol, check that its workers call ctx.compute()."
         if environment.cluster_or_default.faults.outage:
             advice = f"Check the outages in cluster.faults (down, crash_every_s, down_s). {advice}"
         message = (
-            f"No worker computed a gradient in {replica.horizon_s:.3g} s, although each would compute about {expected:.3g} if "
+            f"No worker computed a gradient in {seed_run.horizon_s:.3g} s, although each would compute about {expected:.3g} if "
             f"it never waited. Workers may be down, or waiting for messages that do not arrive in time. {advice}"
         )
         raise NoGradients("cluster", message)

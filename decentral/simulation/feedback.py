@@ -28,8 +28,8 @@ def feedback_keys(trace: Trace, algorithm: Algorithm, keys: jax.Array) -> jax.Ar
     if feedback.units == "private" and not request_codes:
         return jax.vmap(lambda key: jax.random.fold_in(key, int(Draw.FEEDBACK)))(keys)
     seed_keys = [
-        jax.random.fold_in(jax.random.key(replica.seed or 0), int(Draw.FEEDBACK))
-        for replica in trace.replicas
+        jax.random.fold_in(jax.random.key(seed_run.seed or 0), int(Draw.FEEDBACK))
+        for seed_run in trace.seed_runs
     ]
     shared_keys = jnp.repeat(jnp.stack(seed_keys), trace.n_workers)
     unit_of_worker = np.zeros(trace.total_workers, np.uint32)  # The first OPU has the shared matrix.

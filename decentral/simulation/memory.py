@@ -56,7 +56,7 @@ def check_memory(
     record: Record,
     environment: Environment,
     *,
-    replicas: int = 1,
+    n_seeds: int = 1,
     may_stream: bool = False,
     n: int | None = None,
     problem: Problem | None = None,
@@ -71,9 +71,9 @@ def check_memory(
     one also its states.
     """
     n = environment.topology.n if n is None else n
-    workers = n * replicas
+    workers = n * n_seeds
     evaluations = record.number
-    events = replicas * expected_events(protocol, stop, environment, n)
+    events = n_seeds * expected_events(protocol, stop, environment, n)
     is_streamed = may_stream and can_stream(protocol, record, environment)
     events_in_memory = min(events, window_events(workers)) if is_streamed else events
     bytes_by_purpose = {

@@ -47,7 +47,6 @@ class RunOutcome:
     If the simulation computes several runs, ``member`` selects one, whose seeds begin at the position ``first``. Wall times
     and execution statistics still cover the whole simulation.
 
-    A *replica* is the set of workers of one seed.
     ``times_s`` and ``events`` give the time of each evaluation and the number of events before it. ``slots``
     counts the buffers in each *bank*, the array for one kind of state or message. ``run.holder`` is the kind
     of node that stores the models, and ``run.served`` says whether both workers and servers have states.
@@ -67,11 +66,11 @@ class RunOutcome:
             self.times_s, self.events = run.record.schedule(self.trace)
             _, slots = assign_slots(self.trace)
             self.slots = {bank: size for bank, size in slots.items() if bank in run.slots}
-        self._replicas = slice(first, first + len(self.trace.replicas))
-        self.problems = run.problems[self._replicas]
-        self.algorithms = run.algorithms[self._replicas]
-        self.environments = run.environments[self._replicas]
-        self.ending = after_run.Ending(run, self.setup, self.trace, self._replicas, self.times_s)
+        self._seed_range = slice(first, first + len(self.trace.seed_runs))
+        self.problems = run.problems[self._seed_range]
+        self.algorithms = run.algorithms[self._seed_range]
+        self.environments = run.environments[self._seed_range]
+        self.ending = after_run.Ending(run, self.setup, self.trace, self._seed_range, self.times_s)
 
     @cached_property
     def warnings(self) -> list[UserWarning]:
@@ -105,7 +104,7 @@ class RunOutcome:
 
         if recorded:
             for name in recorded[0]:
-                metrics[name] = np.stack([entry[name][self._replicas] for entry in recorded], axis=1)
+                metrics[name] = np.stack([entry[name][self._seed_range] for entry in recorded], axis=1)
         # Pipelines and servers send messages of several sizes, so their bytes were counted by event type.
         metrics["bytes"] = metrics.pop("activation_bytes", metrics["messages"] * self.run.message_bytes)
         metrics["bytes"] += metrics.pop("state_bytes", 0)  # These are the downloads after outages.
@@ -115,18 +114,18 @@ class RunOutcome:
         """Return the result so far, to which ``with_target`` can add the time to a target."""
         run = self.run
         setup = self.setup
-        model_range = slice(self._replicas.start * run.models, self._replicas.stop * run.models)
+        model_range = slice(self._seed_range.start * run.models, self._seed_range.stop * run.models)
         layout = run.executor.layout
         # The result gets functions that return the final states and models on demand.
         get_final_states, get_models = run.executor.final(
             model_range, self.algorithms, run.elapsed_at_end(), layout.among_models(run.members)
         )
         # The members are the workers that are up. Only they count in the average model.
-        members = None if run.members is None else run.members[self._replicas]
+        members = None if run.members is None else run.members[self._seed_range]
         get_models = partial(_with_members, get_models, layout.among_models(members))
         if run.program.model_state is not None:
             # A neural network may also have non-trainable state, such as BatchNorm statistics.
-            model_states = jax.tree.map(lambda leaf: leaf[self._replicas], run.executor.model_states())
+            model_states = jax.tree.map(lambda leaf: leaf[self._seed_range], run.executor.model_states())
             get_models = partial(
                 _with_model_states,
                 get_models,
@@ -211,7 +210,7 @@ class RunOutcome:
 
     @cached_property
     def _counts(self) -> dict[str, np.ndarray]:
-        """The cumulative counters, such as gradients and messages, as float64 arrays of shape ``(replicas, evaluations)``."""
+        """The cumulative counters, such as gradients and messages, as float64 arrays of shape ``(seeds, evaluations)``."""
         trace = self.trace
         evaluations = len(self.events)
         if self.run.stream is not None:
@@ -224,8 +223,8 @@ class RunOutcome:
         counts = {name: values.cumsum(-1)[..., :evaluations] for name, values in totals.items()}
         # A model that accumulates gradients is updated only once per events_per_update events.
         updates = counts["updates"] // self.algorithms[0].events_per_update
-        # A pipeline has one row of updates per stage, and these are summed within each replica.
-        counts["updates"] = updates.reshape(len(trace.replicas), -1, evaluations).sum(1)
+        # A pipeline has one row of updates per stage, and these are summed within each seed.
+        counts["updates"] = updates.reshape(len(trace.seed_runs), -1, evaluations).sum(1)
         counts_by_op = counts.pop("ops")
         # A worker fetches another one's state after an outage.
         if FETCH in trace.ops:
@@ -247,9 +246,9 @@ class RunOutcome:
         # The price of traffic depends on its routes, which are arrays (source, target, relative traffic).
         routes = None
         if cluster.prices.traffic_gb is not None:
-            sent_bytes = float(self.metrics()["bytes"][:, -1:].sum()) / len(trace.replicas)
+            sent_bytes = float(self.metrics()["bytes"][:, -1:].sum()) / len(trace.seed_runs)
             if self.run.stream is None and not trace.has_stages:
-                routes = traffic_routes(trace.replica(0), self.setup.protocol, environment)
+                routes = traffic_routes(trace.of_seed(0), self.setup.protocol, environment)
             elif self._has_exchanges:
                 # Assume equal traffic on every edge and in both directions.
                 edges = environment.topology.edges
@@ -265,7 +264,7 @@ class RunOutcome:
         run = self.run
         trace = self.trace
         environment = self.environments[0]
-        relative_gradient_rates = run.rates[self._replicas]
+        relative_gradient_rates = run.rates[self._seed_range]
         constants: dict[str, Any] = {
             "workers": trace.n_workers,
             "events": len(trace),
@@ -327,8 +326,8 @@ class RunOutcome:
             cluster = environment.cluster  # Only this one has the compute times of the hardware.
         if cluster is not None and cluster.faults.outage and self.run.holder != "stage":
             possible_gradients = sum(
-                replica.horizon_s * (1 / cluster.gradient_s(self.trace.n_workers, replica.seed or 0)).sum()
-                for replica in self.trace.replicas
+                seed_run.horizon_s * (1 / cluster.gradient_s(self.trace.n_workers, seed_run.seed or 0)).sum()
+                for seed_run in self.trace.seed_runs
             )
             entries["goodput"] = float(self.trace.gradients_of_workers.sum() / possible_gradients)
         return entries
@@ -347,7 +346,7 @@ class RunOutcome:
         if step is None or duration_s <= 0:
             return {}
         cluster = environment.cluster_or_default
-        gradients = float(self.trace.gradients_of_workers.sum()) / len(self.trace.replicas)
+        gradients = float(self.trace.gradients_of_workers.sum()) / len(self.trace.seed_runs)
         achieved = step.performance(cluster, gradients / duration_s)
         return {
             "cost": dataclasses.asdict(achieved) | achieved.totals(duration_s),
@@ -356,7 +355,7 @@ class RunOutcome:
 
     @property
     def _mean_horizon_s(self) -> float:
-        return float(np.mean([replica.horizon_s for replica in self.trace.replicas]))
+        return float(np.mean([seed_run.horizon_s for seed_run in self.trace.seed_runs]))
 
     def _memory_bytes(self) -> dict[str, Any]:
         """Return the size of one state of each kind, and the peak in flight over all seeds.
@@ -372,7 +371,7 @@ class RunOutcome:
             return {"stages": None}  # The peak in flight can only be computed from the whole trace.
         stages = self.problems[0].stages.shapes
         peak_bytes = stage_bytes(
-            in_flight(self.trace.replica(0)),
+            in_flight(self.trace.of_seed(0)),
             [bytes_of[f"stage:{stage.kind}"] for stage in stages],
             stash=[bytes_of.get(f"stash:{stage.kind}", 0) for stage in stages],
             activation=[bytes_of.get(f"token:{stage.gives}", 0) for stage in stages],
@@ -402,7 +401,7 @@ def _timeline(trace: Trace) -> dict[str, Any]:
 
 def _link_load(setup: Setup) -> dict[str, np.ndarray]:
     """Return the first seed's load of each link, which a report cannot compute without user code."""
-    load = link_load(setup.trace.replica(0), setup.protocol, setup.environments[0])
+    load = link_load(setup.trace.of_seed(0), setup.protocol, setup.environments[0])
     return {field: np.asarray(value) for field, value in load._asdict().items()}
 
 

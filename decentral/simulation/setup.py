@@ -41,15 +41,15 @@ class Setup:
 
     A setup is created in two steps. First, :func:`decentral.simulation.inputs.setups_of` checks and collects the inputs. Then
     :func:`decentral.simulation.events.with_events` adds the events (gradients, messages and so on), which a ``Simulation`` can
-    execute. Below, a replica is the set of workers of one seed.
+    execute.
 
     Attributes:
         name: The name of the result.
-        seeds: The seed of each replica.
-        problems: The problem of each replica.
-        environments: The rates and message sizes of each replica. They are None if a trace is replayed without a topology.
-        algorithms: The algorithm of each replica, with resolved step sizes.
-        given: The algorithm of the first replica as the user gave it, before its unset step sizes were derived.
+        seeds: The seeds, which repeat if several runs are batched.
+        problems: The problem of each seed.
+        environments: The rates and message sizes of each seed. They are None if a trace is replayed without a topology.
+        algorithms: The algorithm of each seed, with resolved step sizes.
+        given: The algorithm of the first seed as the user gave it, before its unset step sizes were derived.
         record: The recording options.
         protocol: The protocol, or None if a trace is replayed.
         cluster: The user's cluster. If its compute time depends on the problem, that time has been filled in.
@@ -67,7 +67,7 @@ class Setup:
         shapes: The array shapes for which an earlier run was compiled, so that this run can reuse the compiled code. An empty
             ``BatchShapes()`` marks the first run of such a series, which allocates spare message buffers for the sake of later
             runs.
-        events: The events of all replicas, once they are known.
+        events: The events of all seeds, once they are known.
         is_live: Whether the events were measured on real processes.
         trace_name: The name under which the events are saved. If several setups share their events, it is the name of the first
             of these setups.
@@ -108,7 +108,7 @@ class Setup:
         assert isinstance(self.events, Trace)
         return self.events
 
-    def checked_size(self, replicas: int | None = None, data_sets: int | None = None) -> Size:
+    def checked_size(self, n_seeds: int | None = None, data_sets: int | None = None) -> Size:
         """Check that the run fits into memory, and return its expected size.
 
         For a batch of similar runs, the arguments give its numbers of seeds and different problems.
@@ -118,7 +118,7 @@ class Setup:
             self.stop,
             self.record,
             self.environments[0],
-            replicas=replicas or len(self.seeds),
+            n_seeds=n_seeds or len(self.seeds),
             may_stream=self.may_stream,
             problem=self.problems[0],
             algorithm=self.algorithms[0],
@@ -139,13 +139,13 @@ def replay_setup(
     **fields: Any,
 ) -> Setup:
     """Convert and check the arguments of :func:`decentral.replay`."""
-    replicas = len(trace.replicas)
+    n_seeds = len(trace.seed_runs)
     if isinstance(environment, Topology):
-        environment = Environment(environment).with_time_unit(trace.replicas[0].unit_s or 1.0)
-    environments = one_per_seed("environment", environment, replicas)
-    problems = one_per_seed("problem", problem, replicas)
+        environment = Environment(environment).with_time_unit(trace.seed_runs[0].unit_s or 1.0)
+    environments = one_per_seed("environment", environment, n_seeds)
+    problems = one_per_seed("problem", problem, n_seeds)
     check_workers(problems, trace)
-    unresolved = tuple(map(as_algorithm, one_per_seed("algorithm", algorithm, replicas)))
+    unresolved = tuple(map(as_algorithm, one_per_seed("algorithm", algorithm, n_seeds)))
     problems = tuple(arranged_for_trace(unresolved[0], problem, trace) for problem in problems)
     if starts_differ(problems, fields.get("initial")):
         unresolved = tuple(map(for_unequal_starts, unresolved))
@@ -158,7 +158,7 @@ def replay_setup(
         executor = checked_executor(executor, problems, record, fields.get("devices"))
     return Setup(
         name=name,
-        seeds=tuple(replica.seed or 0 for replica in trace.replicas),
+        seeds=tuple(seed_run.seed or 0 for seed_run in trace.seed_runs),
         problems=problems,
         environments=environments,
         algorithms=algorithms,

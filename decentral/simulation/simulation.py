@@ -83,14 +83,14 @@ class Simulation:
         self.unrecorded: dict[str, dict[str, np.ndarray]] = {}
         self.dtype = np.dtype(self.problems[0].dtype)
         if self.environments[0] is None:
-            self.unit_s = trace.replicas[0].unit_s or 1.0
+            self.unit_s = trace.seed_runs[0].unit_s or 1.0
         else:
             self.unit_s = self.environments[0].time_unit_s
         self.wall_s: dict[str, float] = dict.fromkeys(("timeline", "plan", "compile", "run", "record"), 0.0)
         self.wall_s["timeline"] = setup.events_wall_s
         self.recorded: list[dict[str, np.ndarray]] = []  # The metrics of each evaluation so far.
         self.states: list[PyTree] = []  # The states at each evaluation, if record.states is set.
-        self.bad = np.zeros(len(trace.replicas), bool)
+        self.bad = np.zeros(len(trace.seed_runs), bool)
         # These are the warnings of the executor and of the traced code.
         with collected_warnings() as self.warnings:
             layout = self._prepare(is_batched)
@@ -234,14 +234,14 @@ class Simulation:
         """Return the arrays that events read: hyperparameters, data, random keys and weights."""
         trace = self.trace
         problem = self.problems[0]
-        keys = self.start.keys_of([jax.random.key(replica.seed or 0) for replica in trace.replicas])
-        replica_of, worker_in_replica = np.divmod(np.arange(trace.total_workers), trace.n_workers)
+        keys = self.start.keys_of([jax.random.key(seed_run.seed or 0) for seed_run in trace.seed_runs])
+        seed_of, worker_in_seed = np.divmod(np.arange(trace.total_workers), trace.n_workers)
         n_shards = jax.tree.leaves(problem.shards)[0].shape[0]  # This is 1 if all workers share their data.
-        model_of = worker_in_replica // problem.workers_per_model  # A pipeline's stages share one model.
+        model_of = worker_in_seed // problem.workers_per_model  # A pipeline's stages share one model.
         shard_of = np.minimum(model_of, n_shards - 1)
         if self.per_problem:
             # The data shards of the seeds are concatenated.
-            shard_of += replica_of * n_shards
+            shard_of += seed_of * n_shards
 
         has_one_optimizer = self.holder == "server" and not self.served
         # These factors weight workers by their share of the data, or correct for their unequal speeds.
@@ -254,7 +254,7 @@ class Simulation:
             algorithm=algorithm,
             shards=shards,
             shard_of=jnp.asarray(shard_of, jnp.int32),
-            replica_of=jnp.asarray(replica_of, jnp.int32),
+            seed_of=jnp.asarray(seed_of, jnp.int32),
             keys=keys,
             gradient_scale=scales.gradients,
             feedback_keys=feedback_keys(trace, self.algorithms[0], keys),
@@ -351,7 +351,7 @@ class Simulation:
 
     @property
     def _no_time(self) -> np.ndarray:
-        return np.zeros(self.models * len(self.trace.replicas), self.dtype)
+        return np.zeros(self.models * len(self.trace.seed_runs), self.dtype)
 
     def members_after(self, events: int) -> np.ndarray | None:
         """Return a mask ``(seeds, workers)`` of the workers that count in the model, or None if none can fail.
@@ -379,7 +379,7 @@ class Simulation:
         """Return the time units from each model's last update to the end, or zeros before it."""
         if self.holder == "stage" or self.has_diverged or not self.done:
             return self._no_time
-        ends_s = np.array([replica.horizon_s for replica in self.trace.replicas])
+        ends_s = np.array([seed_run.horizon_s for seed_run in self.trace.seed_runs])
         return self._elapsed(self.executor.last_write_s(None), ends_s)
 
     def _elapsed(self, written_s: np.ndarray, times_s: np.ndarray) -> np.ndarray:

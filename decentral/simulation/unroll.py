@@ -158,7 +158,7 @@ class Unroll:
     def start(self, algorithm: Any, key: jax.Array | None = None) -> Moment:
         """Return the state before the first event. ``key`` replaces the run's own seeds."""
         simulation = self.simulation
-        seeds = [replica.seed or 0 for replica in simulation.trace.replicas]
+        seeds = [seed_run.seed or 0 for seed_run in simulation.trace.seed_runs]
         if key is None:
             seed_keys = [jax.random.key(seed) for seed in seeds]
         else:
@@ -198,15 +198,17 @@ class Unroll:
         """Return the stacked parameters at the end of a chunk. Pipelines are not supported."""
         simulation = self.simulation
         context = self._context(algorithm, moment)
-        replicas = len(simulation.trace.replicas)
+        n_seeds = len(simulation.trace.seed_runs)
 
-        def params_of(state, elapsed, replica):
-            of_replica = self.program.algorithm_of(context, replica)
-            return of_replica.eval_params(of_replica.flow(state, elapsed))
+        def params_of(state, elapsed, seed_index):
+            of_seed = self.program.algorithm_of(context, seed_index)
+            return of_seed.eval_params(of_seed.flow(state, elapsed))
 
-        replica = jnp.repeat(jnp.arange(replicas), simulation.models)
-        states = held(simulation.program, simulation.context, moment.banks, simulation.holder, len(replica))
-        return jax.vmap(params_of)(states, chunk.elapsed, replica)
+        seed_index = jnp.repeat(jnp.arange(n_seeds), simulation.models)
+        states = held(
+            simulation.program, simulation.context, moment.banks, simulation.holder, len(seed_index)
+        )
+        return jax.vmap(params_of)(states, chunk.elapsed, seed_index)
 
     def values(self, algorithm: Any, moment: Moment, metric: str = "loss") -> jax.Array:
         """Execute the run from its start, and return a metric of shape ``(evaluations, seeds)``."""

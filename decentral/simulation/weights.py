@@ -35,27 +35,26 @@ def with_objective_weights(trace: Trace, weights: np.ndarray | None) -> Trace:
     """Return a trace whose averages weigh each model like its worker's loss in the objective.
 
     The second operand of an averaging event selects a *table* in ``trace.groups``, with one entry (sender,
-    weight) per participant. ``weights`` covers the workers of all replicas, that is, of all seeds.
+    weight) per participant. ``weights`` covers the workers of all seeds.
     """
     average_code = next((code for code, op in enumerate(trace.ops) if op.pattern == AVERAGE.pattern), None)
     if weights is None or average_code is None:
         return trace
-    # Replicas may share a table of participants, but weigh them differently. So each gets a copy, after the originals.
+    # Seeds may share a table of participants, but weigh them differently. So each gets a copy, after the originals.
     average_events = np.flatnonzero(trace.op == average_code)
     n_originals = len(trace.groups)
-    # Encode each pair (replica, table) as one integer, to find the distinct pairs.
+    # Encode each pair (seed, table) as one integer, to find the distinct pairs.
     uses = (
-        trace.replica_of_event[average_events].astype(np.int64) * n_originals
-        + trace.operands[average_events, 1]
+        trace.seed_of_event[average_events].astype(np.int64) * n_originals + trace.operands[average_events, 1]
     )
     distinct_uses, copy_of_average = np.unique(uses, return_inverse=True)
-    replica_of_copy, original_of_copy = np.divmod(distinct_uses, max(1, n_originals))
+    seed_of_copy, original_of_copy = np.divmod(distinct_uses, max(1, n_originals))
     groups = trace.groups.taken(np.concatenate([np.arange(n_originals), original_of_copy]))
 
     # Reweight the entries of each copy, and keep their sum.
     table_of_entry = np.repeat(np.arange(len(groups)), groups.sizes)
-    first_worker = trace.n_workers * np.concatenate([np.zeros(n_originals, np.int64), replica_of_copy])
-    # Senders are numbered within their replica, whereas `weights` numbers the workers of all replicas.
+    first_worker = trace.n_workers * np.concatenate([np.zeros(n_originals, np.int64), seed_of_copy])
+    # Senders are numbered within their seed, whereas `weights` numbers the workers of all seeds.
     reweighted = groups.weight * weights[first_worker[table_of_entry] + groups.sender]
     old_sums = np.bincount(table_of_entry, groups.weight, len(groups))
     new_sums = np.bincount(table_of_entry, reweighted, len(groups))
@@ -71,7 +70,7 @@ def relative_rates(trace: Trace, models: int) -> np.ndarray:
 
     The stages of each of the ``models`` pipelines share their mean. A seed without gradients gets ones.
     """
-    applied = trace.gradients_of_workers.reshape(len(trace.replicas), -1).astype(float)
+    applied = trace.gradients_of_workers.reshape(len(trace.seed_runs), -1).astype(float)
     if trace.has_stages:
         by_pipeline = applied.reshape(len(applied), models, -1)
         applied = np.broadcast_to(by_pipeline.mean(2, keepdims=True), by_pipeline.shape).reshape(

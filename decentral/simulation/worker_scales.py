@@ -73,7 +73,7 @@ def worker_scales(
 
     step_scales = None
     if algorithm.rescale == "realized_rate":
-        gradient_counts = trace.gradients_of_workers.reshape(len(trace.replicas), -1)
+        gradient_counts = trace.gradients_of_workers.reshape(len(trace.seed_runs), -1)
         inverse_rates = (gradient_counts.mean(1, keepdims=True) / np.maximum(gradient_counts, 1)).ravel()
         if _steps_with_optimizer(algorithm, problem) and not _averages_accumulators(algorithm, problem):
             step_scales = inverse_rates

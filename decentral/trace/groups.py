@@ -39,8 +39,8 @@ class Groups:
 
     Attributes:
         start: The offset of each table, followed by the number of entries, int64 of shape ``(tables + 1,)``.
-        receiver: The index of the receiver within its replica (seed), or -1 for none, int32 of shape ``(entries,)``.
-        sender: The index of the sender within its replica, int32 of shape ``(entries,)``.
+        receiver: The index of the receiver within its seed, or -1 for none, int32 of shape ``(entries,)``.
+        sender: The index of the sender within its seed, int32 of shape ``(entries,)``.
         weight: The weight of each entry, float64 of shape ``(entries,)``.
         duration_s: The seconds that the sender spent computing each gradient, float64 of shape ``(entries,)``. It is 0 for
             entries that are messages. Like ``Trace.duration_s``, it is used only for charts and summaries.

@@ -520,24 +520,24 @@ def export_csv(trace: Trace, path: str | os.PathLike[str]) -> Path:
     Times are written with full precision. The number of workers, the end time and the seed are not stored.
 
     Args:
-        trace: A trace with one replica (seed), at most one server, and no all-reduces or mixing steps.
+        trace: A trace with one seed, at most one server, and no all-reduces or mixing steps.
         path: The file to write. An existing file is replaced atomically.
 
     Returns:
         The path of the file.
 
     Raises:
-        InvalidInput: The trace has several replicas or servers, or contains event types that the CSV format cannot express.
+        InvalidInput: The trace has several seeds or servers, or contains event types that the CSV format cannot express.
     """
     path = Path(path)
     unsupported = [op.name for op in trace.ops if trace.counts[op.name] and op.name not in _ROW_OPS]
-    if unsupported or len(trace.replicas) != 1 or trace.banks:
+    if unsupported or len(trace.seed_runs) != 1 or trace.banks:
         if unsupported:
             obstacle = f"the event types {unsupported}"
         elif trace.banks:
             obstacle = f"{trace.persistent['server']} servers"
         else:
-            obstacle = f"{len(trace.replicas)} replicas (seeds)"
+            obstacle = f"{len(trace.seed_runs)} seeds"
         raise Conflict(
             "trace",
             f"A trace with {obstacle} cannot be written as CSV. The CSV format supports only one seed and at most one server. "

@@ -1,4 +1,4 @@
-"""Combine the traces of several replicas (seeds), or the consecutive parts of one trace."""
+"""Combine the traces of several seeds, or the consecutive parts of one trace."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from decentral.errors import Conflict
 from decentral.trace.groups import GROUP_COLUMNS, Groups
 from decentral.trace.trace import (
     REQUIRED_COLUMNS,
-    Replica,
+    SeedRun,
     Trace,
-    as_replica,
+    as_seed,
     bank_mask,
     select_events,
     with_own_tables,
@@ -21,7 +21,7 @@ from decentral.trace.trace import (
 
 
 def merge(traces: Sequence[Trace]) -> Trace:
-    """Interleave the traces of independent runs as the replicas of one trace.
+    """Interleave the traces of independent runs as the seeds of one trace.
 
     Workers are renumbered, but the IDs of gradients and messages are not.
     """
@@ -35,10 +35,10 @@ def merge(traces: Sequence[Trace]) -> Trace:
                 "Traces can be merged only if they have the same structure, but one has "
                 f"{_describe_structure(first)}, and another has {_describe_structure(trace)}.",
             )
-    replicas = tuple(replica for trace in traces for replica in trace.replicas)
-    first_replicas = np.cumsum([0, *(len(trace.replicas) for trace in traces)])
+    seed_runs = tuple(seed_run for trace in traces for seed_run in trace.seed_runs)
+    first_indices = np.cumsum([0, *(len(trace.seed_runs) for trace in traces)])
     return in_order(
-        [among(trace, int(index), replicas) for trace, index in zip(traces, first_replicas, strict=False)]
+        [among(trace, int(index), seed_runs) for trace, index in zip(traces, first_indices, strict=False)]
     )
 
 
@@ -47,9 +47,9 @@ def _describe_structure(trace: Trace) -> str:
     return f"{trace.n_workers} workers, the event types {names} and the state arrays {trace.persistent}"
 
 
-def among(trace: Trace, index: int, replicas: tuple[Replica, ...]) -> Trace:
-    """Renumber a trace as the replica ``index`` of a trace with the given replicas."""
-    return dataclasses.replace(as_replica(trace, index), replicas=replicas)
+def among(trace: Trace, index: int, seed_runs: tuple[SeedRun, ...]) -> Trace:
+    """Renumber a trace as the seed ``index`` of a trace with the given ``seed_runs``."""
+    return dataclasses.replace(as_seed(trace, index), seed_runs=seed_runs)
 
 
 def in_order(parts: Sequence[Trace]) -> Trace:

@@ -1,8 +1,7 @@
 """The assignment of storage positions (slots) to the gradients and messages that are in transit.
 
 A trace names each gradient or message by an *ID*. One event *opens* it, which takes a slot, and a later one
-*closes* it, which frees the slot. A *bank* holds the slots of one type, and a *replica* is the run of one
-seed.
+*closes* it, which frees the slot. A *bank* holds the slots of one type.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ _CLOSES = 2
 
 
 def persistent_banks(trace: Trace) -> dict[str, int]:
-    """Return the numbers of workers, servers and pipeline stages over all replicas."""
-    return {name: size * len(trace.replicas) for name, size in trace.persistent.items()}
+    """Return the numbers of workers, servers and pipeline stages over all seeds."""
+    return {name: size * len(trace.seed_runs) for name, size in trace.persistent.items()}
 
 
 def assign_slots(trace: Trace) -> tuple[np.ndarray, dict[str, int]]:
@@ -64,16 +63,16 @@ class SlotBook:
     def assign(self, window: Trace) -> np.ndarray:
         """Return the operands of the next part of the trace, with slots in place of IDs."""
         operands = window.operands.copy()
-        replicas = len(window.replicas)
-        # With group ops, one replica's events can be scheduled ahead of another's, so replicas must not share slots.
-        n_free_lists = replicas if any(op.is_group for op in window.ops) else 1
+        n_seeds = len(window.seed_runs)
+        # With group ops, one seed's events can be scheduled ahead of another's, so seeds must not share slots.
+        n_free_lists = n_seeds if any(op.is_group for op in window.ops) else 1
         for bank in slot_banks(window):
             role = slot_roles(window.ops, operands.shape[1], bank)
             if bank not in self._banks:
                 self._banks[bank] = _empty_tables(n_free_lists)
             # This rewrites `operands` in place, and returns the allocator's state for the next part.
             invalid_event, self.sizes[bank], self._banks[bank] = _allocate(
-                window.op, window.replica_of_event, role, operands, self.sizes.get(bank, 0), self._banks[bank]
+                window.op, window.seed_of_event, role, operands, self.sizes.get(bank, 0), self._banks[bank]
             )
             if invalid_event >= 0:
                 op = window.ops[window.op[invalid_event]].name
@@ -90,31 +89,31 @@ class SlotBook:
 
 def _empty_tables(n_free_lists: int) -> tuple[np.ndarray, ...]:
     """Return the state of the allocator of one bank, in which -1 marks an empty entry."""
-    keys = np.full(16, -1, np.int64)  # A hash table of `replica << 32 | ID`, whose size is a power of 2.
+    keys = np.full(16, -1, np.int64)  # A hash table of `seed << 32 | ID`, whose size is a power of 2.
     slots = np.full(16, -1, np.int32)  # The slot of each key.
     next_free = np.full(16, -1, np.int32)  # The successor of each slot in its free list.
-    first_free = np.full(n_free_lists, -1, np.int32)  # One list per replica, or one for all.
+    first_free = np.full(n_free_lists, -1, np.int32)  # One list per seed, or one for all.
     return keys, slots, next_free, first_free
 
 
 @njit
-def _allocate(op, replica, role, operands, size, tables):
+def _allocate(op, seed_index, role, operands, size, tables):
     """Replace the IDs of one bank by slots, in place. ``size`` slots exist so far.
 
     The result is the first event with an invalid ID or -1, and ``size`` and ``tables`` for the next call.
 
-    ``op`` and ``replica`` have one entry per event. ``role[op, position]`` has the flags ``_OPENS`` and
+    ``op`` and ``seed_index`` have one entry per event. ``role[op, position]`` has the flags ``_OPENS`` and
     ``_CLOSES``, or is -1 for an operand of another bank.
     """
-    # `keys` and `slots` are a hash table from each open (replica, ID) to its slot. Free slots form linked
-    # lists, one per replica or one for all, with the heads `first_free`. -1 marks an empty entry.
+    # `keys` and `slots` are a hash table from each open (seed, ID) to its slot. Free slots form linked
+    # lists, one per seed or one for all, with the heads `first_free`. -1 marks an empty entry.
     keys, slots, next_free, first_free = tables
     n_open = 0
     for key in keys:
         n_open += key >= 0
     for event in range(op.size):
-        free_list = replica[event] if first_free.size > 1 else 0
-        key_offset = np.int64(replica[event]) << 32
+        free_list = seed_index[event] if first_free.size > 1 else 0
+        key_offset = np.int64(seed_index[event]) << 32
         # An event opens its slots before it closes any, so that it never reuses a slot that it frees.
         for is_closing_pass in (False, True):
             for position in range(operands.shape[1]):

@@ -7,7 +7,7 @@ The second pass yields *windows* of consecutive events, which are batched and ex
 A *segment* consists of the events between two evaluation points. If a window holds whole segments, it is batched exactly as the
 whole trace would be. A longer segment is split, and the batching starts afresh at the split. This module does not import JAX.
 
-A *source* generates the events of one replica (seed) in *pieces* of any length. *Marks* are the positions of
+A *source* generates the events of one seed in *pieces* of any length. *Marks* are the positions of
 the evaluation points, as times, as shares of the run, or (with the kind ``"events"``) as numbers of events.
 """
 
@@ -25,7 +25,7 @@ from decentral.topology.base import Topology
 from decentral.trace.merging import among, in_order, joined
 from decentral.trace.ops import EXCHANGE, group_position
 from decentral.trace.slots import SlotBook
-from decentral.trace.trace import ColumnHash, PairCounts, Replica, Trace
+from decentral.trace.trace import ColumnHash, PairCounts, SeedRun, Trace
 
 SAMPLED_EVENTS = 2**17
 """The number of initial events from which the parallelism of a trace is estimated. At least eight per worker are used."""
@@ -36,7 +36,7 @@ WINDOW_EVENTS = 2**20
 The limit is raised to eight events per worker if that is more. If events apply many gradients each, it counts gradients instead.
 """
 PIECE_EVENTS = 2**18
-"""The number of events that are generated at a time, over all replicas."""
+"""The number of events that are generated at a time, over all seeds."""
 
 
 def window_events(total_workers: int) -> int:
@@ -86,14 +86,14 @@ class Stream:
     """A trace (a run's sequence of events) that is generated again on demand instead of being stored, to save memory.
 
     A stream can replace a :class:`Trace` wherever only totals are needed, and not the individual events. The attributes
-    ``replicas``, ``ops``, ``n_workers``, ``banks``, ``counts``, ``gradients_of_workers``, ``hashes`` and ``pair_counts`` have the
+    ``seeds``, ``ops``, ``n_workers``, ``banks``, ``counts``, ``gradients_of_workers``, ``hashes`` and ``pair_counts`` have the
     same meaning as in a trace.
 
-    ``marks`` places the evaluation points, given the replicas' end times and whether these are equal.
+    ``marks`` places the evaluation points, given the seeds' end times and whether these are equal.
     ``samples`` is the argument of :func:`count_events`.
 
     Attributes:
-        times_s: The time in seconds of each evaluation point, shape ``(replicas, evaluation points)``.
+        times_s: The time in seconds of each evaluation point, shape ``(seeds, evaluation points)``.
         events: The number of events before each evaluation point, shape ``(evaluation points,)``.
         totals: The numbers of events, gradients and messages between evaluation points, as :func:`count_events` returns them.
         slots: For each type of gradient or message, the number of storage positions that are needed to hold them in transit.
@@ -108,14 +108,14 @@ class Stream:
     def __init__(
         self,
         sources: Sequence[Source],
-        replicas: tuple[Replica, ...],
+        seed_runs: tuple[SeedRun, ...],
         marks: Callable[[np.ndarray, bool], Marks],
         samples: np.ndarray | None = None,
     ) -> None:
         self._sources = tuple(sources)
-        self.replicas = replicas
+        self.seed_runs = seed_runs
         self._samples = samples
-        horizons_s = np.array([replica.horizon_s for replica in replicas])
+        horizons_s = np.array([seed_run.horizon_s for seed_run in seed_runs])
         points = marks(horizons_s, self.one_horizon)
 
         # The first pass adds to these counters, and sets sample, slots, hashes and times_s.
@@ -130,17 +130,17 @@ class Stream:
         self.ops = self.sample.ops
         self.n_workers = self.sample.n_workers
         self.banks = self.sample.banks
-        # The totals have the shape (ops, replicas, segments).
+        # The totals have the shape (ops, seeds, segments).
         counts = self.totals["ops"].sum((1, 2)).astype(int).tolist()
         self.counts = {op.name: count for op, count in zip(self.ops, counts, strict=True)}
 
     def _read(self, marks: Marks) -> None:
         """Make the first pass, which counts and hashes the events and locates the evaluation points."""
         slot_book = SlotBook()
-        hashers = [ColumnHash() for _ in self.replicas]
+        hashers = [ColumnHash() for _ in self.seed_runs]
         first_pieces = []
         mark_times_s = []
-        for piece in _interleaved(self._sources, self.replicas):
+        for piece in _interleaved(self._sources, self.seed_runs):
             # The first pieces form the sample. Gradients count toward its size, as an all-reduce holds many.
             if self.gradients_of_workers.sum() + self._length < 2 * sampled_events(piece.total_workers):
                 first_pieces.append(piece)
@@ -151,19 +151,19 @@ class Stream:
             self._count(piece, marks)
             slot_book.assign(piece)  # Only the number of slots is needed.
             for index, hasher in enumerate(hashers):
-                hasher.add(piece.replica(index))
+                hasher.add(piece.of_seed(index))
 
         self.sample = joined(first_pieces)
         self.slots = dict(sorted(slot_book.sizes.items()))
         self.hashes = tuple(
-            hasher.hexdigest(self.sample, replica.horizon_s)
-            for hasher, replica in zip(hashers, self.replicas, strict=True)
+            hasher.hexdigest(self.sample, seed_run.horizon_s)
+            for hasher, seed_run in zip(hashers, self.seed_runs, strict=True)
         )
         if marks.kind == "events":
             # Marks before the first event lie in no piece, and have the time 0.
             at_zero = np.zeros(int((marks.values == 0).sum()))
             times_s = np.concatenate([at_zero, *mark_times_s])
-            self.times_s = np.broadcast_to(times_s, (len(self.replicas), len(times_s)))
+            self.times_s = np.broadcast_to(times_s, (len(self.seed_runs), len(times_s)))
         else:
             assert marks.times_s is not None
             self.times_s = marks.times_s
@@ -188,22 +188,22 @@ class Stream:
 
     @property
     def total_workers(self) -> int:
-        """The total number of workers over all replicas (seeds)."""
-        return self.n_workers * len(self.replicas)
+        """The total number of workers over all seeds."""
+        return self.n_workers * len(self.seed_runs)
 
     @property
     def horizon_s(self) -> float:
-        """The end time of the trace in seconds, which is the latest end time of any replica (seed)."""
-        return max(replica.horizon_s for replica in self.replicas)
+        """The end time of the trace in seconds, which is the latest end time of any seed."""
+        return max(seed_run.horizon_s for seed_run in self.seed_runs)
 
     @cached_property
     def one_horizon(self) -> bool:
-        """Whether all replicas (seeds) end at the same time."""
-        return len({replica.horizon_s for replica in self.replicas}) == 1
+        """Whether all seeds end at the same time."""
+        return len({seed_run.horizon_s for seed_run in self.seed_runs}) == 1
 
     def realized_rates(self) -> dict[str, float]:
         """Return the rates that :meth:`Trace.realized_rates` describes."""
-        worker_seconds = sum(replica.horizon_s for replica in self.replicas) * self.n_workers or np.inf
+        worker_seconds = sum(seed_run.horizon_s for seed_run in self.seed_runs) * self.n_workers or np.inf
         sums = {name: float(values.sum()) for name, values in self.totals.items()}
         return {
             "gradient": sums["gradients"] / worker_seconds,
@@ -211,9 +211,11 @@ class Stream:
             "message": sums["messages"] / worker_seconds,
         }
 
-    def realized_topology(self, unit_s: float = 1.0, replica: int = 0) -> Topology | None:
+    def realized_topology(self, unit_s: float = 1.0, seed_index: int = 0) -> Topology | None:
         """Return the graph that :meth:`Trace.realized_topology` describes."""
-        return self.pair_counts.topology(self.n_workers, replica, self.replicas[replica].horizon_s, unit_s)
+        return self.pair_counts.topology(
+            self.n_workers, seed_index, self.seed_runs[seed_index].horizon_s, unit_s
+        )
 
     @property
     def sections(self) -> int:
@@ -249,7 +251,7 @@ class Stream:
         # An evaluation point belongs to the window of the last event before it.
         window_of_point = np.searchsorted(boundaries[1:-1], self.events, side="left")
         pending: list[Trace] = []
-        pieces = _interleaved(self._sources, self.replicas)
+        pieces = _interleaved(self._sources, self.seed_runs)
         n_generated = 0
         for window_index, (first_event, end_event) in enumerate(
             zip(boundaries[:-1].tolist(), boundaries[1:].tolist(), strict=True)
@@ -268,25 +270,25 @@ class Stream:
             )
 
 
-def _interleaved(sources: Sequence[Source], replicas: tuple[Replica, ...]) -> Iterator[Trace]:
-    """Yield the events of all replicas in pieces, in the order that ``merge`` would give."""
-    generators = [_replica_pieces(source, index, replicas) for index, source in enumerate(sources)]
-    if len(replicas) == 1:
+def _interleaved(sources: Sequence[Source], seed_runs: tuple[SeedRun, ...]) -> Iterator[Trace]:
+    """Yield the events of all seeds in pieces, in the order that ``merge`` would give."""
+    generators = [_seed_pieces(source, index, seed_runs) for index, source in enumerate(sources)]
+    if len(seed_runs) == 1:
         yield from generators[0]
         return
     pending = [next(generator) for generator in generators]
-    unfinished = list(range(len(replicas)))
+    unfinished = list(range(len(seed_runs)))
     while unfinished:
-        # Events are ordered by time or, if the replicas end at different times, by the share of their run.
+        # Events are ordered by time or, if the seeds end at different times, by the share of their run.
         keys = [part.time_s if part.one_horizon else part.progress for part in pending]
-        # An unfinished replica may have more events from its last key on, so only earlier events are ready.
+        # An unfinished seed may have more events from its last key on, so only earlier events are ready.
         last_keys = {index: keys[index][-1] if len(keys[index]) else -np.inf for index in unfinished}
         earliest_last_key = min(last_keys.values())
         ready_counts = [int(np.searchsorted(key, earliest_last_key, side="left")) for key in keys]
         yield in_order([part.part(0, count) for part, count in zip(pending, ready_counts, strict=True)])
 
         pending = [part.part(count, None) for part, count in zip(pending, ready_counts, strict=True)]
-        # Generate more events of the replicas that hold the others back.
+        # Generate more events of the seeds that hold the others back.
         for index, last_key in last_keys.items():
             if last_key == earliest_last_key:
                 piece = next(generators[index], None)
@@ -297,21 +299,21 @@ def _interleaved(sources: Sequence[Source], replicas: tuple[Replica, ...]) -> It
     yield in_order(pending)
 
 
-def _replica_pieces(source: Source, index: int, replicas: tuple[Replica, ...]) -> Iterator[Trace]:
-    """Yield the pieces of one replica, renumbered for merging and without durations and lags."""
-    for piece in source.pieces(max(1, PIECE_EVENTS // len(replicas))):
+def _seed_pieces(source: Source, index: int, seed_runs: tuple[SeedRun, ...]) -> Iterator[Trace]:
+    """Yield the pieces of one seed, renumbered for merging and without durations and lags."""
+    for piece in source.pieces(max(1, PIECE_EVENTS // len(seed_runs))):
         groups = dataclasses.replace(piece.groups, duration_s=np.zeros(len(piece.groups.sender)))
-        yield among(dataclasses.replace(piece, groups=groups, duration_s=None, lag_s=None), index, replicas)
+        yield among(dataclasses.replace(piece, groups=groups, duration_s=None, lag_s=None), index, seed_runs)
 
 
 def count_events(
     trace: Trace, segment: np.ndarray, segments: int, samples: np.ndarray | None = None
 ) -> dict[str, np.ndarray]:
-    """Return float64 counts of shape ``(replicas, segments)``, given the segment of each event.
+    """Return float64 counts of shape ``(seeds, segments)``, given the segment of each event.
 
     Besides ``gradients``, ``exchanges`` and ``messages``, the keys are:
 
-    * ``ops``: the events of each type, shape ``(ops, replicas, segments)``.
+    * ``ops``: the events of each type, shape ``(ops, seeds, segments)``.
     * ``updates``: the events that apply gradients. In a pipeline, the shape is ``(total_workers, segments)``.
     * ``samples`` and ``sent_samples``: the samples in applied and in exchanged gradients. They are present if
       the argument ``samples`` gives the samples per gradient of each worker.
@@ -326,23 +328,23 @@ def count_events(
             .reshape(n_categories, segments)
         )
 
-    replica = trace.replica_of_event
-    replicas = len(trace.replicas)
+    seed_index = trace.seed_of_event
+    n_seeds = len(trace.seed_runs)
     is_update = np.minimum(trace.gradients_of_events, 1)
     if trace.has_stages:
         worker_of_event = trace.operands[:, 0]
         updates = summed(worker_of_event, trace.total_workers, is_update)
     else:
-        updates = summed(replica, replicas, is_update)
-    op_and_replica = trace.op.astype(np.int64) * replicas + replica
-    op_counts = summed(op_and_replica, len(trace.ops) * replicas).reshape(-1, replicas, segments)
+        updates = summed(seed_index, n_seeds, is_update)
+    op_and_seed = trace.op.astype(np.int64) * n_seeds + seed_index
+    op_counts = summed(op_and_seed, len(trace.ops) * n_seeds).reshape(-1, n_seeds, segments)
     is_exchange = np.array([op.pattern == EXCHANGE.pattern for op in trace.ops])
     totals = {
         "ops": op_counts,
-        "gradients": summed(replica, replicas, trace.gradients_of_events),
+        "gradients": summed(seed_index, n_seeds, trace.gradients_of_events),
         "updates": updates,
         "exchanges": op_counts[is_exchange].sum(0),
-        "messages": summed(replica, replicas, trace.messages_of_events),
+        "messages": summed(seed_index, n_seeds, trace.messages_of_events),
     }
     if samples is None:
         return totals
@@ -355,8 +357,8 @@ def count_events(
             sent_samples[is_of_op] = samples[trace.operands[is_of_op, :2]].sum(1)
     applied_samples = np.bincount(event, samples[worker], len(trace))
     return totals | {
-        "samples": summed(replica, replicas, applied_samples),
-        "sent_samples": summed(replica, replicas, sent_samples),
+        "samples": summed(seed_index, n_seeds, applied_samples),
+        "sent_samples": summed(seed_index, n_seeds, sent_samples),
     }
 
 

@@ -5,7 +5,7 @@ buffer slots that it involves; see :mod:`decentral.trace.ops`. Simultaneous even
 
 An op's *code* is its index in ``Trace.ops``, and an operand's *bank* is its kind, such as ``"worker"``. The
 last operand of an all-reduce or a mixing step is the index of a *table* in ``Trace.groups``, whose *entries*
-each have a sender and a receiver, numbered within their replica (seed).
+each have a sender and a receiver, numbered within their seed.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ MOST_IDLE = 2**22
 
 
 @dataclass(frozen=True)
-class Replica:
-    """The seed, end time and worker names of one replica.
+class SeedRun:
+    """The seed, end time and worker names of one run in a trace.
 
-    A trace can hold several independent runs of the same workers, usually one per seed. Each of them is a replica.
+    A trace can hold several independent runs of the same workers, usually one per seed.
 
     Attributes:
-        seed: The seed of the replica's random draws, or None for an imported trace.
+        seed: The seed of the run's random draws, or None for an imported trace.
         horizon_s: The end time in seconds, at or after the last event. If a run stops after a number of gradients, each seed
             has its own end time.
         labels: The user's names of workers 0, 1, ..., or an empty tuple if the workers are just numbered. They are used in charts
@@ -63,26 +63,26 @@ class Trace:
     ``result.trace``, from a protocol, from :meth:`from_arrays` or from :meth:`load`, and can run an algorithm on it with
     :func:`decentral.replay`.
 
-    One trace can hold several independent runs, usually one per seed. Each of these runs is called a *replica*, and has its own
-    workers. The events of all replicas are interleaved in order of time, and simultaneous events keep their order. If the
-    replicas end at different times, each event's time is taken as a fraction of its replica's end time (:attr:`progress`) for
+    One trace can hold several independent runs, usually one per seed. Each of them has its own
+    workers. The events of all seeds are interleaved in order of time, and simultaneous events keep their order. If the
+    seeds end at different times, each event's time is taken as a fraction of its seed's end time (:attr:`progress`) for
     this sorting.
 
     Attributes:
-        time_s: The time of each event in seconds, float64 of shape ``(events,)``. It does not decrease within a replica.
+        time_s: The time of each event in seconds, float64 of shape ``(events,)``. It does not decrease within a seed.
         op: The type of each event as an index into ``ops``, uint8 of shape ``(events,)``.
         operands: The participants of each event, int32 of shape ``(events, max participants)``. An entry is the index of a worker
             or a server, or the ID of a gradient or a message. Unused entries are -1.
         ops: The event types that ``op`` refers to.
-        n_workers: The number of workers in one replica. Replica r has the workers ``r * n_workers ... (r + 1) * n_workers - 1``.
-        replicas: The seed and the end time of each replica.
+        n_workers: The number of workers in one seed. Run r has the workers ``r * n_workers ... (r + 1) * n_workers - 1``.
+        seed_runs: The seed and the end time of each run.
         groups: The lists of the workers that take part in each all-reduce and each mixing step (round of synchronous gossip),
             with their weights.
         duration_s: The duration in seconds of the computation, transfer or all-reduce that ends with each event, float64 of
             shape ``(events,)``, or None if all events are instantaneous. Durations are used for charts and summaries. They do not
             affect the training results and do not enter the hash.
-        banks: The number of servers, and of pipeline stages of each type, in one replica. Each entry is a pair ``(name, size)``.
-            For example, ``("server", 3)`` means that replica 0 has the servers 0 to 2, replica 1 has the servers 3 to 5, and so
+        banks: The number of servers, and of pipeline stages of each type, in one seed. Each entry is a pair ``(name, size)``.
+            For example, ``("server", 3)`` means that run 0 has the servers 0 to 2, run 1 has the servers 3 to 5, and so
             on. The entry for servers can be omitted if there is only one.
         lag_s: How many seconds after its actual time each event is recorded, float64 of shape ``(events,)``, or None if no event
             is recorded late. :class:`~decentral.Rounds` records a round only after all workers have finished the previous one,
@@ -109,7 +109,7 @@ class Trace:
     operands: np.ndarray
     ops: tuple[Op, ...]
     n_workers: int
-    replicas: tuple[Replica, ...] = (Replica(),)
+    seed_runs: tuple[SeedRun, ...] = (SeedRun(),)
     groups: Groups = NO_GROUPS
     duration_s: np.ndarray | None = None
     banks: tuple[tuple[str, int], ...] = ()
@@ -122,13 +122,13 @@ class Trace:
 
     @property
     def horizon_s(self) -> float:
-        """The end time of the trace in seconds, which is the latest end time of any replica (seed)."""
-        return max(replica.horizon_s for replica in self.replicas)
+        """The end time of the trace in seconds, which is the latest end time of any seed."""
+        return max(seed_run.horizon_s for seed_run in self.seed_runs)
 
     @cached_property
     def one_horizon(self) -> bool:
-        """Whether all replicas (seeds) end at the same time."""
-        return len({replica.horizon_s for replica in self.replicas}) == 1
+        """Whether all seeds end at the same time."""
+        return len({seed_run.horizon_s for seed_run in self.seed_runs}) == 1
 
     @cached_property
     def progress(self) -> np.ndarray:
@@ -137,8 +137,8 @@ class Trace:
         If the trace holds several seeds, each event's time is divided by the end time of its own seed. A trace stores its events
         in ascending order of this fraction.
         """
-        horizons = np.array([replica.horizon_s or 1.0 for replica in self.replicas])
-        return self.time_s / horizons[self.replica_of_event]
+        horizons = np.array([seed_run.horizon_s or 1.0 for seed_run in self.seed_runs])
+        return self.time_s / horizons[self.seed_of_event]
 
     @property
     def has_stages(self) -> bool:
@@ -147,7 +147,7 @@ class Trace:
 
     @property
     def persistent(self) -> dict[str, int]:
-        """The number of workers, servers and pipeline stages in one replica (seed), as a dictionary.
+        """The number of workers, servers and pipeline stages in one seed, as a dictionary.
 
         Its keys are ``"worker"``, ``"server"`` and, for each type of pipeline stage, ``"stage:TYPE"``.
         """
@@ -160,7 +160,7 @@ class Trace:
         If the nodes of the communication graph have labels, these labels are the names. Otherwise each worker is named by its
         index. A trace with several seeds uses the labels of the first seed.
         """
-        return self.replicas[0].labels or tuple(map(str, range(self.n_workers)))
+        return self.seed_runs[0].labels or tuple(map(str, range(self.n_workers)))
 
     @classmethod
     def from_arrays(
@@ -244,7 +244,7 @@ class Trace:
             operands,
             ops=event_types,
             n_workers=int(n_workers),
-            replicas=(Replica(seed, float(horizon_s)),),
+            seed_runs=(SeedRun(seed, float(horizon_s)),),
             groups=groups,
             duration_s=duration_s,
             banks=tuple((str(name), int(size)) for name, size in banks),
@@ -260,7 +260,7 @@ class Trace:
         """
         self._check_shapes()
         self._check_times()
-        self._check_replicas()
+        self._check_seed_runs()
         self._check_indices()
         for code, op in enumerate(self.ops):
             self._check_operands(op, np.flatnonzero(self.op == code))
@@ -312,23 +312,23 @@ class Trace:
                 "Sort the events by time.",
             )
 
-    def _check_replicas(self) -> None:
-        """Check the end time, the time unit and the worker labels of each replica."""
+    def _check_seed_runs(self) -> None:
+        """Check the end time, the time unit and the worker labels of each seed."""
         time_s = self.time_s
-        for replica in self.replicas:
-            if not 0 <= replica.horizon_s < math.inf:
-                raise InvalidInput("horizon_s", replica.horizon_s, "a finite end time of at least 0 seconds")
-            if replica.unit_s is not None:
-                check_number("unit_s", replica.unit_s, 0, math.inf, above=True)
+        for seed_run in self.seed_runs:
+            if not 0 <= seed_run.horizon_s < math.inf:
+                raise InvalidInput("horizon_s", seed_run.horizon_s, "a finite end time of at least 0 seconds")
+            if seed_run.unit_s is not None:
+                check_number("unit_s", seed_run.unit_s, 0, math.inf, above=True)
         if time_s.size and self.horizon_s < time_s.max():
             raise InvalidInput(
                 "horizon_s", self.horizon_s, f"an end time at or after the last event ({time_s.max()} s)"
             )
-        for replica in self.replicas:
-            if len(replica.labels) not in (0, self.n_workers):
+        for seed_run in self.seed_runs:
+            if len(seed_run.labels) not in (0, self.n_workers):
                 raise Conflict(
                     "labels",
-                    f"The trace has {self.n_workers} workers, but {len(replica.labels)} labels. Give one per worker, or none.",
+                    f"The trace has {self.n_workers} workers, but {len(seed_run.labels)} labels. Give one per worker, or none.",
                 )
 
     def _check_indices(self) -> None:
@@ -372,7 +372,7 @@ class Trace:
     def _operand_limit(self, bank: str) -> tuple[int, str]:
         """Return the exclusive bound on the indices into a bank, and its wording for errors."""
         if bank in self.persistent:
-            limit = self.persistent[bank] * len(self.replicas)
+            limit = self.persistent[bank] * len(self.seed_runs)
             noun = f"a {bank} index" if bank in ("worker", "server") else f"an index into {bank}"
             return limit, f"{noun} from 0 to {limit - 1}"
         if bank == "group":
@@ -384,11 +384,11 @@ class Trace:
 
     def __repr__(self) -> str:
         counts = ", ".join(f"{count} {op}" for op, count in self.counts.items() if count)
-        return f"<Trace: {len(self.replicas)} x {self.n_workers} workers, {self.horizon_s:.6g} s: {counts or 'no events'}>"
+        return f"<Trace: {len(self.seed_runs)} x {self.n_workers} workers, {self.horizon_s:.6g} s: {counts or 'no events'}>"
 
     @cached_property
     def counts(self) -> dict[str, int]:
-        """The number of events of each type, such as ``"gradient"`` or ``"exchange"``, summed over all replicas (seeds)."""
+        """The number of events of each type, such as ``"gradient"`` or ``"exchange"``, summed over all seeds."""
         numbers = np.bincount(self.op, minlength=len(self.ops))
         return {op.name: int(number) for op, number in zip(self.ops, numbers, strict=True)}
 
@@ -445,7 +445,7 @@ class Trace:
                 event = np.repeat(events_of_op, self.groups.sizes[tables])
                 sender = self.groups.sender[self.groups.entries_of(tables)]
                 events.append(event)
-                workers.append(self.replica_of_event[event] * self.n_workers + sender)
+                workers.append(self.seed_of_event[event] * self.n_workers + sender)
         empty = [np.zeros(0, np.int64)]
         return np.concatenate(events or empty), np.concatenate(workers or empty)
 
@@ -479,7 +479,7 @@ class Trace:
             yield self.part(first, first + events)
 
     def cut(self, events: int) -> Trace:
-        """Return the beginning of a trace that has a single replica (seed).
+        """Return the beginning of a trace that has a single seed.
 
         Args:
             events: The number of events to keep.
@@ -488,11 +488,11 @@ class Trace:
             A new trace whose end time is the time of the last event that is kept.
         """
         last_s = float(self.time_s[events - 1]) if events else 0.0
-        replicas = (dataclasses.replace(self.replicas[0], horizon_s=last_s),)
-        return dataclasses.replace(self.part(0, events), replicas=replicas)
+        seed_runs = (dataclasses.replace(self.seed_runs[0], horizon_s=last_s),)
+        return dataclasses.replace(self.part(0, events), seed_runs=seed_runs)
 
     def up_to(self, gradients: int, *, completes_round: bool = False) -> tuple[int, Trace]:
-        """Shorten a trace with one replica (seed), so that it ends once a given number of gradients has been applied.
+        """Shorten a trace with one seed, so that it ends once a given number of gradients has been applied.
 
         Args:
             gradients: The number of gradients to keep. A few more are kept if the last event applies several at once.
@@ -528,27 +528,27 @@ class Trace:
 
     @property
     def total_workers(self) -> int:
-        """The total number of workers over all replicas (seeds)."""
-        return self.n_workers * len(self.replicas)
+        """The total number of workers over all seeds."""
+        return self.n_workers * len(self.seed_runs)
 
-    def replica(self, index: int) -> Trace:
-        """Return the events of one replica (seed) as a separate trace.
+    def of_seed(self, index: int) -> Trace:
+        """Return the events of one seed as a separate trace.
 
         Args:
-            index: The position of the replica in :attr:`replicas`, counted from 0.
+            index: The position of the seed in :attr:`seed_runs`, counted from 0.
 
         Returns:
-            A trace with a single replica, whose workers are numbered from 0.
+            A trace with a single seed, whose workers are numbered from 0.
         """
-        if len(self.replicas) == 1 and index == 0:
+        if len(self.seed_runs) == 1 and index == 0:
             return self
-        selected = select_events(self, self.replica_of_event == index)
-        selected = dataclasses.replace(selected, replicas=(self.replicas[index],))
-        return with_own_tables(as_replica(selected, -index))
+        selected = select_events(self, self.seed_of_event == index)
+        selected = dataclasses.replace(selected, seed_runs=(self.seed_runs[index],))
+        return with_own_tables(as_seed(selected, -index))
 
     @cached_property
-    def replica_of_event(self) -> np.ndarray:
-        """The index of the replica (seed) that each event belongs to, an integer array of shape ``(events,)``."""
+    def seed_of_event(self) -> np.ndarray:
+        """The index of the seed that each event belongs to, an integer array of shape ``(events,)``."""
         return self.operands[:, 0] // self.n_workers
 
     @cached_property
@@ -563,8 +563,8 @@ class Trace:
 
     @property
     def hashes(self) -> tuple[str, ...]:
-        """One SHA-256 hash per replica (seed), each computed like :attr:`hash` from that replica's events alone."""
-        return tuple(self.replica(index).hash for index in range(len(self.replicas)))
+        """One SHA-256 hash per seed, each computed like :attr:`hash` from that seed's events alone."""
+        return tuple(self.of_seed(index).hash for index in range(len(self.seed_runs)))
 
     def realized_rates(self) -> dict[str, float]:
         """Return the mean rates of gradients, exchanges and messages in this trace, per worker and per simulated second.
@@ -575,7 +575,7 @@ class Trace:
             A dictionary with the keys ``"gradient"`` (applied gradients), ``"exchange"`` (each exchange counts for both of its
             workers) and ``"message"``.
         """
-        worker_seconds = sum(replica.horizon_s for replica in self.replicas) * self.n_workers or np.inf
+        worker_seconds = sum(seed_run.horizon_s for seed_run in self.seed_runs) * self.n_workers or np.inf
         exchanges = sum(self.counts[op.name] for op in self.ops if op.pattern == EXCHANGE.pattern)
         return {
             "gradient": float(self.gradients_of_events.sum() / worker_seconds),
@@ -628,7 +628,7 @@ class Trace:
         counts.add(self)
         return counts
 
-    def realized_topology(self, unit_s: float = 1.0, replica: int = 0) -> Topology | None:
+    def realized_topology(self, unit_s: float = 1.0, seed_index: int = 0) -> Topology | None:
         """Return the communication graph that was observed in this trace, with the measured exchange rate on each edge.
 
         Use this graph to compute the Laplacian or the spectral gap of the communication that actually took place. The rate of an
@@ -640,12 +640,14 @@ class Trace:
 
         Args:
             unit_s: The time unit of the rates, in seconds. With 1, the rates are exchanges per second.
-            replica: The index of the replica (seed).
+            seed_index: The index of the seed.
 
         Returns:
             The graph, or None if the workers do not communicate in pairs, or do so too rarely to form a connected graph.
         """
-        return self.pair_counts.topology(self.n_workers, replica, self.replicas[replica].horizon_s, unit_s)
+        return self.pair_counts.topology(
+            self.n_workers, seed_index, self.seed_runs[seed_index].horizon_s, unit_s
+        )
 
     def save(self, path: str | os.PathLike) -> None:
         """Write the trace to an ``.npz`` file that can be read with NumPy alone. An existing file is replaced atomically.
@@ -657,7 +659,7 @@ class Trace:
             "version": FORMAT_VERSION,
             "ops": [op.as_dict() for op in self.ops],
             "n_workers": self.n_workers,
-            "replicas": [_replica_entry(replica) for replica in self.replicas],
+            "replicas": [_seed_run_entry(seed_run) for seed_run in self.seed_runs],
             "banks": self.banks,
         }
         columns = _event_columns(self) | {"header": np.array(json.dumps(header))}
@@ -704,7 +706,7 @@ class Trace:
     @classmethod
     def _from_file(cls, header: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> Trace:
         """Assemble the contents of a trace file, without validating the events."""
-        replicas = tuple(map(_read_replica, header["replicas"]))
+        seed_runs = tuple(map(_read_seed_run, header["replicas"]))
         groups = NO_GROUPS
         if "group_start" in arrays:
             groups = Groups(*(_column(arrays, f"group_{name}", dtype) for name, dtype in GROUP_COLUMNS))
@@ -714,7 +716,7 @@ class Trace:
             _column(arrays, "operands", "<i4", axes=2),
             ops=tuple(map(read_op, header["ops"])),
             n_workers=header["n_workers"],
-            replicas=replicas,
+            seed_runs=seed_runs,
             groups=groups,
             duration_s=_column(arrays, "duration_s", "<f8") if "duration_s" in arrays else None,
             banks=tuple((str(name), int(size)) for name, size in header.get("banks", ())),
@@ -722,14 +724,14 @@ class Trace:
         )
 
 
-def _replica_entry(replica: Replica) -> dict[str, object]:
-    """Describe a replica for the header of a file, without the optional fields that are unset."""
-    return {key: value for key, value in asdict(replica).items() if key in ("seed", "horizon_s") or value}
+def _seed_run_entry(seed_run: SeedRun) -> dict[str, object]:
+    """Describe a seed for the header of a file, without the optional fields that are unset."""
+    return {key: value for key, value in asdict(seed_run).items() if key in ("seed", "horizon_s") or value}
 
 
-def _read_replica(entry: Mapping[str, Any]) -> Replica:
-    """Read a replica from the header of a file, ignoring the further keys of older formats."""
-    return Replica(
+def _read_seed_run(entry: Mapping[str, Any]) -> SeedRun:
+    """Read a seed from the header of a file, ignoring the further keys of older formats."""
+    return SeedRun(
         entry["seed"], entry["horizon_s"], tuple(map(str, entry.get("labels", ()))), entry.get("unit_s")
     )
 
@@ -780,7 +782,7 @@ class PairCounts:
     def __init__(self) -> None:
         self.pairs = np.zeros(0, np.int64)
         self.times = np.zeros(0)
-        # For each exchange message in flight: a key that encodes its replica, bank and slot, and its pair of workers.
+        # For each exchange message in flight: a key that encodes its seed, bank and slot, and its pair of workers.
         self._open = np.zeros((2, 0), np.int64)
 
     def add(self, piece: Trace) -> None:
@@ -813,7 +815,7 @@ class PairCounts:
         message_banks = sorted(
             {op.operands[sent.slot].bank for op in exchange_ops for sent in op.sends if sent.slot >= 0}
         )
-        # Each message in flight is a column (key, pair), whose key encodes its replica, bank and ID.
+        # Each message in flight is a column (key, pair), whose key encodes its seed, bank and ID.
         # self._open carries these columns from one piece to the next.
         opened = [self._open]
         lost_keys = [np.zeros(0, np.int64)]
@@ -823,9 +825,9 @@ class PairCounts:
                 if operand.bank not in message_banks:
                     continue
                 events = np.flatnonzero(piece.op == code)
-                replica = piece.replica_of_event[events].astype(np.int64)
-                replica_and_bank = replica * len(message_banks) + message_banks.index(operand.bank)
-                keys = (replica_and_bank << 32) + piece.operands[events, position]
+                seed_index = piece.seed_of_event[events].astype(np.int64)
+                seed_and_bank = seed_index * len(message_banks) + message_banks.index(operand.bank)
+                keys = (seed_and_bank << 32) + piece.operands[events, position]
                 if code in exchange_pairs:
                     opened.append(np.stack([keys, exchange_pairs[code]]))
                 elif operand.closes and op.discards:
@@ -840,15 +842,17 @@ class PairCounts:
         self._open = messages[:, ~is_lost & ~is_delivered]
         return pairs[is_lost]
 
-    def edges(self, n: int, replica: int) -> tuple[np.ndarray, np.ndarray]:
-        """Return one replica's sorted pairs, shape ``(pairs, 2)``, and their numbers of exchanges."""
-        first, last = np.searchsorted(self.pairs, np.array([replica, replica + 1]) * n << 32)
-        ends = np.stack([self.pairs[first:last] >> 32, self.pairs[first:last] & (2**32 - 1)], 1) - replica * n
+    def edges(self, n: int, seed_index: int) -> tuple[np.ndarray, np.ndarray]:
+        """Return one seed's sorted pairs, shape ``(pairs, 2)``, and their numbers of exchanges."""
+        first, last = np.searchsorted(self.pairs, np.array([seed_index, seed_index + 1]) * n << 32)
+        ends = (
+            np.stack([self.pairs[first:last] >> 32, self.pairs[first:last] & (2**32 - 1)], 1) - seed_index * n
+        )
         return ends, self.times[first:last]
 
-    def topology(self, n: int, replica: int, horizon_s: float, unit_s: float) -> Topology | None:
-        """Return one replica's graph of exchanges per ``unit_s``, or None if it is disconnected."""
-        ends, times = self.edges(n, replica)
+    def topology(self, n: int, seed_index: int, horizon_s: float, unit_s: float) -> Topology | None:
+        """Return one seed's graph of exchanges per ``unit_s``, or None if it is disconnected."""
+        ends, times = self.edges(n, seed_index)
         if not len(ends) or not horizon_s:
             return None
         try:
@@ -870,15 +874,15 @@ def _mixing_exchanges(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.
     """
     groups = trace.groups
     table = trace.operands[events, 1]
-    replica = trace.replica_of_event[events].astype(np.int64)
-    # Many steps share a table, so expand each distinct (replica, table) once and count its uses.
-    keys, uses = np.unique(replica * len(groups) + table, return_counts=True)
-    replica, table = np.divmod(keys, max(1, len(groups)))
+    seed_index = trace.seed_of_event[events].astype(np.int64)
+    # Many steps share a table, so expand each distinct (seed, table) once and count its uses.
+    keys, uses = np.unique(seed_index * len(groups) + table, return_counts=True)
+    seed_index, table = np.divmod(keys, max(1, len(groups)))
     sizes = groups.sizes[table]
     entry = groups.entries_of(table)
     worker_pairs = np.stack([groups.receiver[entry], groups.sender[entry]], 1).astype(np.int64)
-    # Tables number the workers within a replica, but pairs number them across all replicas.
-    worker_pairs += np.repeat(replica * trace.n_workers, sizes)[:, None]
+    # Tables number the workers within a seed, but pairs number them across all seeds.
+    worker_pairs += np.repeat(seed_index * trace.n_workers, sizes)[:, None]
     # A worker's weight for its own model needs no message.
     is_message = worker_pairs[:, 0] != worker_pairs[:, 1]
     return _pair_codes(worker_pairs)[is_message], np.repeat(uses / 2, sizes)[is_message]
@@ -935,8 +939,8 @@ def with_own_tables(trace: Trace) -> Trace:
     return dataclasses.replace(trace, groups=groups)
 
 
-def as_replica(trace: Trace, index: int) -> Trace:
-    """Return a copy whose workers, servers and stages are shifted by ``index`` replicas."""
+def as_seed(trace: Trace, index: int) -> Trace:
+    """Return a copy whose workers, servers and stages are shifted by ``index`` seeds."""
     operands = trace.operands.copy()
     if index:
         for bank, size in trace.persistent.items():

@@ -249,7 +249,7 @@ def _initial_values(name: str, unroll: Unroll) -> np.ndarray:
     hyperparameters = {
         _dotted_name(path): leaf
         for path, leaf in tree_leaves_with_path(unroll.algorithm)
-        if leaf.ndim <= unroll.program.per_replica
+        if leaf.ndim <= unroll.program.per_seed
         and "multipliers" not in _dotted_name(path)  # The µP multipliers are not tuned.
     }
     if name not in hyperparameters:

@@ -130,7 +130,7 @@ def by_hand(trace, task, algorithm, start, simulation):
     for code, operands in zip(trace.op, trace.operands, strict=True):
         j, name = int(operands[0]), names[code]
         if name in ("forward", "error"):
-            [(x, labels)], _ = task.batch(0, begun[j], seed=trace.replicas[0].seed)
+            [(x, labels)], _ = task.batch(0, begun[j], seed=trace.seed_runs[0].seed)
             inputs = tokens.pop((j, begun[j])) if j else x
             kept[j, begun[j]] = inputs, params[j]
             tokens[j + 1, begun[j]] = outputs = applies[j](params[j], inputs)

@@ -247,7 +247,7 @@ def test_slot_ids_may_be_reused():
     assert rows(activity(trace).messages, 6) == [(0, 0.0, 1.0, 0, 0, 1), (1, 1.0, 3.0, 0, 1, 2)]
 
 
-def test_one_replica_at_a_time_and_slots_that_were_opened():
+def test_one_seed_at_a_time_and_slots_that_were_opened():
     with raises_invalid("trace", 2):
         activity(merge([trace_of((1.0, 1, "gradient", 0), seed=s) for s in (0, 1)]))
     with raises_invalid("trace", 1):
@@ -419,7 +419,7 @@ def test_summary():
     assert (numbers["staleness_s_mean"], numbers["messages"], numbers["messages_lost"]) == (1, 3, 1)
     assert (summary_of(IDEAL)["utilization_mean"], summary_of(IDEAL)["staleness_max"]) == (None, 0)
     copies = [trace_of((1.0, x, "gradient", 0), n=2, horizon_s=2.0, seed=s) for s, x in enumerate((0.5, 1.0))]
-    numbers = summary_of(merge(copies))  # over all replicas
+    numbers = summary_of(merge(copies))  # over all seeds
     assert (numbers["utilization_mean"], numbers["staleness_s_max"]) == (pytest.approx((0.25 + 0.5) / 4), 1.0)
 
 

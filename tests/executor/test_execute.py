@@ -1,4 +1,4 @@
-"""The batched executor: random draws, batch widths, chunks, replicas, derivatives and failures."""
+"""The batched executor: random draws, batch widths, chunks, seeds, derivatives and failures."""
 
 import dataclasses
 import functools
@@ -138,7 +138,7 @@ def test_recording_changes_nothing():
     assert last[0] == pytest.approx(last[1], rel=1e-12)
 
 
-# -- independence of seeds and replicas --------------------------------------------------------------------------------
+# -- independence of seeds ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -150,8 +150,8 @@ def test_a_seed_has_its_own_data_among_many():
     many = decentral.simulate(problems, *arguments, seeds=[3, 7, 11], **options)
     alone = decentral.simulate(problems[1], *arguments, seeds=[7], **options)
     assert len(alone.trace) > 1000
-    assert many.trace.replica(1).hash == alone.trace.hash
-    assert many.trace.replica(0).hash != alone.trace.hash
+    assert many.trace.of_seed(1).hash == alone.trace.hash
+    assert many.trace.of_seed(0).hash != alone.trace.hash
     mine = {name: values[1:2] for name, values in many.metrics.items()}
     assert_metrics_close(mine, alone.metrics, tolerance)
     assert len(set(many.metrics["loss"][:, -1])) == 3, "seeds differ"
@@ -166,7 +166,7 @@ def test_a_seed_that_stops_by_gradients_ends_at_its_own_time():
     many = decentral.simulate(*arguments, seeds=[3, 7], **options)
     alone = decentral.simulate(*arguments, seeds=[7], **options)
     assert alone.trace.counts["gradient"] == 500
-    assert many.trace.replica(1).hash == alone.trace.hash
+    assert many.trace.of_seed(1).hash == alone.trace.hash
     assert many.metrics["time_s"][0, -1] != many.metrics["time_s"][1, -1]
     np.testing.assert_array_equal(many.metrics["gradients"][:, -1], 500)
     mine = {name: values[1:] for name, values in many.metrics.items()}
@@ -183,7 +183,7 @@ def test_divergence_after_the_last_record_is_noticed():
 
 
 @pytest.mark.slow
-def test_replicas_with_other_learning_rates_are_other_runs():
+def test_seeds_with_other_learning_rates_are_other_runs():
     """Three learning rates share one trace and one compilation, and each gives the result of a separate run."""
     rates, problem = (0.01, 0.05, 0.2), noisy()
     variants = [A2CiD2(optimizer={"kind": "sgd", "learning_rate": rate}) for rate in rates]
@@ -354,13 +354,13 @@ def first_bad(trace, curvature, rate, start):
 @pytest.mark.slow
 @pytest.mark.parametrize("which", ["batched", "sequential"])
 def test_divergence_names_the_worker_and_the_records_around_it(which):
-    """The error agrees with a brute-force search. The second replica diverges, because its learning rate is too large."""
+    """The error agrees with a brute-force search. The second seed diverges, because its learning rate is too large."""
     rates, start = (0.1, 12.0), 1.0
     trace = timeline(Gossip(optimizer=MOMENTUM), seeds=(5, 6), stop=60.0)
     problem = Quadratic.of(np.ones(N), np.zeros((N, 1)), dtype="float32")
     algorithms = [Gossip(optimizer={"kind": "sgd", "learning_rate": rate}) for rate in rates]
-    event, worker = first_bad(trace.replica(1), 1.0, rates[1], start)
-    time_s = trace.replica(1).time_s[event]
+    event, worker = first_bad(trace.of_seed(1), 1.0, rates[1], start)
+    time_s = trace.of_seed(1).time_s[event]
     record = Record(times_s=(0.0, time_s / 5, time_s / 3, time_s * 1.01, trace.horizon_s))
     with raises_with(Diverged, f"worker {worker}", "seed 6") as caught:
         decentral.replay(trace, problem, algorithms, record=record, initial=np.array([start]), executor=which)
@@ -416,7 +416,7 @@ def test_invalid_arguments_are_named(change, rejected):
         decentral.replay(**options | change)
 
 
-def test_replicas_of_different_structure_are_rejected():
+def test_seeds_of_different_structure_are_rejected():
     mixed = [Gossip(optimizer=MOMENTUM), Gossip(optimizer={"kind": "adam", "learning_rate": 0.1})]
     with raises_invalid("algorithm", "PyTreeDef"):
         decentral.replay(timeline(mixed[0], seeds=(0, 1), stop=2.0), noisy(), mixed)

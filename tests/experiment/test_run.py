@@ -151,8 +151,8 @@ def test_metrics_and_manifest(three):
     assert set(manifest["wall_s"]["dadao"]) == {"timeline", "plan", "compile", "run", "record"}
     for name, expected in manifest["trace_hash"].items():
         trace = Trace.load(three / f"trace_{name}.npz")
-        assert [trace.replica(k).hash for k in range(2)] == expected
-        assert [replica.seed for replica in trace.replicas] == [3, 4]
+        assert [trace.of_seed(k).hash for k in range(2)] == expected
+        assert [seed_run.seed for seed_run in trace.seed_runs] == [3, 4]
 
 
 @pytest.mark.slow

@@ -290,7 +290,7 @@ def test_what_runs_warn_of_is_reported_once_with_a_name_and_kept():
 
 @pytest.mark.slow
 def test_a_run_that_cannot_begin_spares_its_group():
-    """In one of two runs that would be replicas of one trace, a worker waits forever for a crashed one."""
+    """In one of two runs that would share one trace, a worker waits forever for a crashed one."""
     tables = BASE | {
         "topology": {"kind": "path", "n": 2},
         "protocol": {"kind": "rendezvous", "count": "fixed"},

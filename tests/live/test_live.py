@@ -258,7 +258,7 @@ def test_a_run_folder_is_verified_and_swapped_events_are_found(pool, tmp_path, c
     assert not (tmp_path / "checkpoint").exists()
 
     trace = d.Trace.load(tmp_path / "trace_a2cid2.npz")
-    assert trace.replicas[0].unit_s < 0.5  # The time unit is measured, because no cluster specifies it.
+    assert trace.seed_runs[0].unit_s < 0.5  # The time unit is measured, because no cluster specifies it.
     again = d.replay(trace, result.problems, result.algorithms)
     np.testing.assert_allclose(again.metrics["loss"], result.metrics["loss"], rtol=1e-12)
 
@@ -273,7 +273,7 @@ def test_a_run_folder_is_verified_and_swapped_events_are_found(pool, tmp_path, c
         column[[a, b]] = column[[b, a]]
     trace.save(tmp_path / "trace_a2cid2.npz")
     assert main(["verify", str(tmp_path)]) == 1
-    event = np.count_nonzero(trace.replica_of_event[:a] == 0)
+    event = np.count_nonzero(trace.seed_of_event[:a] == 0)
     assert re.search(
         rf"seed 0: DIFFERS after event {event} .*worker 1, tensor state\.x\n.*seed 1: bitwise equal",
         capsys.readouterr().out,
@@ -545,7 +545,7 @@ def test_a_trace_stores_its_time_unit_and_a_replay_warns_without_one(tmp_path):
     for environment in (None, RING):
         again = d.replay(trace, result.problems, result.algorithm, environment=environment)
         np.testing.assert_array_equal(again.metrics["loss"], result.metrics["loss"])
-    unknown = dataclasses.replace(trace, replicas=(dataclasses.replace(trace.replicas[0], unit_s=None),))
+    unknown = dataclasses.replace(trace, seed_runs=(dataclasses.replace(trace.seed_runs[0], unit_s=None),))
     with warns_with(UserWarning, "with_time_unit"):
         d.replay(unknown, result.problems, result.algorithm)
     with raises_invalid("run"):

@@ -262,7 +262,7 @@ def edit_spec(path):
 
 
 def drop_a_seed_of_the_trace(path):
-    d.Trace.load(path / "trace_local.npz").replica(0).save(path / "trace_local.npz")
+    d.Trace.load(path / "trace_local.npz").of_seed(0).save(path / "trace_local.npz")
 
 
 MODEL = "model_local.safetensors"

@@ -325,8 +325,8 @@ def test_a_schedule_multiplies_the_steps_and_weight_decay_joins_the_gradient():
 
 
 @pytest.mark.slow
-def test_replicas_may_differ_in_meta_parameters_and_multipliers():
-    """Two replicas give the same results together as separately, because meta-parameters are ordinary hyperparameters."""
+def test_seeds_may_differ_in_meta_parameters_and_multipliers():
+    """Two seeds give the same results together as separately, because meta-parameters are ordinary hyperparameters."""
     times, workers = np.arange(6.0), np.array([[0, -1], [1, -1]] * 3)
     traces = [Trace.from_arrays(times, [0] * 6, workers, n_workers=2, seed=seed) for seed in (0, 1)]
     algorithms = [

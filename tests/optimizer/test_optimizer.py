@@ -140,7 +140,7 @@ def test_schedules_are_their_formulas(table, expected):
 
 
 @pytest.mark.slow
-def test_replicas_with_different_hyperparameters_equal_single_runs():
+def test_seeds_with_different_hyperparameters_equal_single_runs():
     quadratic = problem.quadratic(n=4, d=3, seed=0)
     numbers = itertools.product((0.01, 0.02), (1.0, 3.0))
     tables = [SGD | {"learning_rate": rate, "schedule": GOYAL | {"factor": f}} for rate, f in numbers]
@@ -148,7 +148,7 @@ def test_replicas_with_different_hyperparameters_equal_single_runs():
     first = simulate(quadratic, named("ring", n=4), algorithms[0], stop=30.0, seeds=[0, 1, 2, 3])
     together = replay(first.trace, quadratic, algorithms)
     for index, algorithm in enumerate(algorithms):
-        alone = replay(first.trace.replica(index), quadratic, algorithm)
+        alone = replay(first.trace.of_seed(index), quadratic, algorithm)
         for name in ("distance_to_optimum", "consensus_distance"):
             np.testing.assert_allclose(
                 together.metrics[name][index], alone.metrics[name][0], rtol=1e-10, atol=1e-13

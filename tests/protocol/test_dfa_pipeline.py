@@ -286,7 +286,7 @@ def test_saved_read_and_merged(tmp_path):
     both.validate()
     make_plan(both)
     for index, trace in enumerate(traces):
-        one = both.replica(index)
+        one = both.of_seed(index)
         assert (pipeline_analysis.delays(one).steady() == pipeline_analysis.delays(trace).steady()).all()
         assert one.counts == trace.counts
     assert both.messages_of_events.sum() == sum(trace.messages_of_events.sum() for trace in traces)

@@ -406,7 +406,7 @@ def test_several_servers(tmp_path):
 
     merge([drawn(0, 2), drawn(1, 2)]).save(tmp_path / "trace.npz")
     together = Trace.load(tmp_path / "trace.npz")
-    assert together.replica(1).hash == drawn(1, 2).hash
+    assert together.of_seed(1).hash == drawn(1, 2).hash
     alone = [servers_of(drawn(seed, 1, range(first, N, 2)))[1][0] for seed in (0, 1) for first in (0, 1)]
     np.testing.assert_allclose(servers_of(together)[1], alone, rtol=1e-12)
 

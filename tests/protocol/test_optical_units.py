@@ -420,4 +420,4 @@ def test_a_run_reports_opu_usage_and_executors_agree(layered, tmp_path):
     path = tmp_path / "trace.npz"
     result.trace.save(path)
     assert Trace.load(path).hash == result.trace.hash
-    assert Trace.load(path).replica(1).counts == alone.trace.counts
+    assert Trace.load(path).of_seed(1).counts == alone.trace.counts

@@ -505,7 +505,7 @@ def test_two_seeds_in_one_trace():
     both = merge(traces)
     both.validate()
     for index, trace in enumerate(traces):
-        one = both.replica(index)
+        one = both.of_seed(index)
         assert (pipeline_analysis.delays(one).steady() == pipeline_analysis.delays(trace).steady()).all()
         assert (
             pipeline_analysis.in_flight(one).activations == pipeline_analysis.in_flight(trace).activations

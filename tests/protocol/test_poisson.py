@@ -78,7 +78,7 @@ def test_ticks_are_in_order_and_within_the_horizon():
     assert 24.0 < trace.time_s[-1] <= 25.0
     assert [op.name for op in trace.ops] == ["gradient", "exchange"]
     assert trace.n_workers == 16
-    assert trace.replicas[0].seed == 0
+    assert trace.seed_runs[0].seed == 0
     np.testing.assert_array_equal(trace.time_s, np.rint(trace.time_s * 1e9) / 1e9)
 
 

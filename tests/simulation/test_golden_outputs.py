@@ -25,9 +25,7 @@ def test_expected_sizes(golden_output):
     def size(name, cluster, stop, may_stream):
         protocol, environment = golden.asked(name, golden.CLUSTERS[cluster])
         record = decentral.Record(count=7, trace=not may_stream)
-        return check_memory(
-            protocol, stop, record, environment, replicas=3, may_stream=may_stream, n=golden.N
-        )
+        return check_memory(protocol, stop, record, environment, n_seeds=3, may_stream=may_stream, n=golden.N)
 
     cases = [("ideal", StopAtTime(700.0), False), ("unequal", StopAtGradients(900), True)]
     golden_output([outcome(size, name, *case) for name in golden.PROTOCOLS for case in cases])

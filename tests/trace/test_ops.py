@@ -38,12 +38,12 @@ def final(trace, executor, algorithm=ALGORITHM):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:No worker computed a gradient")
 @settings(max_examples=10, deadline=None, phases=NO_SHRINKING)
-@given(st.lists(traces(), min_size=1, max_size=2, unique_by=lambda t: t.replicas[0].seed))
+@given(st.lists(traces(), min_size=1, max_size=2, unique_by=lambda t: t.seed_runs[0].seed))
 def test_waves_are_events_one_by_one(copies):
     trace = merge(copies)
     np.testing.assert_allclose(final(trace, "batched"), final(trace, "sequential"), rtol=1e-11, atol=1e-12)
     for index, alone in enumerate(copies):
-        assert trace.replica(index).hash == alone.hash
+        assert trace.of_seed(index).hash == alone.hash
 
 
 @pytest.mark.slow
@@ -56,7 +56,7 @@ def test_waves_are_events_one_by_one(copies):
 )
 def test_a_server_too(copies):
     for seed, copy in enumerate(copies):
-        object.__setattr__(copy, "replicas", (decentral.trace.trace.Replica(seed, 60.0),))
+        object.__setattr__(copy, "seed_runs", (decentral.trace.trace.SeedRun(seed, 60.0),))
     trace = merge(copies)
     np.testing.assert_allclose(final(trace, "batched"), final(trace, "sequential"), rtol=1e-11, atol=1e-12)
 
@@ -151,7 +151,7 @@ def test_a_mean_and_a_mixing_matrix():
     np.testing.assert_allclose(x, (START + RING @ START) / 2)
 
 
-def test_group_ops_end_sections_and_replicas_share_them():
+def test_group_ops_end_sections_and_seeds_share_them():
     copies = [
         trace_of(("gradient", 0), ("mix", 0, 0), ("gradient", 1), ("mix", 0, 1), seed=s) for s in (0, 1)
     ]
@@ -186,7 +186,7 @@ def test_save_and_load_keep_the_groups(tmp_path):
     again = Trace.load(tmp_path / "trace.npz")
     assert again.hash == trace.hash
     np.testing.assert_array_equal(again.groups.weight, trace.groups.weight)
-    assert again.replica(1).hash == trace.replica(1).hash == trace_of(("mix", 0, 0), ("average", 0, 2)).hash
+    assert again.of_seed(1).hash == trace.of_seed(1).hash == trace_of(("mix", 0, 0), ("average", 0, 2)).hash
 
 
 def test_durations_stay_with_their_events(tmp_path):
@@ -199,7 +199,7 @@ def test_durations_stay_with_their_events(tmp_path):
     both = merge(copies)
     np.testing.assert_array_equal(both.duration_s, [0.5, 1.5, 0.25, 1.25])
     both.save(tmp_path / "trace.npz")
-    np.testing.assert_array_equal(Trace.load(tmp_path / "trace.npz").replica(1).duration_s, [1.5, 1.25])
+    np.testing.assert_array_equal(Trace.load(tmp_path / "trace.npz").of_seed(1).duration_s, [1.5, 1.25])
     np.testing.assert_array_equal(copies[1].cut(1).duration_s, [1.5])
     assert both.hash == merge([dataclasses.replace(copy, duration_s=None) for copy in copies]).hash
 

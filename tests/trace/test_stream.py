@@ -42,7 +42,7 @@ from decentral.simulation.simulation import Simulation
 from decentral.trace import stream as streams
 from decentral.trace.merging import joined, merge
 from decentral.trace.stream import Stream
-from decentral.trace.trace import ColumnHash, Replica
+from decentral.trace.trace import ColumnHash, SeedRun
 from decentral.workload.step.optical import RandomProjection
 from tests.helpers import golden
 from tests.helpers.cases import durations_ns, mostly_slow
@@ -94,8 +94,8 @@ def windows(monkeypatch):
 
 
 def stream_of(sources, record=Record(count=3)):  # noqa: B008
-    replicas = tuple(Replica(seed, source.horizon_s) for seed, source in enumerate(sources))
-    return Stream(sources, replicas, record.marks)
+    seed_runs = tuple(SeedRun(seed, source.horizon_s) for seed, source in enumerate(sources))
+    return Stream(sources, seed_runs, record.marks)
 
 
 def clocks(protocol, cluster, graph=RING, message_bytes=100, service=None):
@@ -290,7 +290,7 @@ def test_windows_are_planned_as_the_whole_is(name, cluster, windows):
     assert found.realized_rates() == pytest.approx(whole.realized_rates(), rel=1e-15)
     np.testing.assert_array_equal(found.gradients_of_workers, whole.gradients_of_workers)
     for index in range(2):
-        mine, theirs = found.realized_topology(1.0, index), whole.replica(index).realized_topology()
+        mine, theirs = found.realized_topology(1.0, index), whole.of_seed(index).realized_topology()
         assert (mine is None) == (theirs is None)
         if mine is not None:
             np.testing.assert_array_equal(mine.edges, theirs.edges)

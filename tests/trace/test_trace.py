@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from decentral.trace.merging import merge
-from decentral.trace.trace import Replica, Trace
+from decentral.trace.trace import SeedRun, Trace
 from tests.helpers.errors import raises_invalid
 
 
@@ -46,7 +46,7 @@ def test_saved_and_loaded(trace, tmp_path):
     trace.save(tmp_path / "trace.npz")
     again = Trace.load(tmp_path / "trace.npz")
     assert again.hash == trace.hash
-    assert (again.ops, again.replicas, again.horizon_s) == (trace.ops, trace.replicas, trace.horizon_s)
+    assert (again.ops, again.seed_runs, again.horizon_s) == (trace.ops, trace.seed_runs, trace.horizon_s)
     with np.load(tmp_path / "trace.npz", allow_pickle=False) as file:
         assert set(file.files) == {"time_s", "op", "operands", "header"}
 
@@ -64,15 +64,15 @@ def test_any_change_changes_the_hash(trace):
     assert len(hashes) == 6
 
 
-def test_a_replica_is_found_again_as_it_went_in(trace):
+def test_a_seed_is_found_again_as_it_went_in(trace):
     other = Trace.from_arrays([0.2, 0.5], [1, 0], [[2, 0], [0, -1]], n_workers=3, horizon_s=1.0, seed=9)
     both = merge([trace, other])
-    assert both.replicas == (Replica(4, 1.0), Replica(9, 1.0))
+    assert both.seed_runs == (SeedRun(4, 1.0), SeedRun(9, 1.0))
     assert both.total_workers == 6
     assert (np.diff(both.time_s) >= 0).all()
     for index, original in enumerate((trace, other)):
-        assert both.replica(index).hash == original.hash
-        np.testing.assert_array_equal(both.replica(index).operands, original.operands)
+        assert both.of_seed(index).hash == original.hash
+        np.testing.assert_array_equal(both.of_seed(index).operands, original.operands)
 
 
 def test_damaged_files_are_named(trace, tmp_path):

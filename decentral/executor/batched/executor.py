@@ -3,7 +3,7 @@
 A *wave* is a batch of independent events, and its *widths* are the number of events of each type (*op*) that it holds.
 A *window* is the part of the events that is in memory. A stored trace is one window, and a *stream* is a long trace that
 is generated window by window. A *bank* stacks the states or
-the *slots* (gradients and messages in flight) of one kind. A *replica* is the workers of one seed.
+the *slots* (gradients and messages in flight) of one kind.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class BatchedExecutor(Executor):
         layout = self.layout
         # A run that extends a finished one keeps that run's evaluation times. The widths affect the rounding,
         # so they are chosen for the evaluations that an uninterrupted run would have.
-        horizons_s = np.array([replica.horizon_s for replica in layout.trace.replicas])
+        horizons_s = np.array([seed_run.horizon_s for seed_run in layout.trace.seed_runs])
         evaluation_points = layout.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
         if self._stream is not None:
             # All windows need the same widths, which are estimated from the beginning of the stream.
@@ -194,7 +194,7 @@ class BatchedExecutor(Executor):
         else:
             waves = int(np.diff([0, *events.tolist(), len(self._stream)]).max())
             sections = self._stream.sections
-        entries = max(1, sum(plan.group_entries.values()) * self.layout.replicas)
+        entries = max(1, sum(plan.group_entries.values()) * self.layout.n_seeds)
         return (
             max(1, min(waves, CHUNK_EVENTS // max(1, sum(plan.widths)))),
             max(1, min(sections, CHUNK_EVENTS // entries)),
@@ -289,7 +289,7 @@ class BatchedExecutor(Executor):
             metrics |= stacked_metrics(
                 [
                     alignments(layout, seed, *jax.tree.map(itemgetter(seed), means))
-                    for seed in range(layout.replicas)
+                    for seed in range(layout.n_seeds)
                 ]
             )
         if self.program.model_state is not None:
@@ -308,7 +308,7 @@ class BatchedExecutor(Executor):
             self.context,
             self.banks,
             self.layout.holder,
-            self.layout.models * self.layout.replicas,
+            self.layout.models * self.layout.n_seeds,
         )
 
     def states(self, select: Callable[[Any], Any] = whole_state, bank: str | None = None) -> Any:  # noqa: D102

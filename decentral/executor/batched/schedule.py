@@ -8,8 +8,8 @@ first wave that has spare capacity for its op. Waves have a fixed width per op, 
 An evaluation starts a new wave, so that all earlier events are complete and no later event has begun.
 The events between two evaluations form a *segment*.
 
-A *group op* (a mixing step or an all-reduce) involves all workers of its replica and is not part of any wave. It ends a
-*section*. The waves of a section are executed first, and then its group ops, at most one per replica, are executed together.
+A *group op* (a mixing step or an all-reduce) involves all workers of its seed and is not part of any wave. It ends a
+*section*. The waves of a section are executed first, and then its group ops, at most one per seed, are executed together.
 Without group ops, each segment is one section.
 
 The *elements* are all states in one numbering: the permanent ones (workers, servers and stages), and then the *slots* of
@@ -17,7 +17,7 @@ gradients and messages in transit.
 
 This module uses NumPy and numba. It does not import JAX, and does not depend on any algorithm.
 
-A *replica* is the workers of one seed, and a *bank* is the array of all elements of one kind. An op's *code* is its index
+A *bank* is the array of all elements of one kind. An op's *code* is its index
 in ``trace.ops``. A *reduction* is a group op that sums gradients and updates the server.
 """
 
@@ -71,9 +71,9 @@ class BatchPlan:
         segment_sections: The first section of each segment, int64 of shape ``(evaluations + 2,)``. Segment b consists of the
             sections ``segment_sections[b] ... segment_sections[b + 1] - 1`` and ends at evaluation b. The last segment follows
             the last evaluation.
-        group_event: The group event that ends each section in each replica, or -1, int64 of shape ``(sections, replicas)``.
+        group_event: The group event that ends each section in each seed, or -1, int64 of shape ``(sections, seeds)``.
         group_elapsed: The time since the last write to each worker (or to the server) of each group event, in trace order,
-            float64 of shape ``(group events, workers of a replica)``.
+            float64 of shape ``(group events, workers of a seed)``.
         entry_count: For each gradient that a group op sums, the number of earlier such gradients of the same worker, uint32.
         evaluations: The number of events before each evaluation, int64 of shape ``(evaluations,)``.
         last_write_s: The time of the last write to each permanent element before each evaluation, or 0 if there was none, float64
@@ -136,18 +136,18 @@ class BatchPlan:
     ) -> dict[str, dict[str, np.ndarray]]:
         """Return the inputs of each group op in the sections ``first:last``.
 
-        The arrays have the leading axes ``(capacity, replicas)``. A third axis lists the models for ``elapsed``, and the terms
+        The arrays have the leading axes ``(capacity, seeds)``. A third axis lists the models for ``elapsed``, and the terms
         of the sums for ``sender``, ``receiver``, ``weight`` and ``entry_count``. Padding terms have the weight 0 and a receiver
         out of range.
         """
-        event = np.full((capacity, len(self.trace.replicas)), -1, np.int64)
+        event = np.full((capacity, len(self.trace.seed_runs)), -1, np.int64)
         event[: last - first] = self.group_event[first:last]
         return {name: self._group_inputs(name, event, dtype) for name in self.group_entries}
 
     def _group_inputs(self, name: str, event: np.ndarray, dtype: np.dtype) -> dict[str, np.ndarray]:
         """Return the arrays of :meth:`group_inputs` for the group op ``name``.
 
-        ``event`` has the group event that ends each section, or -1, with shape ``(sections, replicas)``.
+        ``event`` has the group event that ends each section, or -1, with shape ``(sections, seeds)``.
         """
         trace = self.trace
         groups = trace.groups
@@ -158,13 +158,13 @@ class BatchPlan:
         group_number = self._group_number[event]  # The index among the group events only.
 
         # `groups` concatenates the entries of all tables. Each term of each active event is copied from its
-        # entry there to the position (section, replica, term).
+        # entry there to the position (section, seed, term).
         table = trace.operands[event[active], group_position(op)]
         n_terms = groups.sizes[table]
         term = _concatenated_ranges(n_terms)
         entry = np.repeat(groups.start[table], n_terms) + term
-        section, replica = np.nonzero(active)
-        position = (np.repeat(section, n_terms), np.repeat(replica, n_terms), term)
+        section, seed_index = np.nonzero(active)
+        position = (np.repeat(section, n_terms), np.repeat(seed_index, n_terms), term)
 
         def padded(values, padding, dtype) -> np.ndarray:
             array = np.full((*event.shape, self.group_entries[name]), padding, dtype)
@@ -313,10 +313,10 @@ def make_plan(
     sections = _sections(trace, evaluations_array)
     waves = _pack(accesses, sections, wave_widths)
     clocks = _clocks(trace, accesses, evaluations_array, carry)
-    # Tabulate the group event that ends each section in each replica, with -1 for none.
+    # Tabulate the group event that ends each section in each seed, with -1 for none.
     group_indices = np.flatnonzero(_is_group(trace))
-    group_event = np.full((sections.first[-1], len(trace.replicas)), -1, np.int64)
-    group_event[sections.of_event[group_indices], trace.replica_of_event[group_indices]] = group_indices
+    group_event = np.full((sections.first[-1], len(trace.seed_runs)), -1, np.int64)
+    group_event[sections.of_event[group_indices], trace.seed_of_event[group_indices]] = group_indices
     events_by_wave, wave_start = _by_wave(waves)
     n_permanent = clocks.last_write_s.shape[1]
     return BatchPlan(
@@ -383,7 +383,7 @@ class _Sections(NamedTuple):
 
 
 def _sections(trace: Trace, evaluations: np.ndarray) -> _Sections:
-    """Assign each event to a section. Every evaluation, and every group op of its replica, starts a new one."""
+    """Assign each event to a section. Every evaluation, and every group op of its seed, starts a new one."""
     segment = np.searchsorted(evaluations, np.arange(len(trace)), side="right")
     is_group = _is_group(trace)
     is_in_wave = _in_waves(trace)[trace.op]
@@ -391,17 +391,17 @@ def _sections(trace: Trace, evaluations: np.ndarray) -> _Sections:
         return _Sections(
             order=np.flatnonzero(is_in_wave), of_event=segment, first=np.arange(len(evaluations) + 2)
         )
-    replica = trace.replica_of_event
-    # Within its segment, an event's section is the number of its replica's group ops that precede it.
+    seed_of_event = trace.seed_of_event
+    # Within its segment, an event's section is the number of its seed's group ops that precede it.
     section_in_segment = np.zeros(len(trace), np.int64)
-    for replica_index in range(len(trace.replicas)):
-        events = np.flatnonzero(replica == replica_index)
-        # Entry k counts the group ops among the replica's first k events.
+    for seed_index in range(len(trace.seed_runs)):
+        events = np.flatnonzero(seed_of_event == seed_index)
+        # Entry k counts the group ops among the seed's first k events.
         groups_before = np.concatenate([[0], np.cumsum(is_group[events])])
         segment_starts = np.searchsorted(segment[events], np.arange(len(evaluations) + 1))
         groups_before_segment = groups_before[segment_starts]
         section_in_segment[events] = groups_before[:-1] - groups_before_segment[segment[events]]
-    # A segment has one section per group op of the replica that has the most, and one more for the remaining events.
+    # A segment has one section per group op of the seed that has the most, and one more for the remaining events.
     most_groups = np.zeros(len(evaluations) + 1, np.int64)
     np.maximum.at(most_groups, segment, section_in_segment + is_group)
     first_section_of_segment = np.concatenate([[0], np.cumsum(most_groups + 1)])
@@ -440,7 +440,7 @@ def _entry_count(trace: Trace, gradients: np.ndarray) -> np.ndarray:
     sender = trace.groups.sender[
         np.repeat(trace.groups.start[_tables(trace)], size) + _concatenated_ranges(size)
     ]
-    worker = np.repeat(trace.replica_of_event[_is_group(trace)], size) * trace.n_workers + sender
+    worker = np.repeat(trace.seed_of_event[_is_group(trace)], size) * trace.n_workers + sender
     earlier = gradients[worker]
     contributed = np.bincount(worker, minlength=len(gradients))
     earlier[np.argsort(worker, kind="stable")] += _concatenated_ranges(contributed).astype(np.uint32)
@@ -695,16 +695,18 @@ def _clocks(trace: Trace, accesses: _Accesses, evaluations: np.ndarray, carry: C
     op.
     """
     shape = accesses.element.shape
-    n_replicas = len(trace.replicas)
+    n_seeds = len(trace.seed_runs)
     n_permanent = sum(persistent_banks(trace).values())
     group_events = np.flatnonzero(_is_group(trace))
     is_reduction_op = np.array([op.is_reduction for op in trace.ops], bool)
     writes_only_servers = all(op.is_reduction for op in trace.ops if op.is_group)
-    # A group op writes either the server of its replica or all workers of its replica.
+    # A group op writes either the server of its seed or all workers of its seed.
     writes_server = is_reduction_op[trace.op[group_events]]
-    replica = trace.replica_of_event[group_events]
-    # Among the elements, the servers follow the workers of all replicas.
-    first_element = np.where(writes_server, trace.n_workers * n_replicas + replica, trace.n_workers * replica)
+    seed_index = trace.seed_of_event[group_events]
+    # Among the elements, the servers follow the workers of all seeds.
+    first_element = np.where(
+        writes_server, trace.n_workers * n_seeds + seed_index, trace.n_workers * seed_index
+    )
     n_written = np.where(writes_server, 1, trace.n_workers)
     group_writes = np.stack([group_events, first_element, n_written], axis=1)
     clocks = _EventClocks(
@@ -740,7 +742,7 @@ def _tick(time_s, accesses, group_writes, evaluations, written_s, seen, clocks):
         code = accesses.op[event]
         now_s = time_s[event]
         if next_group < group_writes.shape[0] and group_writes[next_group, 0] == event:
-            # A group event is counted at its first operand, which is a worker of its replica.
+            # A group event is counted at its first operand, which is a worker of its seed.
             worker = accesses.element[event, 0]
             clocks.count[event, 0] = seen[code, worker]
             seen[code, worker] += 1

@@ -5,8 +5,8 @@ is a pure function of the banks, a wave and the context, so it supports ``vmap``
 
 A *place* such as ``("exchange", 1)`` stands for the second operand of every exchange in a wave.
 
-A *replica* is the workers of one seed. A *group op* (an all-reduce or a mixing step) computes weighted sums over a replica.
-Its inputs, ``group``, have a leading replica axis: whether it takes place (``active``), the time since each state's last
+A *group op* (an all-reduce or a mixing step) computes weighted sums over a seed.
+Its inputs, ``group``, have a leading seed axis: whether it takes place (``active``), the time since each state's last
 write (``elapsed``), the number of earlier such ops (``count``), and each term's ``sender``, ``receiver`` and ``weight``.
 
 An *actor* is a state together with its algorithm, and with a worker's gradient oracle and random key.
@@ -140,7 +140,7 @@ def scan_waves(program: Program, banks: Banks, waves: dict, context: ExecutionCo
 
 
 def group_step(program: Program, banks: Banks, groups: dict, context: ExecutionContext) -> Banks:
-    """Execute the group ops whose inputs ``groups`` has by name. Replicas in which they are inactive do not change."""
+    """Execute the group ops whose inputs ``groups`` has by name. Seeds in which they are inactive do not change."""
     banks = dict(banks)
     for op in program.active_groups():
         group = groups[op.name]
@@ -154,8 +154,8 @@ def group_step(program: Program, banks: Banks, groups: dict, context: ExecutionC
             new_states = _communicate(op, program, banks[bank], group, context)
 
         def where_active(old, new, active=group["active"]):
-            states_per_replica = old.shape[0] // active.shape[0]
-            mask = jnp.repeat(active, states_per_replica)
+            states_per_seed = old.shape[0] // active.shape[0]
+            mask = jnp.repeat(active, states_per_seed)
             return jnp.where(mask.reshape(-1, *(1,) * (old.ndim - 1)), new, old)
 
         cast_to_bank_dtypes = partial(as_stored, element=element_of(banks[bank]), op=op.name, bank=bank)
@@ -171,10 +171,10 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, stal
     ``group["entry_count"]`` has, for each term, the number of gradients that its sender has computed before.
     """
 
-    def update_server(state, replica, elapsed, count, slot, sender, weight, entry_count):
+    def update_server(state, seed_index, elapsed, count, slot, sender, weight, entry_count):
         def mean_gradient(point):
-            def gradient_of(point, worker_in_replica, gradient_count):
-                worker = replica * program.n_workers + worker_in_replica
+            def gradient_of(point, worker_in_seed, gradient_count):
+                worker = seed_index * program.n_workers + worker_in_seed
                 actor = program.actor(
                     context, state=None, worker=worker, elapsed=elapsed[0], count=gradient_count
                 )
@@ -192,7 +192,7 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, stal
             return jax.tree.map(mean, gradients)
 
         # The server uses the random key of its first worker. `elapsed[0]` is the server's entry.
-        first_worker = replica * program.n_workers
+        first_worker = seed_index * program.n_workers
         server = program.actor(context, state, first_worker, elapsed[0], count)
         # step calls mean_gradient at the current parameters, and reduce at the stale ones.
         if stale_points is None:
@@ -202,38 +202,34 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, stal
         n_gradients = jnp.maximum(jnp.sum(weight > 0), 1)
         return reduce(mean_gradient, server, n_gradients, point)
 
-    replicas = jnp.arange(group["active"].shape[0])
-    replica_inputs = (group[name] for name in ("elapsed", "count", "slot", "sender", "weight", "entry_count"))
-    return jax.vmap(update_server)(states, replicas, *replica_inputs)
+    seed_indices = jnp.arange(group["active"].shape[0])
+    seed_inputs = (group[name] for name in ("elapsed", "count", "slot", "sender", "weight", "entry_count"))
+    return jax.vmap(update_server)(states, seed_indices, *seed_inputs)
 
 
 def _communicate(op: Op, program: Program, states, group: dict, context: ExecutionContext):
     """Let all workers send their messages, and apply the weighted sum that each of them receives."""
     n_workers = program.n_workers
-    n_replicas = group["active"].shape[0]
-    all_workers = jnp.arange(n_workers * n_replicas)
+    n_seeds = group["active"].shape[0]
+    all_workers = jnp.arange(n_workers * n_seeds)
     elapsed = group["elapsed"].reshape(-1)
     count = jnp.repeat(group["count"], n_workers)
-    # The group numbers the workers within their replica, and the states over all replicas.
-    first_worker = n_workers * jnp.arange(n_replicas)[:, None]
+    # The group numbers the workers within their seed, and the states over all seeds.
+    first_worker = n_workers * jnp.arange(n_seeds)[:, None]
     # Padding entries point past the last worker, so the scatter drops them.
-    receiver = jnp.where(
-        group["receiver"] < n_workers, group["receiver"] + first_worker, n_workers * n_replicas
-    )
-    is_receiver = jnp.zeros(n_workers * n_replicas, bool).at[receiver.reshape(-1)].set(True, mode="drop")
+    receiver = jnp.where(group["receiver"] < n_workers, group["receiver"] + first_worker, n_workers * n_seeds)
+    is_receiver = jnp.zeros(n_workers * n_seeds, bool).at[receiver.reshape(-1)].set(True, mode="drop")
     sender = group["sender"] + first_worker
     weight = group["weight"]
 
     def received_sums(leaf):
         """Turn one leaf of the workers' messages into the sum that each worker receives."""
-        messages = leaf[sender]  # The shape is (replicas, terms, ...).
+        messages = leaf[sender]  # The shape is (seeds, terms, ...).
         terms = messages * weight.astype(leaf.dtype).reshape(*weight.shape, *(1,) * (leaf.ndim - 1))
         if op.pattern == AVERAGE.pattern:  # All workers receive the same sum.
             return jnp.repeat(terms.sum(1), n_workers, axis=0)
-        terms_of_all_replicas = lax.collapse(terms, 0, 2)
-        return jax.ops.segment_sum(
-            terms_of_all_replicas, receiver.reshape(-1), num_segments=n_workers * n_replicas
-        )
+        terms_of_all_seeds = lax.collapse(terms, 0, 2)
+        return jax.ops.segment_sum(terms_of_all_seeds, receiver.reshape(-1), num_segments=n_workers * n_seeds)
 
     def map_workers(function, *columns):
         """Call ``function(actor, *values)`` for each worker, with its entry of each column."""

@@ -168,7 +168,7 @@ class _Loader:
         # If another device has the same tensors already, the store must know that the values are equal.
         original = self._originals.setdefault(tensors, buffer)
         if original is not buffer:
-            store.mark_replicas([buffer], [original])
+            store.mark_mirrors([buffer], [original])
         # Reading the value moves it to its device now, because the host may have less memory than the devices.
         if store.resident_bytes[owner] + buffer.nbytes <= store.capacity_bytes:
             store.values([buffer], owner)

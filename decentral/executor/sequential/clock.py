@@ -16,12 +16,12 @@ class GroupEvent(NamedTuple):
     """The inputs of one all-reduce or mixing step for the sequential executor.
 
     The event computes a weighted sum of gradients or messages. The lists ``sender``, ``receiver``, ``weight`` and ``steps`` have
-    one entry per term of that sum. A replica is the set of workers of one seed, and workers are numbered within their replica.
+    one entry per term of that sum. Workers are numbered within their seed.
 
     Attributes:
-        replica: The index of the replica in which the event takes place.
+        seed_index: The index of the seed in which the event takes place.
         elapsed: The time since the state of each worker, or of the server, was last written, in the algorithm's time unit.
-        count: The number of earlier events of this type in the replica.
+        count: The number of earlier events of this type in the seed.
         slot: The storage position of the older parameters at which the gradients are computed, if the gradients are stale.
         sender: The worker that contributes each term.
         receiver: The worker that receives each term, or -1 for none.
@@ -29,7 +29,7 @@ class GroupEvent(NamedTuple):
         steps: In a sum of gradients, the number of gradients that the sender of each term has computed before.
     """
 
-    replica: int
+    seed_index: int
     elapsed: np.ndarray
     count: int
     slot: int
@@ -98,10 +98,10 @@ class EventClock:
         """Record that an all-reduce or mixing step takes place, and return its inputs."""
         trace = self.trace
         op_index = self.trace.op[event]
-        replica = int(self.trace.replica_of_event[event])
+        seed_index = int(self.trace.seed_of_event[event])
         op = trace.ops[op_index]
         groups = trace.groups
-        first_worker = replica * trace.n_workers
+        first_worker = seed_index * trace.n_workers
         # The last operand selects the table that lists the terms of the sum.
         table = self.operands[event, len(op.operands) - 1]
         terms = slice(groups.start[table], groups.start[table + 1])
@@ -109,7 +109,7 @@ class EventClock:
         # A reduction sums gradients and writes the seed's server. The other ops write all of its workers.
         bank = "server" if op.is_reduction else "worker"
         n_written = 1 if op.is_reduction else trace.n_workers
-        written_s = self.written_s[bank][replica * n_written : (replica + 1) * n_written]
+        written_s = self.written_s[bank][seed_index * n_written : (seed_index + 1) * n_written]
         elapsed = (trace.time_s[event] - written_s) / self.unit_s
         written_s[:] = trace.time_s[event]  # The slice is a view, so this updates the clock.
 
@@ -126,7 +126,7 @@ class EventClock:
         slot = int(self.operands[event, closed_position(op)])
         receiver = groups.receiver[terms].tolist()
         weight = groups.weight[terms].tolist()
-        return GroupEvent(replica, elapsed, count, slot, sender, receiver, weight, earlier_gradients)
+        return GroupEvent(seed_index, elapsed, count, slot, sender, receiver, weight, earlier_gradients)
 
     def _counters(self) -> dict[str, np.ndarray]:
         counters = {f"clock_written_{bank}": values for bank, values in self.written_s.items()}

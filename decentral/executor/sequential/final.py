@@ -52,7 +52,7 @@ def final_models(
     if total_bytes > REPLICATED_BYTES:
         seed_indices = [index // layout.models for index in models[:: layout.models]]
         averages = gather(
-            reader.store, (_average(reader, replica, elapsed, members) for replica in seed_indices)
+            reader.store, (_average(reader, seed_index, elapsed, members) for seed_index in seed_indices)
         )
         if layout.models == 1:  # A seed's only model equals its average.
             return FinalModels.of_workers([[average] for average in averages])
@@ -67,9 +67,9 @@ def final_models(
     return replace(FinalModels.of_workers(by_seed), averages=[jax.tree.leaves(tree) for tree in averages])
 
 
-def _average(reader: StateReader, replica: int, elapsed: np.ndarray, members: np.ndarray | None) -> View:
+def _average(reader: StateReader, seed_index: int, elapsed: np.ndarray, members: np.ndarray | None) -> View:
     moments = Moments(reader.runner, reader.layout.dtype)
-    for index in reader.of_replica(replica, members):
+    for index in reader.of_seed(seed_index, members):
         moments.add(reader.parameters(index, elapsed[index]))
     return moments.finish()
 

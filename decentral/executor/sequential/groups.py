@@ -36,7 +36,7 @@ from decentral.trace.ops import AVERAGE, Op
 def reduce_gradients(workspace: Workspace, op: Op, group: GroupEvent) -> None:
     """Update the global model with a weighted sum of gradients, which are computed and added one at a time."""
     store = workspace.store
-    server_place = ("server", group.replica)
+    server_place = ("server", group.seed_index)
     device = workspace.placement.of_state(server_place)
     # An overlapped all-reduce computes its gradients at older parameters, which wait in a slot.
     has_stale_point = op.closes_slots
@@ -56,7 +56,7 @@ def reduce_gradients(workspace: Workspace, op: Op, group: GroupEvent) -> None:
         return store.move_to(mean, device)
 
     # The server uses the random key of its seed's first worker.
-    first_worker = group.replica * workspace.program.n_workers
+    first_worker = group.seed_index * workspace.program.n_workers
     n_gradients = max(1, sum(weight > 0 for weight in group.weight))
     arguments = [
         workspace.context,
@@ -108,7 +108,7 @@ def _mean_gradient(
     """
     store = workspace.store
     (packing,) = gradient_routine.result_packings
-    first_worker = group.replica * workspace.program.n_workers
+    first_worker = group.seed_index * workspace.program.n_workers
     device_by_sender = {
         sender: workspace.placement.of_worker(first_worker + sender) for sender in group.sender
     }
@@ -166,7 +166,7 @@ class _CommunicationStep:
         self._store = workspace.store
         self._group = group
         n_workers = workspace.program.n_workers
-        self._places = [("worker", group.replica * n_workers + worker) for worker in range(n_workers)]
+        self._places = [("worker", group.seed_index * n_workers + worker) for worker in range(n_workers)]
         self._devices = [workspace.placement.of_state(place) for place in self._places]
         self._scalars = workspace.group_scalars(group)
         self._receivers = {receiver for receiver in group.receiver if receiver >= 0}

@@ -1,7 +1,7 @@
 """The initial states of the sequential executor's workers, servers and stages.
 
 A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
-*element* is the list of reference-counted buffers that hold it. A *replica* is the workers of one seed, and a *point* is a
+*element* is the list of reference-counted buffers that hold it. A *point* is a
 set of parameters. In a *served* run, both workers and servers have states. Otherwise, only the bank ``layout.holder``
 has them, one for each of a seed's ``layout.models`` models.
 """
@@ -40,8 +40,8 @@ def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventIn
     clock = EventClock(events, layout.unit_s)
     interpreter = EventInterpreter(layout.program, layout.context, layout.elements, store, clock, gradient)
     if layout.initial_states is None:
-        for replica in range(layout.replicas):
-            _initialize_seed(layout, interpreter, replica)
+        for seed_index in range(layout.n_seeds):
+            _initialize_seed(layout, interpreter, seed_index)
     else:
         _put_given_states(layout, interpreter)
     # Workers that are reset after a failure need their initial states again.
@@ -54,7 +54,7 @@ def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventIn
 def _state_counts(layout: RunLayout) -> dict[str, int]:
     """Return the number of the algorithm's states per seed, by bank. A whole pipeline is one state in ``"stage"``."""
     if layout.served:
-        return {bank: layout.state_banks[bank] // layout.replicas for bank in ("worker", "server")}
+        return {bank: layout.state_banks[bank] // layout.n_seeds for bank in ("worker", "server")}
     return {layout.holder: layout.models}
 
 
@@ -66,25 +66,25 @@ def _device_of(layout: RunLayout, workspace: Workspace, place: Place) -> int:
     return workspace.placement.of_state(place)
 
 
-def _initialize_seed(layout: RunLayout, workspace: Workspace, replica: int) -> None:
+def _initialize_seed(layout: RunLayout, workspace: Workspace, seed_index: int) -> None:
     """Compute and store the initial states of one seed."""
     n_workers = layout.trace.n_workers
     # A model that several workers share starts from the first of them.
     source_workers = range(0, n_workers, 1 if layout.served else n_workers // layout.models)
-    points = _initial_points(layout, workspace, replica, source_workers)
-    replica_scalar = scalars([replica], np.int32)
+    points = _initial_points(layout, workspace, seed_index, source_workers)
+    seed_scalar = scalars([seed_index], np.int32)
     for bank, n_states in _state_counts(layout).items():
         is_server = layout.served and bank == "server"
         argument_lists = []
         for index in range(n_states):
             # A server starts from the first worker's parameters, and derives its key from that worker's.
             source = 0 if is_server else index
-            worker_over_all_seeds = replica * n_workers + source_workers[source]
+            worker_over_all_seeds = seed_index * n_workers + source_workers[source]
             worker_and_index = scalars([worker_over_all_seeds, index], np.int32)
             # There is only one point if all workers start from the same parameters.
             point = points[0] if len(points) == 1 else points[source]
-            argument_lists.append([workspace.context, [*replica_scalar, *worker_and_index], point])
-        places = [(bank, replica * n_states + index) for index in range(n_states)]
+            argument_lists.append([workspace.context, [*seed_scalar, *worker_and_index], point])
+        places = [(bank, seed_index * n_states + index) for index in range(n_states)]
         devices = [_device_of(layout, workspace, place) for place in places]
         routine = _initial_routine(workspace, "init_server" if is_server else "init")
         # run_each lets the states on a device share the buffers that do not depend on the worker.
@@ -94,19 +94,21 @@ def _initialize_seed(layout: RunLayout, workspace: Workspace, replica: int) -> N
     workspace.store.release(buffer for point in points for buffer in point)
 
 
-def _initial_points(layout: RunLayout, workspace: Workspace, replica: int, workers: range) -> list[Element]:
+def _initial_points(
+    layout: RunLayout, workspace: Workspace, seed_index: int, workers: range
+) -> list[Element]:
     """Return the initial parameters of each worker on its device, or the common ones, which every rank has."""
     store = workspace.store
 
     def adopt(worker: int, owner: int | None) -> Element:
         point = layout.parameter_shapes  # A dry run and ranks other than the owner's need only shapes.
         if not store.is_dry and (owner is None or store.is_local(owner)):
-            (point,) = layout.start.points_of(replica, layout.roots[replica], [worker])
+            (point,) = layout.start.points_of(seed_index, layout.roots[seed_index], [worker])
         return store.adopt(workspace.packed(point), owner)
 
     if not layout.start.differs_by_worker:
         return [adopt(worker=0, owner=None)]
-    first = replica * layout.trace.n_workers
+    first = seed_index * layout.trace.n_workers
     return [adopt(worker, workspace.placement.of_worker(first + worker)) for worker in workers]
 
 
@@ -114,9 +116,9 @@ def _initial_routine(workspace: Workspace, method: str) -> Routine:
     """Return the routine that calls the algorithm's ``init`` or ``init_server``."""
 
     def compute(context, numbers, params):
-        replica, worker, server = numbers
+        seed_index, worker, server = numbers
         key = context.keys[worker] if method == "init" else server_key(context.keys[worker], server)
-        return (initial_state(workspace.program.algorithm_of(context, replica), method, params, key),)
+        return (initial_state(workspace.program.algorithm_of(context, seed_index), method, params, key),)
 
     index = workspace.scalar_shapes()[0]
     return workspace.routine(method, compute, [[index] * 3, workspace.parameter_shapes])
@@ -151,7 +153,7 @@ def _put_state(layout: RunLayout, workspace: Workspace, place: Place, state: Ele
 
 def _put_given_states(layout: RunLayout, workspace: Workspace) -> None:
     """Store the initial states that the user has given, stacked over the workers."""
-    counts = {bank: count * layout.replicas for bank, count in _state_counts(layout).items()}
+    counts = {bank: count * layout.n_seeds for bank, count in _state_counts(layout).items()}
     stacked_shapes = {
         bank: jax.tree.map(
             lambda leaf, n=count: jax.ShapeDtypeStruct((n, *leaf.shape), leaf.dtype), layout.elements[bank]
@@ -182,5 +184,5 @@ def _model_gradient(
     problems: Sequence[Problem], point: PyTree, shard: int, stream: Any, step: Any, device: Any
 ) -> Any:
     """Compute a model's mini-batch gradient on a shard, which is counted over all seeds."""
-    replica, worker = divmod(shard, len(problems[0].shards["count"]))
-    return problems[replica].compute_gradient(point, worker, stream, step, device)  # type: ignore[attr-defined]
+    seed_index, worker = divmod(shard, len(problems[0].shards["count"]))
+    return problems[seed_index].compute_gradient(point, worker, stream, step, device)  # type: ignore[attr-defined]

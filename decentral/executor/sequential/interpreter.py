@@ -124,7 +124,7 @@ class EventInterpreter(Workspace):
 
     def _read_places(self, op: Op, event: int) -> list[Place]:
         if op.is_group and not op.is_reduction:
-            first = int(self.clock.trace.replica_of_event[event]) * self.program.n_workers
+            first = int(self.clock.trace.seed_of_event[event]) * self.program.n_workers
             return [("worker", first + worker) for worker in range(self.program.n_workers)]
         # An op that only takes a query point reads no array, because the point shares the buffers of the state.
         pairs = zip(op.operands, self.places(op, event), strict=True)

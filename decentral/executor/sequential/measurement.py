@@ -3,7 +3,7 @@
 Every rank reduces the states of its own workers and evaluates a share of the samples. All ranks end up with the
 same numbers, so they agree on whether the run has diverged.
 
-A *rank* is one process of a job, and a *replica* is the workers of one seed. ``members`` are the workers that are up, and
+A *rank* is one process of a job. ``members`` are the workers that are up, and
 ``recorded`` those that are selected for individual evaluation. *Stored* parameters are those after the last update, and
 *flowed* ones have been advanced to the current time. A *view* is a pytree in buffers that its receiver must release.
 """
@@ -65,23 +65,23 @@ class Measurement:
     def metrics(self) -> dict[str, np.ndarray]:
         """Return all metrics by name, with one value per seed."""
         layout = self._layout
-        is_finite = np.isfinite(model_magnitudes(self._reader)).reshape(layout.replicas, -1).all(1)
+        is_finite = np.isfinite(model_magnitudes(self._reader)).reshape(layout.n_seeds, -1).all(1)
         distances = []
         reported = []
         losses = []
         # Each seed's average model is released before the next one is computed.
-        for replica in range(layout.replicas):
-            reduction = self.reduce(replica)
+        for seed_index in range(layout.n_seeds):
+            reduction = self.reduce(seed_index)
             distances.append(reduction.distances)
             reported += reduction.reported
-            losses.append(self._losses(replica, reduction.mean))
+            losses.append(self._losses(seed_index, reduction.mean))
         metrics = _distances_on_all_ranks(distances)
         # The algorithm's reports and the logs of the training batches are gathered together.
         gathered = gather_numbers(self._store, reported + self._logs())
         reports = gathered[: len(reported)]
         logs = gathered[len(reported) :]
         algorithm_values = jax.tree.map(
-            lambda *values: np.array(values, np.float64).reshape(layout.replicas, -1), *reports
+            lambda *values: np.array(values, np.float64).reshape(layout.n_seeds, -1), *reports
         )
         metrics |= over_workers(algorithm_values, self._targets.members)
         metrics["finite"] = np.asarray(is_finite, np.float64)
@@ -90,14 +90,14 @@ class Measurement:
             metrics |= batch_metrics(layout, stack(logs), self._members)
         return metrics
 
-    def reduce(self, replica: int) -> Reduction:
+    def reduce(self, seed_index: int) -> Reduction:
         """Summarize the models of one seed in a single pass. This also works in a dry run."""
         reader = self._reader
-        members = set(reader.of_replica(replica, self._targets.members))
+        members = set(reader.of_seed(seed_index, self._targets.members))
         flowed = Moments(reader.runner, self._layout.dtype)
         stored = None
         reported = []
-        for index in reader.of_replica(replica, members=None):
+        for index in reader.of_seed(seed_index, members=None):
             model = reader.model(index, self._elapsed[index])
             reported.append(model.reported)
             if index not in members:
@@ -108,18 +108,18 @@ class Measurement:
             if model.stored.buffers:
                 stored = stored or Moments(reader.runner, self._layout.dtype)
                 stored.add(model.stored)
-        distances = self._distances(replica, stored or flowed, flowed)
+        distances = self._distances(seed_index, stored or flowed, flowed)
         if stored is not None:
             self._store.release(stored.finish().buffers)
         return Reduction(flowed.finish(), distances, reported)
 
-    def _distances(self, replica: int, stored: Moments, flowed: Moments) -> dict[str, float]:
+    def _distances(self, seed_index: int, stored: Moments, flowed: Moments) -> dict[str, float]:
         stored.move_to(flowed.mean.device)
         if not self._store.computes_on(flowed.mean.device):
             return {}
         targets = self._targets
-        optimum = _row(targets.optimum, replica) if self._layout.per_problem else targets.optimum
-        return distance_metrics(stored, flowed, optimum, _row(targets.weighted_optimum, replica))
+        optimum = _row(targets.optimum, seed_index) if self._layout.per_problem else targets.optimum
+        return distance_metrics(stored, flowed, optimum, _row(targets.weighted_optimum, seed_index))
 
     def _logs(self) -> list[View]:
         if self._layout.program.model_state is None:
@@ -127,7 +127,7 @@ class Measurement:
         bank = self._layout.log_bank
         return [self._reader.part(log_of, index, bank) for index in range(self._reader.count(bank))]
 
-    def _losses(self, replica: int, mean: View) -> dict[str, Any]:
+    def _losses(self, seed_index: int, mean: View) -> dict[str, Any]:
         """Compute one seed's metrics that need data, and release its average model."""
         layout = self._layout
         if not layout.record.evaluate:
@@ -136,40 +136,43 @@ class Measurement:
         state = (
             None
             if layout.program.model_state is None
-            else self._on_all_ranks(self._mean_model_state(replica))
+            else self._on_all_ranks(self._mean_model_state(seed_index))
         )
-        of_this_rank = (self._evaluate_mean(replica, mean, state), self._evaluate_own_workers(replica, state))
+        of_this_rank = (
+            self._evaluate_mean(seed_index, mean, state),
+            self._evaluate_own_workers(seed_index, state),
+        )
         of_ranks = ranks.all_gather(of_this_rank, "the losses")
         of_mean, _ = of_ranks[0]
         by_worker = dict(entry for _, entries in of_ranks for entry in entries)
         of_workers = stack([by_worker[index] for index in sorted(by_worker)]) if by_worker else {}
         return with_worker_metrics(of_mean, of_workers)
 
-    def _evaluate_mean(self, replica: int, mean: View, state: PyTree) -> dict[str, Any]:
+    def _evaluate_mean(self, seed_index: int, mean: View, state: PyTree) -> dict[str, Any]:
         """Evaluate the average model together with the other ranks. Only rank 0 gets all of its metrics."""
         params = self._on_all_ranks(mean)
         device = self._store.devices[self._device]
-        metrics = self._layout.evaluator.of_model(replica, params, state, device, is_worker=False)
+        metrics = self._layout.evaluator.of_model(seed_index, params, state, device, is_worker=False)
         if ranks.is_first():
-            metrics |= alignments(self._layout, replica, params, state)
+            metrics |= alignments(self._layout, seed_index, params, state)
         return _as_json(metrics)
 
-    def _mean_model_state(self, replica: int) -> View:
+    def _mean_model_state(self, seed_index: int) -> View:
         reader = self._reader
         bank = self._layout.model_state_bank
         moments = Moments(reader.runner, self._layout.dtype)
-        for index in reader.of_replica(replica, self._layout.among_model_states(self._members), bank):
+        for index in reader.of_seed(seed_index, self._layout.among_model_states(self._members), bank):
             moments.add(reader.part(model_state_of, index, bank))
         return moments.finish()
 
-    def _evaluate_own_workers(self, replica: int, mean_state: PyTree) -> list[tuple[int, dict[str, Any]]]:
+    def _evaluate_own_workers(self, seed_index: int, mean_state: PyTree) -> list[tuple[int, dict[str, Any]]]:
         """Evaluate the selected models that are on this rank, and return the index and the metrics of each."""
         layout = self._layout
         reader = self._reader
         device = self._store.devices[self._device]
-        selected = set(self._recorded[replica].tolist())
+        selected = set(self._recorded[seed_index].tolist())
         results = []
-        for index in reader.of_replica(replica, self._targets.members):
+        for index in reader.of_seed(seed_index, self._targets.members):
             if index % layout.models not in selected:
                 continue
             # All ranks must make the same reads, even of models that they do not evaluate.
@@ -179,7 +182,7 @@ class Measurement:
             if self._store.is_local(params.device):
                 state = mean_state if own_state is None else self._tensors(own_state)
                 metrics = layout.evaluator.of_model(
-                    replica, self._tensors(params), state, device, is_worker=True
+                    seed_index, self._tensors(params), state, device, is_worker=True
                 )
                 results.append((index, _as_json(metrics)))
             self._store.release(params.buffers)

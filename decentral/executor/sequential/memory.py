@@ -265,8 +265,8 @@ class _Planner:
         interpreter.advance(0, self._dry_run_events)
         reader = StateReader(self._layout, interpreter)
         measurement = Measurement(reader, np.zeros(reader.count()), None)
-        for replica in range(self._layout.replicas):
-            store.release(measurement.reduce(replica).mean.buffers)
+        for seed_index in range(self._layout.n_seeds):
+            store.release(measurement.reduce(seed_index).mean.buffers)
         return reader
 
     def _compile(self, kernel: Kernel, call: Call, index: int) -> None:

@@ -47,7 +47,7 @@ def _first_of_streaks(trace: Trace, evaluations: np.ndarray) -> np.ndarray:
             worker = operand_indices[0]
             streak_starts[event] = streak_start_by_worker.setdefault(worker, event)
         elif op.is_group:  # A collective involves all workers of its seed.
-            first_worker = trace.replica_of_event[event] * trace.n_workers
+            first_worker = trace.seed_of_event[event] * trace.n_workers
             for worker in range(first_worker, first_worker + trace.n_workers):
                 streak_start_by_worker.pop(worker, None)
         elif not op.is_mark:  # Markers are not executed.
@@ -65,7 +65,7 @@ def _with_unique_gradient_ids(trace: Trace) -> np.ndarray:
         for position, operand in enumerate(trace.ops[op_index].operands):
             if operand.bank != "gradient":
                 continue
-            seed_and_old_id = (trace.replica_of_event[event], operands[event, position])
+            seed_and_old_id = (trace.seed_of_event[event], operands[event, position])
             # The index of the event that starts a gradient becomes its ID.
             if operand.opens:
                 new_ids[seed_and_old_id] = event

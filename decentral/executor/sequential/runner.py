@@ -283,7 +283,7 @@ class Runner:
                 common_by_device[device] = self.evaluate(routine, common_outputs, inputs, device)
                 if device != devices[0]:
                     # Tell the store that these buffers have the same values as those on the first device.
-                    self.store.mark_replicas(common_by_device[device], common_by_device[devices[0]])
+                    self.store.mark_mirrors(common_by_device[device], common_by_device[devices[0]])
             known = dict(zip(common_outputs, common_by_device[device], strict=True))
             yield self.run(routine, arguments, device, known=known)
         self.store.release(itertools.chain(*common_by_device.values()))

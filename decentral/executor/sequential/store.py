@@ -4,7 +4,7 @@ The store lists the devices of all ranks, and every rank makes the same calls in
 another rank's device has a shape but no value. Offloading to the host is each rank's own decision, and
 never changes which device owns a buffer.
 
-A *rank* is one process of a job. In this module, a *replica* is a copy of a buffer on another device, and all replicas of
+A *rank* is one process of a job. A *mirror* is a copy of a buffer on another device, and all mirrors of
 a value have the same ``original``. A *held* buffer comes with a reference that its receiver must release.
 """
 
@@ -48,7 +48,7 @@ class Buffer:
         holders: The number of references to it. Its memory may be overwritten only by its sole holder.
         is_borrowed: Whether code outside the store may hold the array too, so that it must never be overwritten.
         copies: For an array that never changes during the run, its copies by device index. It is None for other arrays.
-        replica_of: The buffer on another device that first held this value, if there is one.
+        mirror_of: The buffer on another device that first held this value, if there is one.
     """
 
     __slots__ = (
@@ -56,9 +56,9 @@ class Buffer:
         "holders",
         "is_borrowed",
         "location",
+        "mirror_of",
         "nbytes",
         "owner",
-        "replica_of",
         "shape",
         "value",
     )
@@ -74,12 +74,12 @@ class Buffer:
         self.holders = 1
         self.is_borrowed = False
         self.copies: dict[int, Any] | None = {} if is_constant else None
-        self.replica_of: Buffer | None = None
+        self.mirror_of: Buffer | None = None
 
     @property
     def original(self) -> Buffer:
         """The buffer that identifies this value on all devices. It may have been released already."""
-        return self.replica_of or self
+        return self.mirror_of or self
 
     @property
     def is_shared(self) -> bool:
@@ -133,8 +133,8 @@ class Store:
         self.fetched_bytes = 0
         self.transferred_bytes = 0
         self._local = {*self.local_devices, HOST}
-        # The replica of each original on each device.
-        self._replicas: dict[tuple[Buffer, int | None], Buffer] = {}
+        # The mirror of each original on each device.
+        self._mirrors: dict[tuple[Buffer, int | None], Buffer] = {}
 
     def is_local(self, device: int) -> bool:
         """Return whether a device belongs to this rank."""
@@ -197,8 +197,8 @@ class Store:
             buffer.value = None
             if buffer.location in self._local:
                 self.resident_bytes[buffer.location] -= buffer.nbytes
-            if buffer.replica_of is not None:
-                del self._replicas[buffer.replica_of, buffer.owner]
+            if buffer.mirror_of is not None:
+                del self._mirrors[buffer.mirror_of, buffer.owner]
 
     def put(self, place: Place, element: Element) -> None:
         """Replace the element at a place, taking over the caller's references to its buffers."""
@@ -212,7 +212,7 @@ class Store:
         missing_by_owner: dict[int, Element] = {}
         requested_originals = set()
         for buffer in buffers:
-            if self._replica(buffer, device) is None and buffer.original not in requested_originals:
+            if self._mirror(buffer, device) is None and buffer.original not in requested_originals:
                 assert buffer.owner is not None
                 requested_originals.add(buffer.original)
                 missing_by_owner.setdefault(buffer.owner, []).append(buffer)
@@ -220,7 +220,7 @@ class Store:
         for source, missing in missing_by_owner.items():
             transferred += self._transfer(missing, source, device)
         # Every value now has a buffer on the device. The references of the result replace those of the transfers.
-        buffers_on_device = self.hold(filter(None, (self._replica(buffer, device) for buffer in buffers)))
+        buffers_on_device = self.hold(filter(None, (self._mirror(buffer, device) for buffer in buffers)))
         self.release(transferred)
         return buffers_on_device
 
@@ -241,30 +241,30 @@ class Store:
             copies[device] = self.copy_to(source, device)
         return copies
 
-    def mark_replicas(self, replicas: Iterable[Buffer], buffers: Iterable[Buffer]) -> None:
+    def mark_mirrors(self, mirrors: Iterable[Buffer], buffers: Iterable[Buffer]) -> None:
         """Record that new buffers have the same values as ``buffers``, which are on other devices."""
-        for replica, buffer in zip(replicas, buffers, strict=True):
-            replica.replica_of = buffer.original
-            self._replicas[buffer.original, replica.owner] = replica
+        for mirror, buffer in zip(mirrors, buffers, strict=True):
+            mirror.mirror_of = buffer.original
+            self._mirrors[buffer.original, mirror.owner] = mirror
 
     def _belong_to(self, buffers: Iterable[Buffer], device: int) -> bool:
         return len(self.devices) == 1 or all(buffer.owner in (device, None) for buffer in buffers)
 
-    def _replica(self, buffer: Buffer, device: int) -> Buffer | None:
+    def _mirror(self, buffer: Buffer, device: int) -> Buffer | None:
         """Return the buffer from which a device can read a value without a transfer, if there is one."""
         if buffer.owner in (device, None):
             return buffer
         original = buffer.original
         if original.owner == device and original.holders:
             return original
-        return self._replicas.get((original, device))
+        return self._mirrors.get((original, device))
 
     @cached_property
     def _transfers(self) -> Transfers:
         return Transfers(self.devices)
 
     def _transfer(self, buffers: Element, source: int, target: int) -> Element:
-        """Start copying buffers from their owner to another device, and return the new replicas."""
+        """Start copying buffers from their owner to another device, and return the new mirrors."""
         # If the target is full, this offloads other arrays to make room for the copies.
         self.reserve(target, size=0, needed=buffers)
         values = [buffer.value for buffer in buffers]
@@ -275,9 +275,9 @@ class Store:
             # JAX does not report when a send to another rank has finished, so its source must never be overwritten.
             buffer.is_borrowed |= self._transfers.crosses_ranks(source, target)
             self.transferred_bytes += buffer.nbytes
-        replicas = self.new(values, shapes, target)
-        self.mark_replicas(replicas, buffers)
-        return replicas
+        mirrors = self.new(values, shapes, target)
+        self.mark_mirrors(mirrors, buffers)
+        return mirrors
 
     # -- for computations ----------------------------------------------------------------------------------
 

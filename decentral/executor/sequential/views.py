@@ -63,12 +63,12 @@ class StateReader:
     def count(self, bank: str | None = None) -> int:
         """Return the number of states."""
         layout = self.layout
-        return layout.models * layout.replicas if bank is None else layout.state_banks[bank]
+        return layout.models * layout.n_seeds if bank is None else layout.state_banks[bank]
 
-    def of_replica(self, replica: int, members: np.ndarray | None, bank: str | None = None) -> list[int]:
+    def of_seed(self, seed_index: int, members: np.ndarray | None, bank: str | None = None) -> list[int]:
         """Return the indices of one seed's states that are in the mask ``members``, or all if it is None."""
-        indices = np.arange(self.count(bank)).reshape(self.layout.replicas, -1)[replica]
-        return (indices if members is None else indices[members[replica]]).tolist()
+        indices = np.arange(self.count(bank)).reshape(self.layout.n_seeds, -1)[seed_index]
+        return (indices if members is None else indices[members[seed_index]]).tolist()
 
     def places(self, index: int, bank: str | None = None) -> list[Place]:
         """Return the place of a state, or the places of a pipeline's stages."""
@@ -122,8 +122,8 @@ class StateReader:
         index_shape, elapsed_shape, _ = interpreter.scalar_shapes()
         shapes = [index_shape, elapsed_shape, *(layout.elements[name] for name in banks)]
         routine = interpreter.routine((key, bank or layout.holder), compute, shapes)
-        # The states are ordered by seed, and all seeds (replicas) have the same number of them.
-        seed_index = index * layout.replicas // self.count(bank)
+        # The states are ordered by seed, and all seeds have the same number of them.
+        seed_index = index * layout.n_seeds // self.count(bank)
         arguments = [interpreter.context, scalars([seed_index], np.int32), scalars([elapsed], layout.dtype)]
         arguments += [self.store.elements[place] for place in places]
         device = interpreter.placement.of_state(places[0])

@@ -176,8 +176,8 @@ class Workspace:
         stage_kind = bank.partition(":")[2]  # The bank of a pipeline stage is "stage:KIND".
 
         def compute(context, scalars, state, *values):
-            replica, worker, elapsed, count = scalars
-            actor = self.program.actor(context, state, worker, elapsed, count, stage_kind, replica)
+            seed_index, worker, elapsed, count = scalars
+            actor = self.program.actor(context, state, worker, elapsed, count, stage_kind, seed_index)
             return function(actor, *values)
 
         index, elapsed, count = self.scalar_shapes()
@@ -192,12 +192,12 @@ class Workspace:
     def group_scalars(self, group: GroupEvent) -> list[Element]:
         """Return :meth:`actor_scalars` for each worker of a seed in an average or a mixing step."""
         # Equal values share a buffer, so that results which are equal for all workers are computed only once.
-        (replica,) = scalars([group.replica], np.int32)
+        (seed_index,) = scalars([group.seed_index], np.int32)
         (count,) = scalars([group.count], np.uint32)
         times = {value: scalars([value], self.dtype)[0] for value in set(group.elapsed.tolist())}
-        first = group.replica * self.program.n_workers
+        first = group.seed_index * self.program.n_workers
         return [
-            [replica, *scalars([worker], np.int32), times[elapsed], count]
+            [seed_index, *scalars([worker], np.int32), times[elapsed], count]
             for worker, elapsed in enumerate(group.elapsed.tolist(), first)
         ]
 

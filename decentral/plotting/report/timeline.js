@@ -315,7 +315,7 @@ class Timeline {
     const { view } = this;
     const parts = [`${formatNumber(this.from)} to ${formatNumber(this.to)} s of ${formatNumber(view.horizon_s)} s`];
     parts[0] += `, ${view.events.toLocaleString("en")} events of ${view.workers.toLocaleString("en")} workers.`;
-    if (view.replicas > 1) parts.push(`Seed ${view.seed}, the first of ${view.replicas}.`);
+    if (view.n_seeds > 1) parts.push(`Seed ${view.seed}, the first of ${view.n_seeds}.`);
     if (view.note) parts.push(view.note);
     if (!this.exact || this.seam < this.to) {
       const bin = view.horizon_s / view.bins;

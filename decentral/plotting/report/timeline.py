@@ -35,8 +35,8 @@ def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> 
     individually. For the whole run, about ``cells`` busy fractions (``"shares"``) are stored, one per lane,
     row and time bin.
     """
-    n_seeds = len(trace.replicas)
-    trace = trace.replica(0)
+    n_seeds = len(trace.seed_runs)
+    trace = trace.of_seed(0)
     chart = chart_of(trace, most=MOST_ROWS)
     horizon_s = trace.horizon_s or 1.0
     # Join the bars of all lanes, column by column, and keep those that start first.
@@ -54,8 +54,8 @@ def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> 
     bin_edges_s = np.linspace(0, horizon_s, n_bins + 1)
     loads, peak_load = _shares(chart.lanes, len(chart.names), bin_edges_s, has_durations)
     return {
-        "seed": trace.replicas[0].seed,
-        "replicas": n_seeds,
+        "seed": trace.seed_runs[0].seed,
+        "n_seeds": n_seeds,
         "workers": trace.n_workers,
         "events": len(trace),
         "horizon_s": horizon_s,

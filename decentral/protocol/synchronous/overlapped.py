@@ -26,7 +26,7 @@ from decentral.protocol.synchronous.compute_times import StartedGradients
 from decentral.protocol.synchronous.outages import NEVER
 from decentral.trace.groups import Groups
 from decentral.trace.ops import FETCH, LOAD, REDUCE
-from decentral.trace.trace import Replica, Trace
+from decentral.trace.trace import SeedRun, Trace
 
 
 @dataclass(frozen=True)
@@ -319,14 +319,14 @@ def rounds_of_counts(counts: ArrayLike, *, seed: int | None = None) -> Trace:
     operands[:, 3] = np.where(reduces, operands[:, 2], -1)
     sender = np.repeat(np.tile(np.arange(n), rounds), counts.ravel())
     groups = Groups.means(counts.sum(1), sender, np.zeros(len(sender)))
-    replica = Replica(seed, float(rounds))
+    seed_run = SeedRun(seed, float(rounds))
     return Trace(
         time_s=number / 2,
         op=reduces.astype(np.uint8),
         operands=operands,
         ops=(LOAD, REDUCE),
         n_workers=n,
-        replicas=(replica,),
+        seed_runs=(seed_run,),
         groups=groups,
         duration_s=reduces / 2,
     )

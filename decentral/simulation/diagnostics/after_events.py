@@ -38,7 +38,7 @@ def no_gradients(setup: Setup) -> Iterator[str]:
     environment = setup.environments[0]
     only_gossips = environment is not None and not environment.gradients_per_s and len(events) > 0
     if not gradients_per_seed.all() and not only_gossips:
-        horizon_s = events.replicas[int(gradients_per_seed.argmin())].horizon_s
+        horizon_s = events.seed_runs[int(gradients_per_seed.argmin())].horizon_s
         yield f"no worker computed a gradient in {horizon_s:.3g} s, so nothing is learned. Try a later stop."
 
 
@@ -77,11 +77,11 @@ def seeds_without_communication(events: Trace | Stream) -> int:
     """Count the seeds that trained, but ended before any message was applied."""
     if events.n_workers == 1 or events.has_stages or not events.gradients_of_workers.any():
         return 0
-    seeds = len(events.replicas)
+    seeds = len(events.seed_runs)
     if isinstance(events, Stream):  # Its counts are totals over all seeds.
         return 0 if any(events.counts.get(op.name) for op in _DELIVERIES) else seeds
     is_delivery = np.array([op in _DELIVERIES for op in events.ops])[events.op]
-    deliveries = np.bincount(events.replica_of_event[is_delivery], minlength=seeds)
+    deliveries = np.bincount(events.seed_of_event[is_delivery], minlength=seeds)
     return int(np.count_nonzero(deliveries == 0))
 
 

@@ -37,7 +37,7 @@ class Ending:
 
     @property
     def bad(self) -> np.ndarray:
-        """A boolean mask of shape ``(replicas,)`` of the seeds whose state has become NaN or infinite."""
+        """A boolean mask of shape ``(seeds,)`` of the seeds whose state has become NaN or infinite."""
         return self.run.bad[self.seeds]
 
     @property
@@ -47,7 +47,7 @@ class Ending:
 
     @cached_property
     def error_curves(self) -> dict[str, np.ndarray]:
-        """The error metrics from the start to the end, of shape ``(replicas, points)``. An unfinished run has none."""
+        """The error metrics from the start to the end, of shape ``(seeds, points)``. An unfinished run has none."""
         run = self.run
         if not run.done or run.has_diverged or not run.recorded:
             return {}
@@ -62,13 +62,13 @@ class Ending:
         run = self.run
         curves = self.error_curves
         if not curves:
-            return [None] * len(self.trace.replicas)
+            return [None] * len(self.trace.seed_runs)
         # The curves include the initial and the final state, even if no evaluation falls there.
         initial_progress = [0.0] if "initial" in run.unrecorded else []
         final_progress = [1.0] if "final" in run.unrecorded else []
         growths = []
-        for index, replica in enumerate(self.trace.replicas):
-            evaluation_progress = self.times_s[index] / (replica.horizon_s or 1.0)
+        for index, seed_run in enumerate(self.trace.seed_runs):
+            evaluation_progress = self.times_s[index] / (seed_run.horizon_s or 1.0)
             progress = np.concatenate([initial_progress, evaluation_progress, final_progress])
             seed_curves = {name: values[index] for name, values in curves.items()}
             growths.append(growth(seed_curves, progress, float(np.finfo(run.dtype).eps)))
@@ -88,7 +88,7 @@ class Ending:
 
 def divergence(ending: Ending) -> Iterator[DivergenceWarning]:
     """Find seeds that became NaN or infinite while the run went on, or whose error grew by orders of magnitude."""
-    replicas = ending.trace.replicas
+    seed_runs = ending.trace.seed_runs
     grown = [(index, increase) for index, increase in enumerate(ending.growths) if increase is not None]
     if ending.run.tolerant and ending.bad.any():
         index = int(ending.bad.argmax())
@@ -96,14 +96,14 @@ def divergence(ending: Ending) -> Iterator[DivergenceWarning]:
         if not all(np.isfinite(values[index, 0]) for values in ending.error_curves.values()):
             advice = "It was so at the first evaluation. Check the initial parameters, the loss function and the data."
         yield DivergenceWarning(
-            f"the run diverged to NaN or infinity in {ending.bad.sum()} of {len(replicas)} seeds. {advice}"
+            f"the run diverged to NaN or infinity in {ending.bad.sum()} of {len(seed_runs)} seeds. {advice}"
         )
     elif grown:
         index, increase = grown[0]
         initial = "" if np.isnan(increase.initial) else f" from {increase.initial:.2g}"
         yield DivergenceWarning(
-            f"the run diverged in {len(grown)} of {len(replicas)} seeds. In seed {replicas[index].seed or 0}, "
-            f"{increase.quantity} grew{initial} to {increase.final:.2g} within {replicas[index].horizon_s:.6g} s. "
+            f"the run diverged in {len(grown)} of {len(seed_runs)} seeds. In seed {seed_runs[index].seed or 0}, "
+            f"{increase.quantity} grew{initial} to {increase.final:.2g} within {seed_runs[index].horizon_s:.6g} s. "
             + ending.remedy(index)
         )
 

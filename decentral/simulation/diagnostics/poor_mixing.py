@@ -52,13 +52,13 @@ def mixing_warning(
     if trace.has_stages or not any(op.pattern in (EXCHANGE.pattern, MIX.pattern) for op in trace.ops):
         return None
     gradients_per_worker = trace.gradients_of_workers.reshape(len(environments), -1).mean(1)
-    for index, (replica, environment) in enumerate(zip(trace.replicas, environments, strict=True)):
+    for index, (seed_run, environment) in enumerate(zip(trace.seed_runs, environments, strict=True)):
         if not _assumes_fixed_graph(environment):
             continue
         graph = environment.undirected
         gradients_per_s = environment.gradients_per_s
         # This is how long the applied gradients would have taken at the assumed rate.
-        duration_s = gradients_per_worker[index] / gradients_per_s if gradients_per_s else replica.horizon_s
+        duration_s = gradients_per_worker[index] / gradients_per_s if gradients_per_s else seed_run.horizon_s
         duration = duration_s / environment.time_unit_s
         if not duration:
             continue
@@ -81,8 +81,8 @@ def mixing_warning(
             finding = "is disconnected, so the workers cannot reach consensus"
         realized = spectra.weighted_laplacian(graph.n, edges, counts)
         return (
-            f"the realized communication graph of seed {replica.seed} {finding}. "
-            f"{_starved(graph, realized, graph.laplacian * duration)} {_causes(environment, protocol, replica.seed or 0)}"
+            f"the realized communication graph of seed {seed_run.seed} {finding}. "
+            f"{_starved(graph, realized, graph.laplacian * duration)} {_causes(environment, protocol, seed_run.seed or 0)}"
         )
     return None
 
