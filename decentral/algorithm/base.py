@@ -394,7 +394,7 @@ class Algorithm:
         Algorithms with continuous-time dynamics, such as the momentum of A2CiD2, define this method. The default returns the
         state unchanged.
 
-        Time is measured in the run's *time unit*, which is not always a second:
+        Time is measured in the run's time unit, which is not always a second:
 
         - If the run simulates compute times (it has a cluster), the unit is the mean time between two gradients of a worker.
         - If the run has only Poisson clocks, the unit is one second.

@@ -1,7 +1,7 @@
 """Decoupled DiLoCo, in which a server merges the model fragments of a quorum of workers.
 
-A *fragment* is a consecutive part of the parameters. A worker sends the *pseudo-gradient* of one fragment, the change that its
-local steps have made, and overwrites that fragment with the server's reply.
+A *fragment* is a consecutive part of the parameters. A worker sends the pseudo-gradient of one fragment, and overwrites that
+fragment with the server's reply.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The base classes of methods in which a server applies the stale pseudo-gradients of its workers.
 
-A *pseudo-gradient* is the parameters before a worker's local steps minus those after them. It is the gradient of the server's
-*outer* optimizer. A regional server acts like a worker toward the global server.
+A pseudo-gradient is the gradient of the server's *outer* optimizer. A regional server acts like a worker toward the global
+server.
 """
 
 from __future__ import annotations

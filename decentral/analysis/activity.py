@@ -5,10 +5,8 @@ Only what the trace contains is counted. A computation that the end of the run i
 ``step``, ``turn``, ``backward``, ``update``). A worker's idle time can therefore be too high by up to one gradient, or with
 overlapped all-reduces (``reduce``) by the gradients of two rounds.
 
-A *group operation* is an all-reduce or a mixing step (a round of synchronous gossip). Each term of its sum is
-an *entry* of ``trace.groups``, with a sender and a receiver. ``slots`` pairs the event that stored a gradient
-or message (``put``) with the event that ``used`` it, which is -1 if there is none. An OPU is an optical
-processing unit.
+Each term of a group op's sum is an entry of ``trace.groups``, with a sender and a receiver. ``slots`` pairs the event that stored
+a gradient or message (``put``) with the event that ``used`` it, which is -1 if there is none.
 """
 
 from __future__ import annotations

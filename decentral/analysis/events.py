@@ -1,11 +1,9 @@
 """The time span of each event in a trace, and the events that use each gradient or message.
 
-A *slot* is the buffer in which a gradient or message waits between the event that creates it and the one that
-uses it. A *mixing step* is a round of synchronous gossip. Events are identified by their index in the trace.
+Events are identified by their index in the trace.
 
-An event *opens* a slot when it takes it, *puts* a value when it opens the slot or sends a message in it, and
-*closes* it when it frees it. Every access except the opening is a *use*. A *bank* holds the slots of one
-type, and a *place* is a column of ``trace.operands``.
+An event *puts* a value when it opens a slot or sends a message in it. Every access except the opening is a *slot use*. An
+*operand place* is a column of ``trace.operands``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Fitting of a cluster description to the timings of a real run, so that the same machines can be simulated.
-
-The *exposed* time of an all-reduce is the part that does not overlap with computation.
-"""
+"""Fitting of a cluster description to the timings of a real run, so that the same machines can be simulated."""
 
 from __future__ import annotations
 

@@ -1,10 +1,9 @@
 """The load on each directed link and NIC of a run.
 
-The nodes are the workers 0 to n - 1, the global server n, and then any regional servers. The *key* of a link is
+The nodes are the workers 0 to n - 1, the global server n, and then any regional servers. A *link key* is
 the integer ``sender << 32 | receiver``.
 
-A ``LinkTable`` has one *row* per channel between two nodes, with its message size and the *resources* (link
-and NICs) whose capacity it uses. A *mixing step* is a round of synchronous gossip.
+A ``LinkTable`` has one row per channel between two nodes, with its message size and the resources whose capacity it uses.
 """
 
 from __future__ import annotations

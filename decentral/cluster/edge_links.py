@@ -19,8 +19,7 @@ _HIGHEST_UTILIZATION = 0.99
 class EdgeLinks:
     """The load and the delays of exchanges, which send one message each way along an edge.
 
-    Rates and delays have the shape ``(edges,)``. A *resource* is a link or a NIC of finite capacity. ``table``
-    lists the links i -> j of all edges, followed by the links j -> i.
+    Rates and delays have the shape ``(edges,)``. ``table`` lists the links i -> j of all edges, followed by the links j -> i.
     """
 
     def __init__(self, links: LinkModel, topology: Topology, message_bytes: float, seed: int) -> None:

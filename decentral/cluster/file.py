@@ -2,8 +2,8 @@
 
 The helpers append errors to a list ``problems`` and go on, so that one message reports them all.
 
-``attempt`` does this for a function that raises, and then returns None. A *site* is a named location of
-workers. ``user_keys`` are the dotted keys that the user wrote, as opposed to those of a built-in cluster.
+``attempt`` does this for a function that raises, and then returns None. ``user_keys`` are the dotted keys that the user wrote, as
+opposed to those of a built-in cluster.
 """
 
 from __future__ import annotations

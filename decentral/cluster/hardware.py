@@ -165,8 +165,7 @@ def _generic_device(name: str, peak: float) -> Device:
 def _with_overrides(key: str, base: Device, table: Mapping[str, Any], peaks: dict[str, float]) -> Device:
     """Replace the specifications of a device by those of a hardware table.
 
-    ``peaks`` holds the table's theoretical FLOP/s by dtype. A *ceiling* is the FLOP/s that the fastest matrix
-    product reaches. ``key`` names the table in errors.
+    ``peaks`` holds the table's theoretical FLOP/s by dtype. ``key`` names the table in errors.
     """
     scalar_keys = ("memory_bytes", "memory_bytes_per_s", "scaleup_bytes_per_s", "power_w", "compute_units")
     changes = {name: table[name] for name in scalar_keys if name in table}

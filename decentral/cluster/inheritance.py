@@ -1,6 +1,6 @@
 """Merge cluster settings with those of the cluster that their key ``file`` names.
 
-That cluster is the *base*, and may have a base of its own. ``MergedSettings`` holds the merged tables, the
+That cluster is the *base cluster*, and may have a base of its own. ``MergedSettings`` holds the merged tables, the
 dotted keys that the user wrote, and the paths of the user's files. ``PATH_KEYS`` lists the settings that may
 name a data file, such as a CSV file of latencies.
 """

@@ -59,7 +59,7 @@ class LinkModel:
     capacity, which concurrent messages share max-min fairly. After the last byte is sent, the message is further delayed by the
     link's latency and by the processing time of the sending and the receiving machine (the hosts).
 
-    A link model also places each worker at a *site*, which can hold several workers. By default, consecutive workers share a
+    A link model also places each worker at a site, which can hold several workers. By default, consecutive workers share a
     site. The meaning of a site depends on the subclass:
 
     - In :class:`NodeLinks`, a site is a node (machine).

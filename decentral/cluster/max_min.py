@@ -7,7 +7,7 @@ Equivalently, every NIC has a *level*, which is the largest rate that it grants 
 smallest of its link's capacity and the levels of its NICs. This module maintains these levels incrementally:
 
 * A flow that is alone on its NICs has a constant rate.
-* The flows that compete at exactly one NIC are its *members*. Those that the NIC slows down all have the same rate, so one
+* The flows that compete at exactly one NIC are *NIC members*. Those that the NIC slows down all have the same rate, so one
   counter of bytes served per flow (virtual time) tracks them all, and a change of the level does not touch them.
 * A flow that competes at both of its NICs *couples* them. A change of one level is passed on to the other NIC, until no level
   changes. This takes finitely many steps (Charny et al.; not checked against the paper), each linear in the number of coupled

@@ -1,6 +1,6 @@
 """Read measured latencies and bandwidths between sites from CSV files.
 
-A file is a matrix, or a list with one row per pair of sites. Both are read as *entries* (sender, receiver,
+A file is a matrix, or a list with one row per pair of sites. Both are read as entries (sender, receiver,
 cell). In a list, ``source``, ``target`` and ``column`` name the columns of senders, receivers and values, and
 ``keywords`` are words that suggest the column of values. ``key`` names the setting in messages.
 """

@@ -14,9 +14,9 @@ _GOLDEN_RATIO = (1 + 5**0.5) / 2
 class SaturationMonitor:
     """A monitor that detects overloaded links and NICs by sampling their backlogs during a run.
 
-    Below, a *resource* is a link or a NIC. Its *backlog* is the number of messages that it has not transmitted completely. Its
-    *threshold* is ``3 * sqrt(m)``, where m is the number of messages sent through it so far. For comparison, a queue at exactly
-    full load typically has a backlog of ``sqrt(m)``.
+    A resource's *backlog* is the number of messages that it has not transmitted completely. Its *threshold* is ``3 * sqrt(m)``,
+    where m is the number of messages sent through it so far. For comparison, a queue at exactly full load typically has a backlog
+    of ``sqrt(m)``.
 
     A resource is *saturated* if all of the following hold:
 

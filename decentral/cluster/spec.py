@@ -62,7 +62,7 @@ class _UnusedKeys(NamedTuple):
 class ClusterSpec:
     """The contents of a cluster file or of a spec's ``[cluster]``, as :func:`read_cluster` returns them.
 
-    A *rank* is the smallest unit that the links connect, such as one GPU. On identical nodes, several ranks
+    Here, a rank is a *device rank*, the smallest unit that the links connect, such as one GPU. On identical nodes, several ranks
     can form one worker. On any other cluster, each rank is a worker.
 
     Attributes:

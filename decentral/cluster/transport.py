@@ -32,7 +32,7 @@ Ports and NICs share one range of indices, and no NIC has an index this high.
 class LinkTable:
     """A table of directed network links, with the latency of each link and the capacities that limit its messages.
 
-    The table calls anything of finite capacity that messages share a *resource*. There are three kinds of resources:
+    There are three kinds of resources:
 
     - A link. Each row of the table is a separate link, even if another row has the same sender and receiver.
     - One direction of a network interface (NIC), or both directions together if the NIC is half-duplex.

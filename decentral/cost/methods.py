@@ -165,7 +165,7 @@ class Methods:
     def best_price(self, name: str) -> Price | TooLarge:
         """Price an algorithm with as many workers as is efficient, or return why it does not fit into memory.
 
-        The candidates start at the preferred number of workers and descend, which *merges* workers. Merging
+        The candidates start at the preferred number of workers and descend, which merges workers. Merging
         goes on as long as it is needed for memory or is much faster. A single worker is a candidate for
         methods whose updates it leaves unchanged (all-reduce), and wins if it is faster at all. Numbers above
         the preferred one come last, and are tried only if all others were invalid.

@@ -4,7 +4,7 @@ Three techniques make a short trace sufficient. Events are counted under a Hann 
 an unfinished last round biases the rates. The known availability of the workers serves as a control variate for random crashes.
 Consecutive local steps are merged into one event, so that long rounds cost no more than short ones.
 
-A *round* is the time between two messages of a worker, and the *horizon* is the simulated duration.
+A round lasts from one message of a worker to its next, and the *horizon* is the simulated duration.
 *Scheduled* faults have fixed times, unlike random crashes.
 """
 

@@ -298,7 +298,7 @@ class _Rows:
 
 
 def holds_columns(data: Any, name: str) -> bool:
-    """Return True if the data are read as *columns*, and False if they are read sample by sample.
+    """Return True if the data are read as columns, and False if they are read sample by sample.
 
     A column is an array with one field of all samples. Data that allow neither raise an error.
     """

@@ -1,8 +1,6 @@
 """The interface between a simulation and its executor, and the code that both executors share.
 
-A *bank* is an array of states or buffers of one kind, a *slot* is the buffer of one gradient or message in flight, and a *wave*
-is a batch of independent events (a single one in the sequential executor). A *section* is a sequence of waves, followed by group
-operations such as an all-reduce. A *window* is the part of a run's events that is in memory.
+In the sequential executor, a wave is a single event.
 """
 
 from __future__ import annotations
@@ -302,7 +300,7 @@ def cut_into_pieces(
 ) -> list[Piece]:
     """Divide a window into pieces of at most ``capacity`` waves and ``group_capacity`` sections.
 
-    No piece crosses an evaluation. The evaluations divide the window into *segments*. ``section_waves`` has the
+    No piece crosses an evaluation. The evaluations divide the window into segments. ``section_waves`` has the
     first wave of each section, and ``segment_sections`` the first section of each segment. Both end with the total.
     """
     pieces = []

@@ -3,8 +3,7 @@
 ``docs/metrics.md`` defines the metrics. To add a distance for both executors, put it into :func:`distance_metrics`, and give it
 a direction and a title in :mod:`decentral._internal.metrics`.
 
-``members`` is a mask of the workers that are up, and ``recorded`` selects those that are evaluated individually. The *stored*
-parameters are those after the last update, and the *flowed* ones have been advanced to the time of the evaluation.
+``members`` is a mask of the workers that are up, and ``recorded`` selects those that are evaluated individually.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 Runs can be batched if they differ only in numeric values. Each run gets an ordinary run folder, and the manifest of a failed
 run contains the error.
 
-A *setup* holds the inputs of one algorithm of a run. ``together`` merges setups into one simulation, and
-``outcomes`` splits that simulation into one part per setup again.
+``together`` merges setups into one simulation, and ``outcomes`` splits that simulation into one part per setup again.
 """
 
 from __future__ import annotations

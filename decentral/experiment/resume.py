@@ -1,9 +1,8 @@
 """Resuming an interrupted run from its checkpoints, and extending a finished run to a later stop.
 
-A *setup* holds the inputs of one algorithm's simulation. A result's ``place`` is its location in a run
-folder, if it has one, and its ``session`` holds the parts that exist only in memory. The manifest's list
-``extended`` has one entry per extension, which describes the shorter run. ``starts_extension`` is true if a
-finished run gets a later stop now, and false if an interrupted run or extension is resumed.
+A result's ``place`` is its location in a run folder, if it has one, and its ``session`` holds the parts that exist only in
+memory. The manifest's list ``extended`` has one entry per extension, which describes the shorter run. ``starts_extension`` is
+true if a finished run gets a later stop now, and false if an interrupted run or extension is resumed.
 """
 
 from __future__ import annotations

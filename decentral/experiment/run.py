@@ -1,6 +1,5 @@
 """Execution of the run that a spec describes. The results are written to a run folder.
 
-A *setup* holds the inputs of one algorithm's simulation, and a *trial* is a run that tunes hyperparameters.
 A result's ``session`` holds the parts that exist only in memory.
 """
 
@@ -95,8 +94,8 @@ def run(
 ) -> Comparison:
     """Run every algorithm of an experiment and write the results to a run folder, as the command ``decentral run`` does.
 
-    The experiment is described by a *spec*, which is a configuration with a problem, a topology and the algorithms. All
-    algorithms use the same random streams, so their results can be compared seed by seed.
+    The experiment is described by a spec with a problem, a topology and the algorithms. All algorithms use the same random
+    streams, so their results can be compared seed by seed.
 
     Args:
         spec: The path of a TOML file, the name of a packaged experiment, or a mapping with the contents of such a file. A

@@ -1,7 +1,7 @@
 """Loading and validation of specs, the TOML files that describe a run. All problems are reported in one message.
 
 ``attempt(function, errors)`` calls a function, and appends its error messages to a list instead of raising.
-``dict.fromkeys(errors)`` drops repeated messages. A table's *category* is its role, such as ``"topology"``.
+``dict.fromkeys(errors)`` drops repeated messages.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ OPTIONAL = ("protocol", "cluster", "tune", "devices")
 
 @dataclasses.dataclass(frozen=True)
 class Spec:
-    """The validated configuration of a run (a *spec*), as read from a TOML file.
+    """The validated configuration of a run (a spec), as read from a TOML file.
 
     Each TOML table is stored as a frozen dataclass. The field ``kind`` of this dataclass selects a class or function, such as
     ``"ring"`` for the topology. The other fields are the arguments of that class or function.

@@ -48,7 +48,7 @@ def sweep(
 ) -> Sweep:
     """Run an experiment with many settings, and skip the runs that the output folder already holds.
 
-    The experiment is described by a *spec*, which is its configuration in TOML tables.
+    The experiment is described by a spec.
 
     If one run fails, it is marked as failed and the other runs continue.
 

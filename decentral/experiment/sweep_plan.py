@@ -1,8 +1,8 @@
 """The planning of a sweep: which runs it has, which are missing, and which are computed together.
 
-A *point* holds the settings of one run by dotted key. A *group* is a set of runs that one task computes.
+A *run group* is a set of runs that one task computes.
 
-``tables`` is the base spec as plain TOML data, and the *record* is the contents of ``sweep.json``. It stores
+``tables`` is the base spec as plain TOML data, and the *sweep record* is the contents of ``sweep.json``. It stores
 that spec under ``source``, and the point of each run under ``set``.
 """
 

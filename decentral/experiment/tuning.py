@@ -1,12 +1,11 @@
 """Hyperparameter tuning on separate seeds, before the run whose results are reported.
 
-A *trial* is a run at one *point*, a combination of hyperparameter values. ``sign`` is 1 if a lower metric is
-better, and -1 otherwise.
+``sign`` is 1 if a lower metric is better, and -1 otherwise.
 
 Trials that differ only in numeric values run in one simulation. On a given seed, they see the same mini-batches and
 compute times. Trials that differ in the structure of the algorithm, such as its compressor, run one after another.
 
-A search runs in *rounds*, each of which tries several points. A finished trial is a dict with its point
+A search runs in *search rounds*, each of which tries several points. A finished trial is a dict with its point
 (``values``), its ``final`` metric per seed, and its ``score``, the mean of that metric or of the time to the
 target. The value of a failed seed is None, and so is the score then.
 """

@@ -1,7 +1,7 @@
 """Live runs, which execute a simulation's algorithm on real processes, record their trace and return its replay.
 
-A *trace* is the list of events of a run. ``Kept`` holds the checksums and final states that the processes
-logged for one seed. The algorithm's *unit of time* is the mean time per gradient.
+``Kept`` holds the checksums and final states that the processes logged for one seed. The algorithm's time unit is the mean
+time per gradient.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The list of states that the processes of a live run must have logged, according to the run's trace.
-
-An *op* is an event type, and a *group op* is a collective. Each operand of an op is an index into a *bank*:
-the states of the workers, the state of the server, or a kind of buffer.
-"""
+"""The list of states that the processes of a live run must have logged, according to the run's trace."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """The context that turns a protocol's actions into kernel calls, log entries and real messages.
 
-An *op* is an event type, and a *kernel* is the compiled function that computes it. A *slot* names the buffer
-of a gradient or message. Events of *unrecorded* ops are executed, but left out of the trace.
+Events of *unrecorded* ops are executed, but left out of the trace.
 """
 
 from __future__ import annotations
@@ -89,8 +88,8 @@ class LiveContext(Context):
     def _execute(self, op: Op, operands: Sequence[Any], **fields: Any) -> None:
         """Compute and log one event. ``fields`` are added to its log entry.
 
-        An operand is a worker, the server or a slot. The event fills the slots that it *opens*, and frees
-        those that it *closes*.
+        An operand is a worker, the server or a slot. The event fills the slots that it opens, and frees
+        those that it closes.
         """
         logged_operands = []
         inputs = []

@@ -2,8 +2,7 @@
 
 It starts the other processes, tracks which are alive, replaces those that die, and ends the run.
 
-A *node* is the number of a worker or the server. ``peers`` has the current process of each node, and a
-process's *life* is the identifier that tells it from its replacements.
+``peers`` has the current process of each node, and a process's *life* is the identifier that tells it from its replacements.
 """
 
 from __future__ import annotations

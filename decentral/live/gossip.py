@@ -4,8 +4,8 @@ Tensors go directly from worker to worker. The coordinator tracks the step that 
 decides which messages count after a fault, so that both ends of a link agree. A worker that has begun a mixing
 step finishes it even in an outage.
 
-A *round* consists of local gradient steps and then ``requirements.mixings`` mixing steps, called *steps*
-here. They are numbered across rounds. An *order* is a command of the coordinator to a worker.
+A round consists of local gradient steps and then ``requirements.mixings`` mixing steps, called *steps* here. They are numbered
+across rounds.
 """
 
 from __future__ import annotations

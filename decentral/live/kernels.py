@@ -4,8 +4,7 @@ The processes of the run and the replay that verifies it execute the same kernel
 so an algorithm that is defined in a notebook needs no module and no pickle. What JAX cannot trace, such as a PyTorch model,
 is pickled and runs between the compiled parts of a kernel.
 
-An *op* is an event type. Each of its operands belongs to a *bank*, which is a kind of state or buffer, such
-as ``worker`` or ``message``. ``elements`` maps each bank to the shapes of one entry.
+``elements`` maps each bank to the shapes of one entry.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The coordinators that direct the workers of :mod:`decentral.live.rounds`.
 
-An *order* is a command to a worker, and ``ask`` sends orders and returns the replies by worker. A collective
-has two phases: in ``prepare`` the workers exchange their data, and in ``commit`` they apply the result. Its
-*table* lists receivers, senders and weights. ``cause_ns`` is the current emulated time.
+``ask`` sends orders and returns the replies by worker. A collective has two phases: in ``prepare`` the workers exchange their
+data, and in ``commit`` they apply the result. Its group table lists receivers, senders and weights. ``cause_ns`` is the current
+emulated time.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Checks that the logged states of a live run are well formed and complete.
 
-``Kept`` has one row of checksums per logged *state*, which is identified by the event that wrote it and its
-*node* (a worker, or n for the server). With ``replicated``, each worker holds a copy of one global model.
+``Kept`` has one row of checksums per logged *state*, which is identified by the event that wrote it and its node. With
+``replicated``, each worker holds a copy of one global model.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """The conversion of the logs of a live run's processes into one trace.
 
-A *line* is a log entry of a *node* (a process). It has ``checksums`` if it changed the node's state. A *slot*
-is the buffer of a gradient or message, which one event opens and another closes. A collective has one line
-with its ``table`` of receivers, senders and weights, and workers log an ``APPLIED`` line when they apply it.
-A ``GONE`` line records the death of a process.
+A *line* is a log entry of a node. It has ``checksums`` if it changed the node's state. A collective has one line with its
+``table`` of receivers, senders and weights, and workers log an ``APPLIED`` line when they apply it. A ``GONE`` line records the
+death of a process.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 Each event needs the time since its worker's state last changed, and the counters of the random streams. Both are derived from the
 trace, as in the sequential executor.
 
-``elements`` holds the tensors of all states and buffers by *place*, such as ``("worker", 3)``. ``kernels(op,
-worker, count, *inputs)`` returns what an op writes, and ``count`` selects its random draws.
+``elements`` holds the tensors of all states and buffers by place. ``kernels(op, worker, count, *inputs)`` returns what an op
+writes, and ``count`` selects its random draws.
 """
 
 from __future__ import annotations

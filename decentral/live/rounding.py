@@ -1,8 +1,4 @@
-"""Comparisons of a live run's summary, metrics and final states with a replay, up to rounding.
-
-The *exact* replay runs the processes' own kernels, and the *fast* one is
-an ordinary simulation of the same events.
-"""
+"""Comparisons of a live run's summary, metrics and final states with a replay, up to rounding."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The workers of :class:`~decentral.Rounds` and :class:`~decentral.AllReduce` on real processes.
 
-The coordinator sends commands (*orders*) and waits for the workers' reports. Tensors go directly from worker to worker.
-Synchronization uses a two-phase commit: no worker changes its state until all have received their data. If a worker dies before
-that, the synchronization is repeated without it. Gossip needs no such barrier, and is in :mod:`decentral.live.gossip`.
+The coordinator sends orders and waits for the workers' reports. Tensors go directly from worker to worker. Synchronization uses a
+two-phase commit: no worker changes its state until all have received their data. If a worker dies before that, the
+synchronization is repeated without it. Gossip needs no such barrier, and is in :mod:`decentral.live.gossip`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The protocol-independent part of worker and server processes: events, gradients, emulated links, outages and recovery.
 
-An *op* is an event type, and a *slot* names the buffer of a gradient or message. ``cause_ns`` is the current
-emulated time, from which new delays are counted.
+``cause_ns`` is the current emulated time, from which new delays are counted.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 See Vicol, Metz & Sohl-Dickstein, "Unbiased gradient estimation in unrolled computation graphs with persistent evolution
 strategies" (ICML 2021). The estimator follows the implementation in the library learned_optimization.
 
-An *episode* is a training run with the learned optimizer. It runs twice, as an antithetic *pair*: in each *window* of steps, a
-new perturbation is added to the meta-parameters in one run, and subtracted in the other.
+An *episode* is a training run with the learned optimizer. It runs twice, as an antithetic *pair*: in each *truncation window* of
+steps, a new perturbation is added to the meta-parameters in one run, and subtracted in the other.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The numerical part of meta-training with persistent evolution strategies (:class:`PES`).
 
-``meta`` holds the weights of the learned optimizer. An *episode* is a training run with that optimizer. It
-runs as a *pair* of copies, which add and subtract a random perturbation of ``meta``. An *outer step* advances
-all episodes by a *window* of ``truncation`` inner steps, and then updates ``meta``.
+``meta`` holds the weights of the learned optimizer. :mod:`~decentral.meta_training.pes` describes episodes and their pairs. An
+*outer step* advances all episodes by a truncation window of ``truncation`` inner steps, and then updates ``meta``.
 """
 
 from __future__ import annotations

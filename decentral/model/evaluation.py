@@ -1,8 +1,8 @@
 """The evaluation of a model on fixed samples, in one compiled call where the model and the data allow it.
 
-A *split*, such as the validation set, consists of weighted *sources*, each with samples of one shard.
-A *stack* holds batches of one shape along a leading axis, and a *column* holds one metric of all batches. In a
-job of several processes (*ranks*), each evaluates its *share* of the batches.
+A *split*, such as the validation set, consists of weighted *sample sources*, each with samples of one shard. A *stack* holds
+batches of one shape along a leading axis, and a *metric column* holds one metric of all batches. In a job of several ranks, each
+evaluates its *share* of the batches.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Observation of how a JAX function uses its parameters, by interpreting its jaxpr.
 
-A value's *view* tells which parameter tensor it is, possibly transposed, sliced or cast. Activations have no
-view. *Stored* axes are those of the original tensor, and ``leaf`` is its index among the parameters.
+A value's *parameter view* tells which parameter tensor it is, possibly transposed, sliced or cast. Activations have no
+view. *Stored axes* are those of the original tensor, and ``leaf`` is its index among the parameters.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ value and into its updates, which is equivalent (Yang et al. 2022, "Tensor Progr
 original model.
 
 A *leaf* is the index of a parameter tensor. A *use* is an operation that reads one, and a *position* counts the
-uses in a forward pass. A *growth* is the ratio of a fan-in or fan-out to that of the narrower *base* model.
+uses in a forward pass. A *growth* is the ratio of a fan-in or fan-out to that of the narrower *base model*.
 """
 
 from __future__ import annotations

@@ -131,7 +131,7 @@ def revnet(
 ) -> ModelProblem:
     """Create an image classification problem for a reversible residual network (RevNet).
 
-    The reversible blocks work on a pair of arrays, called *streams*. From input to output, the model consists of:
+    The reversible blocks work on a pair of arrays, called *activation streams*. From input to output, the model consists of:
 
     - A 3 x 3 convolution with batch normalization and ReLU, whose channels are split into the two streams.
     - Groups of reversible residual blocks. Each group except the first starts with a downsampling block.

@@ -106,7 +106,7 @@ def _with_paths(functions: Any, params: PyTree, path: tuple) -> Iterator[tuple[C
     """Pair each function with the path of its parameters, by name in a dictionary and by position in a list.
 
     ``functions`` is a stage function, or a nested list or dictionary of them. ``params`` is the matching
-    subtree of the parameters, to which the keys in ``path`` lead. An *entry* is a child of that subtree.
+    subtree of the parameters, to which the keys in ``path`` lead. Entries are the children of that subtree.
     """
     if callable(functions):
         yield functions, path

@@ -1,7 +1,7 @@
 """Observation of how a PyTorch module uses its parameters, operator by operator.
 
-A *leaf* is the index of a parameter tensor, which is recognized by its memory address. ``PRODUCTS`` maps each
-matrix product to the position of its left factor among the operator's arguments.
+A parameter tensor is recognized by its memory address. ``PRODUCTS`` maps each matrix product to the position of its left factor
+among the operator's arguments.
 """
 
 from __future__ import annotations

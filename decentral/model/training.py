@@ -1,7 +1,7 @@
 """The problem of training a model on mini-batches, with a random key and non-trainable state.
 
-A *shard* is one worker's data. A worker's ``stream`` is its random key for the whole run, and ``step`` counts
-its previous gradients. A ``point`` holds the parameters and the model state at which a gradient is computed.
+A worker's ``stream`` is its random key for the whole run, and ``step`` counts its previous gradients. A ``point`` holds the
+parameters and the model state at which a gradient is computed.
 """
 
 from __future__ import annotations

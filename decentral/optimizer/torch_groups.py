@@ -1,6 +1,6 @@
 """The translation of configured ``torch.optim`` optimizers, with their parameter groups, to optax.
 
-A *member* is one parameter tensor of a group. Its ``identifier`` stands for the PyTorch tensor until it has
+A *group member* is one parameter tensor. Its ``identifier`` stands for the PyTorch tensor until it has
 been matched to a name in a model.
 """
 

@@ -1,6 +1,6 @@
 """A Gantt chart of computation and communication, with summaries of utilization, staleness and the traffic per link.
 
-The chart has one *row* per shown worker or optical processing unit (OPU). ``row_of`` maps a worker to its
+The chart has one row per shown worker or optical processing unit (OPU). ``row_of`` maps a worker to its
 row, or to -1 if it is not shown, and the chart's intervals hold rows in place of workers. A *lane* is the
 strip of every row that shows one activity.
 """

@@ -1,7 +1,6 @@
 """Figures of the load on each link and NIC of a run.
 
-The *nodes* are the workers, followed by any servers. A *panel* shows one quantity, with a value per link and
-per node. ``places`` holds the (x, y) position of each node.
+A *panel* shows one quantity, with a value per link and per node. ``places`` holds the (x, y) position of each node.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The figure of a hyperparameter search.
 
-The search's record has one *entry* per algorithm, with its trials and its chosen values. A *key* is the name
+The search's record has one entry per algorithm, with its trials and its chosen values. A *key* is the name
 of a hyperparameter, and gets one panel.
 """
 

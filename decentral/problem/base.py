@@ -69,9 +69,9 @@ class Problem(abc.ABC):
     of samples ``m_i``, as in FedAvg: ``w_i = n m_i / sum_j m_j``. Training and all reported quantities, such as the loss and the
     optimum, use the same weights.
 
-    A worker's local data are called its *shard*. The attribute ``shards`` holds the shards of all workers. Methods such as
-    ``gradient`` receive the shards as an argument instead of reading this attribute. One compiled program can therefore train on
-    several data sets, such as those generated from different seeds (see :func:`stack_shards`).
+    The attribute ``shards`` holds the shards of all workers. Methods such as ``gradient`` receive the shards as an argument
+    instead of reading this attribute. One compiled program can therefore train on several data sets, such as those generated from
+    different seeds (see :func:`stack_shards`).
 
     Attributes:
         name: A short name that is used in tables and file names.

@@ -1,6 +1,6 @@
 """Conversion of user data, such as tensors and nested lists, to pytrees of NumPy arrays.
 
-A *column* is one field of all samples, and a *record* is one sample with several fields. ``name``
+A *column* is one field of all samples, and a *sample record* is one sample with several fields. ``name``
 identifies the user's argument in error messages.
 """
 

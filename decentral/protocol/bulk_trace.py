@@ -4,9 +4,8 @@ The nodes in ``edge_clocks`` define the protocol. Unless workers fail, the times
 any message, so the same trace can be generated in bulk. Only the transfers on links of limited bandwidth are then simulated
 one by one.
 
-A *tick* of an edge's clock starts an exchange. A *border* is the time
-at which a piece of the trace ends. Each gradient and message has a numbered buffer *slot*, which its start
-opens and its *commit*, the event that applies it, closes.
+A *tick* of an edge's clock starts an exchange. A *border* is the time at which a piece of the trace ends. Each gradient and
+message has a slot, which its start opens and its *commit*, the event that applies it, closes.
 """
 
 from __future__ import annotations

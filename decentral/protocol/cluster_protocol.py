@@ -169,7 +169,7 @@ class _Digest:
 class Pieces:
     """A lazy trace, which is simulated again and yielded piece by piece whenever it is read.
 
-    A trace is *cut* if it ends after a number of gradients. A *digest* is a count and a checksum of events.
+    A *cut trace* ends after a number of gradients. A *digest* is a count and a checksum of events.
 
     Attributes:
         run: The simulation, as a function of the end time in seconds and the events per piece.

@@ -1,6 +1,6 @@
 """The node of :class:`~decentral.Rendezvous` that pairs available neighbors.
 
-A worker is *available* if it is up, has requested an exchange and is not in one.
+A worker is available if it is up, has requested an exchange and is not in one.
 
 Exchanges have ascending serial numbers. The *history* of two neighbors holds the numbers of their last ``_LEAD`` exchanges,
 the latest first, padded with negative numbers. When a worker considers a partner, ``since`` is the oldest number in their

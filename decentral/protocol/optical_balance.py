@@ -1,7 +1,7 @@
 """The bottleneck of a method that uses optical processing units (OPUs), and its break-even point.
 
-A worker that uses an OPU is its *client*, and sends it one *request* per ``service.every`` gradients. The OPU
-projects the request's vectors in a number of camera *frames*.
+A worker that uses an OPU is an *OPU client*, and sends it one *request* per ``service.every`` gradients. The OPU
+projects the request's vectors in a number of *camera frames*.
 """
 
 from __future__ import annotations

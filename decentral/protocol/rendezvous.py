@@ -153,7 +153,7 @@ class ReleasedWorker(RendezvousWorker):
 class Rendezvous(NodeProtocol):
     """Pairwise gossip that runs concurrently with the gradients, between neighbors that are both available.
 
-    In an *exchange*, two neighbors send each other one message. The algorithm defines its content, which in plain gossip is the
+    In an exchange, two neighbors send each other one message. The algorithm defines its content, which in plain gossip is the
     sender's parameters.
 
     Each worker requests one exchange at the start, and further exchanges after each gradient. A requested exchange is *pending*

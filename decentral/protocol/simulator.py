@@ -13,10 +13,7 @@ time advances, their rates are updated, and those that end first are turned into
 
 A scheduled event is a heap entry ``(time_ns, key, function, argument)``, whose key is a priority such as
 ``_ARRIVAL`` plus a number that breaks ties. Executed events are packed into the *log*, which is
-emptied into *pieces* of the trace.
-
-An *op* is a type of event, and its *code* is its index in the trace's ops. A *slot* numbers the buffer of a
-gradient or message, within an array called a *bank*. An *OPU* is an optical processing unit.
+emptied into pieces of the trace.
 """
 
 from __future__ import annotations

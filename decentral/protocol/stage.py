@@ -2,7 +2,7 @@
 
 The data of batch b at worker w (activations, stashed inputs, a gradient or an error) is kept in buffer slot ``b * n + w``.
 
-At a *flush*, a stage finishes all its batches before it begins another. With *two streams*, it can run a
+At a flush, a stage finishes all its batches before it begins another. With *two streams*, it can run a
 forward and a backward pass at the same time.
 """
 

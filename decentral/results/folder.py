@@ -4,7 +4,7 @@ A run folder contains the resolved ``spec.toml``, ``manifest.json`` with the pro
 ``summary.json``, ``trace_NAME.npz``, ``model_NAME.safetensors``, the checkpoint ``final_NAME.npz`` from which the run can be
 extended, and PNG plots. An unfinished run also has ``checkpoint/``. All files can be read without this package.
 
-The folder may also hold the user's files. We therefore *claim* a name before we first write to it, and delete only claimed files.
+The folder may also hold the user's files. We therefore claim a name before we first write to it, and delete only claimed files.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Saving results that are in memory to a new run folder.
 
-A result's *trace* is its sequence of events. Its ``session`` holds the parts that exist only in memory, and
-is None if the result was loaded from a folder.
+A result's ``session`` holds the parts that exist only in memory, and is None if the result was loaded from a folder.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A *raw* table, in CSV or JSON, has plain values under the keys of its columns instead of text for display.
 
-A *row* holds the cells of one result. Two rows are *paired*, and can be compared seed by seed, if their
+A row holds the cells of one result. Two rows are *paired*, and can be compared seed by seed, if their
 ``conditions`` (such as the seeds and the problem) are equal. A result's ``place`` is its location in a run
 folder, with its ``settings`` if it belongs to a sweep. ``names`` holds the user's names for columns and
 results.

@@ -47,9 +47,9 @@ class RunOutcome:
     If the simulation computes several runs, ``member`` selects one, whose seeds begin at the position ``first``. Wall times
     and execution statistics still cover the whole simulation.
 
-    ``times_s`` and ``events`` give the time of each evaluation and the number of events before it. ``slots``
-    counts the buffers in each *bank*, the array for one kind of state or message. ``run.holder`` is the kind
-    of node that stores the models, and ``run.served`` says whether both workers and servers have states.
+    ``times_s`` and ``events`` give the time of each evaluation and the number of events before it. ``slots`` counts the buffers
+    in each bank. ``run.holder`` is the kind of node that stores the models, and ``run.served`` says whether both workers and
+    servers have states.
     """
 
     def __init__(self, run: Simulation, first: int = 0, member: Setup | None = None) -> None:

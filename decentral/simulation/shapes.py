@@ -218,7 +218,7 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
 def _pipeline_elements(problem: Any, algorithm: Any, state: PyTree) -> dict[str, Any]:
     """Trace one batch through a pipeline, and return an example of each kind of state and buffer.
 
-    A *token* is an activation, a *cotoken* its gradient, and a *stash* what a forward pass saves for the
+    A *stage token* is an activation, a *cotoken* its gradient, and a *stash* what a forward pass saves for the
     backward pass. ``takes`` and ``gives`` label the shapes of a stage's input and output.
     """
     banks = stage_banks(problem.stages, state)

@@ -1,6 +1,5 @@
 """A running simulation, which advances step by step and can be saved and restored.
 
-A *window* is the part of the events that is in memory.
 ``RunLayout`` describes the attributes that a simulation shares with its executor.
 """
 
@@ -53,11 +52,10 @@ class Simulation:
 
     The mask ``bad`` marks the seeds that became NaN or infinite. If the run is ``tolerant``, the others continue.
 
-    A window is executed in ``pieces``, one per step, and ``position`` is the index of the next. ``times_s``
-    and ``events`` give the time of each evaluation and the number of events before it. ``holder`` is the kind
-    of node that stores the models, of which each seed has ``models``. ``served`` says whether both workers
-    and servers have states, and ``per_problem`` whether the seeds have different problems. A *bank* is the
-    array for one kind of state or message, and ``elements`` has the shapes of one item of each bank.
+    A window is executed in ``pieces``, one per step, and ``position`` is the index of the next. ``times_s`` and ``events`` give
+    the time of each evaluation and the number of events before it. ``holder`` is the kind of node that stores the models, of
+    which each seed has ``models``. ``served`` says whether both workers and servers have states, and ``per_problem`` whether the
+    seeds have different problems. ``elements`` has the shapes of one element of each bank.
     """
 
     def __init__(self, setup: Setup, *, tolerant: bool = False) -> None:

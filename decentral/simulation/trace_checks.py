@@ -22,8 +22,7 @@ ONE_MODEL = {"server": "a single global model at a server", "stage": "the stages
 def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder: str, served: bool) -> Shapes:
     """Check that an algorithm can run on a trace, and return the shapes of its states and messages.
 
-    ``holder`` is the kind of node that stores the models, and ``served`` says whether both workers and
-    servers have states. An *op* is a type of event, and a *group* op is a collective.
+    ``holder`` is the kind of node that stores the models, and ``served`` says whether both workers and servers have states.
     """
     name = type(algorithm).__name__
     worker_ops = [op for op in trace.ops if op.name in program.occurs and op.is_of_workers]

@@ -1,13 +1,10 @@
 """A run as a pure function of its hyperparameters, to which ``jax.grad`` and ``jax.vmap`` can be applied.
 
 The events are stored as arrays in chunks of equal shape. They are executed by the same functions as in the batched executor,
-``wave_step`` and ``group_step``, but in a ``lax.scan`` instead of a loop that updates its state in
-place. A *wave* is a batch of independent events, and a *section* is a sequence of waves followed by group operations such as an
-all-reduce.
+``wave_step`` and ``group_step``, but in a ``lax.scan`` instead of a loop that updates its state in place.
 
-A chunk consists of *pieces*, the units of gradient checkpointing. A piece consists of *frames*, each of which
-has a fixed number of waves and then any group operations. *Banks* are the arrays of states and messages, and
-*members* are the workers that are up.
+A chunk consists of *checkpointed blocks*, the units of gradient checkpointing. A block consists of *frames*, each of which has a
+fixed number of waves and then any group operations.
 """
 
 from __future__ import annotations
@@ -51,13 +48,13 @@ class Chunk(NamedTuple):
 
     The leading axes of the arrays correspond to three loops, from the outermost to the innermost:
 
-    * ``pieces`` are the units of gradient checkpointing.
+    * ``blocks`` are the units of gradient checkpointing.
     * ``frames`` each execute a fixed number of batches, and then any collective operations, such as an all-reduce.
     * ``batches`` each consist of independent events that are executed at once.
 
     Attributes:
-        waves: The batches of events, with the leading axes ``(pieces, frames, batches)``.
-        groups: The collective operations, with the leading axes ``(pieces, frames)``.
+        waves: The batches of events, with the leading axes ``(blocks, frames, batches)``.
+        groups: The collective operations, with the leading axes ``(blocks, frames)``.
         elapsed: The time from each model's last event to the evaluation, of shape ``(models,)``, in the algorithm's time unit.
         members: A mask ``(seeds, workers)`` of the workers that are up at the evaluation, or None if none can fail.
         recorded: The workers that are evaluated individually, of shape ``(seeds, recorded workers)``.
@@ -186,11 +183,11 @@ class Unroll:
 
         # Without recomputation, the gradient of a long run would need all its states in memory at once.
         @jax.checkpoint
-        def piece(banks, frames):
+        def block(banks, frames):
             return lax.scan(frame, banks, frames)[0]
 
         banks, _ = lax.scan(
-            lambda state, frames: (piece(state, frames), None), moment.banks, (chunk.waves, chunk.groups)
+            lambda state, frames: (block(state, frames), None), moment.banks, (chunk.waves, chunk.groups)
         )
         return moment._replace(banks=banks)
 
@@ -237,7 +234,7 @@ class Unroll:
 def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the waves and the sections of the chunks that end at the evaluations ``ends``.
 
-    The shapes are ``(chunks, pieces, frames, waves)`` and ``(chunks, pieces, frames)``, as in :class:`Chunk`. An index one
+    The shapes are ``(chunks, blocks, frames, waves)`` and ``(chunks, blocks, frames)``, as in :class:`Chunk`. An index one
     past the end marks padding.
     """
     # `segment_sections[e + 1]` is the first section after the evaluation e.
@@ -254,11 +251,11 @@ def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     frames_per_chunk = [int(frames_per_section[first:last].sum()) for first, last in chunks]
     # Checkpoints every sqrt(N) of N frames minimize the memory of the backward pass.
     checkpoint_interval = max(1, math.isqrt(sum(frames_per_chunk)))
-    pieces = math.ceil(max(frames_per_chunk) / checkpoint_interval)
-    frames_per_piece = math.ceil(max(frames_per_chunk) / pieces)
+    blocks = math.ceil(max(frames_per_chunk) / checkpoint_interval)
+    frames_per_block = math.ceil(max(frames_per_chunk) / blocks)
 
-    # Both arrays start as padding. The frames of a chunk are split into pieces only at the end.
-    waves = np.full((len(chunks), pieces * frames_per_piece, waves_per_frame), plan.n_waves, np.int64)
+    # Both arrays start as padding. The frames of a chunk are split into blocks only at the end.
+    waves = np.full((len(chunks), blocks * frames_per_block, waves_per_frame), plan.n_waves, np.int64)
     sections = np.full(waves.shape[:2], len(waves_per_section), np.int64)
     for chunk, (first, last) in enumerate(chunks):
         frame = 0
@@ -270,7 +267,7 @@ def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
             frame += int(frames_per_section[section])
             if has_group[section]:
                 sections[chunk, frame - 1] = section
-    shape = len(chunks), pieces, frames_per_piece
+    shape = len(chunks), blocks, frames_per_block
     return waves.reshape(*shape, waves_per_frame), sections.reshape(shape)
 
 

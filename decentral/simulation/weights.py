@@ -34,7 +34,7 @@ def unequal_samples(problems: Sequence[Problem]) -> np.ndarray | None:
 def with_objective_weights(trace: Trace, weights: np.ndarray | None) -> Trace:
     """Return a trace whose averages weigh each model like its worker's loss in the objective.
 
-    The second operand of an averaging event selects a *table* in ``trace.groups``, with one entry (sender,
+    The second operand of an averaging event selects a group table in ``trace.groups``, with one entry (sender,
     weight) per participant. ``weights`` covers the workers of all seeds.
     """
     average_code = next((code for code, op in enumerate(trace.ops) if op.pattern == AVERAGE.pattern), None)

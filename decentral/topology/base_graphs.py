@@ -59,7 +59,7 @@ def _hyper_hypercube(nodes: Sequence[int], k: int) -> list[list[Link]]:
 def _simple_base(nodes: Sequence[int], k: int) -> list[list[Link]]:
     """Return the Simple Base-(k+1) graph (Algorithm 2), which suits any number of nodes.
 
-    Each nonzero digit d of n in base k + 1, at position p, gives a *part* of d *blocks* with (k + 1)^p nodes
+    Each nonzero digit d of n in base k + 1, at position p, gives a part of d *blocks* with (k + 1)^p nodes
     each. A *cube* (hyper-hypercube) is a list of rounds that averages a part or a block exactly.
     """
     n = len(nodes)

@@ -251,9 +251,8 @@ class _Row(NamedTuple):
 class _EventBuilder:
     """A converter of rows to events, which matches the end of each activity with its start.
 
-    A *slot* is a gradient or message in progress, and its ``element`` is its ID in the trace. One event opens
-    it, and later ones continue or close it. ``_OPENERS`` maps each such later op to the ops that can have
-    opened its slot. The *banks* of an op are the kinds of its operands.
+    A slot's ``element`` is its ID in the trace. One event opens it, and later ones continue or close it. ``_OPENERS`` maps each
+    such later op to the ops that can have opened its slot.
     """
 
     def __init__(self) -> None:

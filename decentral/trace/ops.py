@@ -1,8 +1,7 @@
-"""The types of events (*ops*), and what each of them reads, writes, computes and sends.
+"""The types of events (ops), and what each of them reads, writes, computes and sends.
 
-The executors keep all state in *banks*, which are arrays with one element per worker, server, gradient in progress or message
-in flight. An element that is occupied only temporarily is a *slot*. An op declares the bank that each of its operands indexes,
-and whether it reads, writes, opens or closes that element. This module does not depend on any algorithm.
+An op declares the bank that each of its operands indexes, and whether it reads, writes, opens or closes that element. This module
+does not depend on any algorithm.
 
 The names of ops and banks are stored in traces and enter their hash, so they must not change. Four of them need an explanation.
 The op ``answer`` is the server's reply, and the op ``turn`` is the forward and backward pass of a pipeline's last stage. The
@@ -25,7 +24,7 @@ __all__ = ["OPS", "Op", "Operand"]
 class Operand:
     """The description of one operand of an event type, and of how the events access that operand.
 
-    An *operand* is something that an event acts on, such as a worker, a server or a message in transit. For example, a pairwise
+    An operand is something that an event acts on, such as a worker, a server or a message in transit. For example, a pairwise
     exchange has two operands. Both are workers, and the exchange reads and writes their states.
 
     The attribute ``bank`` gives the kind of operand:
@@ -84,10 +83,9 @@ _DERIVED: Any = None
 
 @dataclass(frozen=True)
 class Op:
-    """A type of event (an *op*), such as a gradient step or an exchange, with the data needed to execute, count and draw it.
+    """A type of event (an op), such as a gradient step or an exchange, with the data needed to execute, count and draw it.
 
-    The *operands* of an event are the workers, servers, and gradients or messages in transit that it acts on. The first operand
-    is always a worker, whose data and random keys the event uses.
+    The first operand is always a worker, whose data and random keys the event uses.
 
     All-reduces and mixing steps (rounds of synchronous gossip) involve too many workers to list as operands. The trace lists
     their workers in ``Trace.groups``, and their numbers of gradients and messages are computed from those lists.

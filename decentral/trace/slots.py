@@ -1,7 +1,6 @@
 """The assignment of storage positions (slots) to the gradients and messages that are in transit.
 
-A trace names each gradient or message by an *ID*. One event *opens* it, which takes a slot, and a later one
-*closes* it, which frees the slot. A *bank* holds the slots of one type.
+A trace names each gradient or message by an *ID*. An ID has a slot from the event that opens it to the one that closes it.
 """
 
 from __future__ import annotations

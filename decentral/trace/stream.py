@@ -2,12 +2,12 @@
 
 Event generation is deterministic. The first pass collects what must be known before training starts: the number of events, the
 positions of the evaluation points, the largest number of buffer slots in use, each worker's number of gradients, and the hash.
-The second pass yields *windows* of consecutive events, which are batched and executed one after the other.
+The second pass yields windows of consecutive events, which are batched and executed one after the other.
 
-A *segment* consists of the events between two evaluation points. If a window holds whole segments, it is batched exactly as the
-whole trace would be. A longer segment is split, and the batching starts afresh at the split. This module does not import JAX.
+If a window holds whole segments, it is batched exactly as the whole trace would be. A longer segment is split, and the batching
+starts afresh at the split. This module does not import JAX.
 
-A *source* generates the events of one seed in *pieces* of any length. *Marks* are the positions of
+A *source* generates the events of one seed in pieces of any length. *Evaluation marks* are the positions of
 the evaluation points, as times, as shares of the run, or (with the kind ``"events"``) as numbers of events.
 """
 

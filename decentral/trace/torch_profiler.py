@@ -2,9 +2,8 @@
 
 The profiler writes one file per rank. ``docs/file_formats.md`` describes what is read, how time is counted and what is rejected.
 
-A *rank* is one process of the job. A *span* is a timed operator, kernel or annotation, and its *place* is the
-host or the device if it ran there. Arrays of intervals have a last axis of (start, end). The times of a
-profile count from its ``zero_s``.
+A *span* is a timed operator, kernel or annotation, and its ``place`` is the host or the device if it ran there. Arrays of
+intervals have a last axis of (start, end). The times of a profile count from its ``zero_s``.
 """
 
 from __future__ import annotations

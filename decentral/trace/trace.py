@@ -1,11 +1,10 @@
 """The trace of a run, which is the table of its events in order of time. This module does not import JAX.
 
-An *event* is a tuple (time, op, operands). The op is the type of the event, and the operands are the workers, servers and
+An event is a tuple (time, op, operands). The op is the type of the event, and the operands are the workers, servers and
 buffer slots that it involves; see :mod:`decentral.trace.ops`. Simultaneous events keep the order in which they were generated.
 
-An op's *code* is its index in ``Trace.ops``, and an operand's *bank* is its kind, such as ``"worker"``. The
-last operand of an all-reduce or a mixing step is the index of a *table* in ``Trace.groups``, whose *entries*
-each have a sender and a receiver, numbered within their seed.
+The last operand of an all-reduce or a mixing step is the index of a group table in ``Trace.groups``, whose entries each have a
+sender and a receiver, numbered within their seed.
 """
 
 from __future__ import annotations

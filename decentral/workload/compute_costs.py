@@ -1,7 +1,7 @@
 """The time that feedback alignment, learned optimizers and optical processing units (OPUs) add to a step.
 
 A *service* describes a gradient as computation ``before`` and ``after`` an optional OPU request, its
-``task``. These times, and every *share*, are fractions of the time of a gradient by backpropagation.
+``task``. These times, and every *time share*, are fractions of the time of a gradient by backpropagation.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """The durations, sizes and memory of an algorithm's steps for a model on real devices.
 
-The *job* is the cluster's workload. If it names a model, that model's costs replace those of the problem
-being trained. A *resolved* algorithm has all its step sizes. A *service* divides a gradient into computation
-before and after an optional request to an optical processing unit (OPU).
+If the cluster's workload (``job``) names a model, that model's costs replace those of the problem being trained. A *resolved*
+algorithm has all its step sizes.
 
-A step's work and memory (``MethodCosts``) determine the fastest *layout*, which is the data, tensor and
+A step's work and memory (``MethodCosts``) determine the fastest *parallel layout*, which is the data, tensor and
 pipeline parallelism among the devices of one worker.
 """
 

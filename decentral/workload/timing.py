@@ -1,6 +1,6 @@
 """The times and sizes of steps that follow from real devices, a named model, OPUs, a feedback or a learned optimizer.
 
-The *job* is the cluster's workload.
+``job`` is the cluster's workload.
 """
 
 from __future__ import annotations

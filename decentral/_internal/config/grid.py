@@ -1,4 +1,4 @@
-"""The expansion of a sweep's lists and ranges of values into *points*, each of which sets some dotted keys for one run."""
+"""The expansion of a sweep's lists and ranges of values into the points of its runs."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ An optimizer's step applies the same elementwise operations to every tensor. XLA
 tensor and concatenate the results. On whole buffers, they are one loop that can overwrite its input.
 Likewise, a sum over all tensors, such as a squared norm, becomes one reduction per buffer.
 
-A *split* is the equation that cuts a flat buffer into its tensors, and a *join* concatenates tensors into a
+A *buffer split* is the equation that cuts a flat buffer into its tensors, and a *join* concatenates tensors into a
 buffer. An *atom* is a variable or a literal of a jaxpr.
 """
 

@@ -1,9 +1,6 @@
 """The batched executor of a simulation, which stacks the states of all workers and computes independent events together.
 
-A *wave* is a batch of independent events, and its *widths* are the number of events of each type (*op*) that it holds.
-A *window* is the part of the events that is in memory. A stored trace is one window, and a *stream* is a long trace that
-is generated window by window. A *bank* stacks the states or
-the *slots* (gradients and messages in flight) of one kind.
+A wave's *widths* are the number of events of each op that it holds. A stored trace is one window.
 """
 
 from __future__ import annotations

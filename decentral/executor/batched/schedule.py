@@ -1,4 +1,4 @@
-"""The scheduling of a trace's events into batches of independent events, which are called *waves*.
+"""The scheduling of a trace's events into waves of independent events.
 
 Each event type (op) declares which operands it reads and which it writes. Within a wave, everything is read before anything is
 written. A reader therefore comes at least one wave after the last writer of its operand. A writer comes at least one wave after
@@ -6,19 +6,16 @@ the last writer, and not before the last reader. Reads do not constrain each oth
 first wave that has spare capacity for its op. Waves have a fixed width per op, so that all waves run the same array program.
 
 An evaluation starts a new wave, so that all earlier events are complete and no later event has begun.
-The events between two evaluations form a *segment*.
 
-A *group op* (a mixing step or an all-reduce) involves all workers of its seed and is not part of any wave. It ends a
-*section*. The waves of a section are executed first, and then its group ops, at most one per seed, are executed together.
-Without group ops, each segment is one section.
+A group op involves all workers of its seed and is not part of any wave. It ends a section. The waves of a section are executed
+first, and then its group ops, at most one per seed, are executed together. Without group ops, each segment is one section.
 
-The *elements* are all states in one numbering: the permanent ones (workers, servers and stages), and then the *slots* of
-gradients and messages in transit.
+All elements have one numbering: the permanent ones (workers, servers and stages), and then the slots of gradients and messages
+in transit.
 
 This module uses NumPy and numba. It does not import JAX, and does not depend on any algorithm.
 
-A *bank* is the array of all elements of one kind. An op's *code* is its index
-in ``trace.ops``. A *reduction* is a group op that sums gradients and updates the server.
+A *reduction* is a group op that sums gradients and updates the server.
 """
 
 from __future__ import annotations
@@ -49,9 +46,9 @@ WAVE_BYTES = 2**21
 
 @dataclass(frozen=True, eq=False)
 class BatchPlan:
-    """The schedule that assigns the events of a trace to *waves*, which are batches of independent events.
+    """The schedule that assigns the events of a trace to waves.
 
-    ``arity`` is the largest number of operands of an op. A *table* lists the participants and weights of a group op.
+    ``arity`` is the largest number of operands of an op.
 
     Attributes:
         trace: The events that are scheduled.

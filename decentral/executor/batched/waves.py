@@ -1,15 +1,12 @@
-"""The computation of a batch of independent events, which is called a *wave*.
+"""The computation of a wave of independent events.
 
-The state is stored in *banks*, which are arrays with one element per worker, server or buffer slot. The core, :func:`wave_step`,
-is a pure function of the banks, a wave and the context, so it supports ``vmap`` and differentiation.
+The core, :func:`wave_step`, is a pure function of the banks, a wave and the context, so it supports ``vmap`` and differentiation.
 
-A *place* such as ``("exchange", 1)`` stands for the second operand of every exchange in a wave.
+An operand's place such as ``("exchange", 1)`` stands for the second operand of every exchange in a wave.
 
-A *group op* (an all-reduce or a mixing step) computes weighted sums over a seed.
-Its inputs, ``group``, have a leading seed axis: whether it takes place (``active``), the time since each state's last
-write (``elapsed``), the number of earlier such ops (``count``), and each term's ``sender``, ``receiver`` and ``weight``.
-
-An *actor* is a state together with its algorithm, and with a worker's gradient oracle and random key.
+A group op computes weighted sums over a seed. Its inputs, ``group``, have a leading seed axis: whether it takes place
+(``active``), the time since each state's last write (``elapsed``), the number of earlier such ops (``count``), and each term's
+``sender``, ``receiver`` and ``weight``.
 """
 
 from __future__ import annotations

@@ -8,8 +8,7 @@ A checkpoint holds tensors instead of packed buffers, so it does not depend on t
 
 Each rank provides and loads only the tensors of its own device, so nothing is sent between ranks.
 
-A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
-*element* is the list of reference-counted buffers that hold it. A buffer packs several tensors, each in one *segment*.
+A buffer packs several tensors, each in one *buffer segment*.
 """
 
 from __future__ import annotations

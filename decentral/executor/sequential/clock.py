@@ -45,7 +45,7 @@ class EventClock:
     The times determine the algorithm's flow, and the counts select each event's random draws.
 
     Attributes:
-        written_s: By kind of state (*bank*), the time of each state's last write.
+        written_s: By bank, the time of each state's last write.
         seen: By bank, the number of uses so far, with shape ``(event types, states)``.
         gradients: The number of gradients that each worker has contributed to all-reduces.
         operands: For each event, the index of each operand in its bank.

@@ -1,6 +1,6 @@
 """The early transfer of stored messages and gradients to the device that reads them next.
 
-A *slot* is the address ``(bank, index)`` of such a message or gradient, and its *reader* is the index of an event.
+A ``slot`` is given by its place, and its *reader* is the index of an event.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """The events that change two states, computed one side at a time so that only messages move between devices.
 
 A single device runs the same programs, which makes the results independent of the number of devices.
-
-An *actor* is a state together with its algorithm and random key. A *routine* is a traced function of the
-reference-counted buffers in the store, and a *packing* tells how such buffers hold a pytree.
 """
 
 from __future__ import annotations

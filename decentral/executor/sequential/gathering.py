@@ -1,7 +1,6 @@
 """Copies of stored arrays in the host memory of one rank or of all ranks. All ranks must make the same calls.
 
-A *rank* is one process of a job. A *view* is a pytree that is packed into the buffers of one device. All copies of a
-buffer have the same ``original``, which thus identifies their value.
+All copies of a buffer have the same ``original``, which thus identifies their value.
 """
 
 from __future__ import annotations

@@ -1,13 +1,10 @@
 """The events of all workers of a seed: all-reduces of gradients, averages of messages, and mixing steps.
 
-A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
-*element* is the list of reference-counted buffers that hold it. A *routine* is a traced function of elements. Those of
-this module take ``(context, scalars, state, *values)``, and ``consumed`` maps each argument that is given up to the
-result that overwrites it, or to None. A *point* is the parameters at which a gradient is computed.
+The routines of this module take ``(context, scalars, state, *values)``, and ``consumed`` maps each argument that is given up to
+the result that overwrites it, or to None.
 
-The *scalars* are the indices of a seed and a worker, an elapsed time, and a counter that selects the random
-draws. A *packing* tells how an element's buffers hold a pytree. A routine can pause at an *external call*,
-whose result its caller supplies.
+The *scalars* are the indices of a seed and a worker, an elapsed time, and a counter that selects the random draws. A routine can
+pause at an *external call*, whose result its caller supplies.
 """
 
 from __future__ import annotations
@@ -156,7 +153,7 @@ def communicate(workspace: Workspace, op: Op, group: GroupEvent) -> None:
 class _CommunicationStep:
     """One average or mixing step. Workers are numbered within their seed.
 
-    Each worker *sends* a message. Each receiver then *merges* a weighted sum of messages, and its own message, into its
+    Each worker sends a message. Each receiver then merges a weighted sum of messages, and its own message, into its
     state. A message is computed when it is first needed, and released on a device after its last pending use there.
     A term of the sum that nobody receives has the receiver -1.
     """

@@ -1,9 +1,7 @@
 """The initial states of the sequential executor's workers, servers and stages.
 
-A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
-*element* is the list of reference-counted buffers that hold it. A *point* is a
-set of parameters. In a *served* run, both workers and servers have states. Otherwise, only the bank ``layout.holder``
-has them, one for each of a seed's ``layout.models`` models.
+In a *served* run, both workers and servers have states. Otherwise, only the bank ``layout.holder`` has them, one for each of a
+seed's ``layout.models`` models.
 """
 
 from __future__ import annotations

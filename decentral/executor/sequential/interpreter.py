@@ -2,10 +2,6 @@
 
 Every worker's state is a pytree of its own, so nothing is gathered, padded or stacked. Collectives and mixing add up one
 message at a time.
-
-A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
-*element* is the list of reference-counted buffers that hold it. An event's type (*op*) tells whether it reads, writes or
-*closes* (frees) each operand. A *group* op involves all workers of a seed, and a *mark* changes no state.
 """
 
 from __future__ import annotations

@@ -3,9 +3,7 @@
 Every rank reduces the states of its own workers and evaluates a share of the samples. All ranks end up with the
 same numbers, so they agree on whether the run has diverged.
 
-A *rank* is one process of a job. ``members`` are the workers that are up, and
-``recorded`` those that are selected for individual evaluation. *Stored* parameters are those after the last update, and
-*flowed* ones have been advanced to the current time. A *view* is a pytree in buffers that its receiver must release.
+``recorded`` are the workers that are selected for individual evaluation. The receiver of a view must release it.
 """
 
 from __future__ import annotations

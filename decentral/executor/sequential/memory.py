@@ -1,7 +1,7 @@
 """The prediction and the check of the sequential executor's memory use.
 
-A *rank* is one process of a job. A *dry run* executes the first events on shapes only, which shows how many arrays the
-states share. *Working* memory is what a computation needs beside the stored states and messages.
+A *dry run* executes the first events on shapes only, which shows how many arrays the states share. *Working* memory is what a
+computation needs beside the stored states and messages.
 """
 
 from __future__ import annotations
@@ -141,8 +141,8 @@ def guarded_store(layout: RunLayout, plan: MemoryPlan, devices: Sequence[Any]) -
 class _Planner:
     """Predicts the memory of one rank, without communicating with the others.
 
-    ``slots`` has the largest number of gradients or messages in flight, for each kind (*bank*). A *shortage*
-    is an explanation of why the run does not fit, or an empty string.
+    ``slots`` has the largest number of gradients or messages in flight, for each bank. A *shortage* is an explanation of why the
+    run does not fit, or an empty string.
     """
 
     def __init__(

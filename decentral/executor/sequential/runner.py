@@ -3,11 +3,10 @@
 If a result is an unchanged input, it shares that input's buffer. All other results are computed by one jitted call, which may
 overwrite the inputs that the caller no longer needs. External calls (``external_call``) run before that call.
 
-*Arguments* and *results* are pytrees, each held in a list of reference-counted buffers (an *element*). *Inputs* and
-*outputs* are the single buffers, numbered consecutively. A *mask* is a set of inputs, with bit k for input k. The *kernel*
-is the traced function, and a *cut* is one of its external calls, whose results become further inputs. An output is
-*forwarded* if it is an unchanged input, and an input is *donated* if an output overwrites it. Nothing is computed
-for another process's device or in a dry run, where buffers have shapes but no values.
+*Arguments* and *results* are pytrees, each held in an element. Inputs and outputs are the single buffers, numbered consecutively.
+A *mask* is a set of inputs, with bit k for input k. A *cut* is one of the kernel's external calls, whose results become further
+inputs. An output is *forwarded* if it is an unchanged input, and an input is *donated* if an output overwrites it. Nothing is
+computed for another process's device or in a dry run, where buffers have shapes but no values.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ The store lists the devices of all ranks, and every rank makes the same calls in
 another rank's device has a shape but no value. Offloading to the host is each rank's own decision, and
 never changes which device owns a buffer.
 
-A *rank* is one process of a job. A *mirror* is a copy of a buffer on another device, and all mirrors of
-a value have the same ``original``. A *held* buffer comes with a reference that its receiver must release.
+A *mirror* is a copy of a buffer on another device, and all mirrors of a value have the same ``original``. A *held buffer* comes
+with a reference that its receiver must release.
 """
 
 from __future__ import annotations
@@ -95,8 +95,6 @@ class Store:
     """The sequential executor's storage for all states, gradients and messages.
 
     It also tracks how much memory they use on each device.
-
-    An *element* is one worker's or server's state, or one gradient or message in transit.
 
     Args:
         devices: The JAX devices of all ranks.

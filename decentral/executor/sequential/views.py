@@ -1,8 +1,4 @@
-"""Functions of the stored states, each of which is computed on the device that holds the state.
-
-A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
-*element* is the list of reference-counted buffers that hold it.
-"""
+"""Functions of the stored states, each of which is computed on the device that holds the state."""
 
 from __future__ import annotations
 

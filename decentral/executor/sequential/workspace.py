@@ -1,9 +1,7 @@
 """The states of a sequential run, and the routines that compute with them.
 
-A *place* is the address ``(bank, index)`` of a state or message in the store, such as ``("worker", 3)``, and its
-*element* is the list of reference-counted buffers that hold it. A *routine* is a traced function of elements. Its
-``consumed`` maps each argument that is given up to the result that overwrites it, or to None. The *context* has the
-run's hyperparameters, data and random keys, and an *actor* is a state together with its algorithm and gradient oracle.
+A routine's ``consumed`` maps each argument that is given up to the result that overwrites it, or to None. The *context* has the
+run's hyperparameters, data and random keys.
 """
 
 from __future__ import annotations

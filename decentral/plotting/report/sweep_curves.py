@@ -1,6 +1,6 @@
 """The charts of a sweep's final metrics against its settings.
 
-A *row* of the sweep's table holds the settings and final metrics of one result, and becomes one point.
+A row of the sweep's table holds the settings and final metrics of one result, and becomes one point.
 ``swept_keys`` lists, for each row, the settings that the sweep varied. Each of them can be the x axis.
 """
 

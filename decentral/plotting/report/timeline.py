@@ -2,7 +2,7 @@
 
 The first events are stored individually, up to a size limit. The whole run is also stored as busy fractions per time bin.
 
-The chart has one *row* per worker and one *lane* per kind of activity. A *bar* is one activity.
+The chart has one row per worker and one lane per kind of activity. A *bar* is one activity.
 """
 
 from __future__ import annotations

@@ -275,9 +275,8 @@ class AllReduce(ClusterProtocol):
 class _AllReduceRun(SynchronousRun):
     """One run of :class:`AllReduce`.
 
-    Before each all-reduce, worker i computes ``steps[i]`` gradients. The *barrier* is the time at which ``quorum``
-    workers have finished, or all have finished or crashed. Those that *pass* it are the *members* of the
-    all-reduce, and slower ones are *stragglers*.
+    Before each all-reduce, worker i computes ``steps[i]`` gradients. The barrier ends when ``quorum`` workers have finished, or
+    all have finished or crashed. Those that *pass* it are the members of the all-reduce, and slower ones are stragglers.
     """
 
     def __init__(

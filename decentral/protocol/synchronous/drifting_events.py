@@ -5,13 +5,13 @@ ends the step when none of its ports is awaited. The first of two neighbors to r
 other, and the second follows that decision. A fault closes ports only between these two times, so both directions of a link
 share their fate, which keeps the mean of the models.
 
-A *cohort* is a set of workers that do a round together. The arrays of the state hold the rounds that are not
-logged yet, and a round's *offset* counts from the oldest of them. Events are *held* with their round until the caller logs them.
-``state.status[0]`` is the record of all scalars. Unused message records form a linked *free list*.
+The arrays of the state hold the rounds that are not logged yet, and a round's *offset* counts from the oldest of them. Events are
+*held* with their round until the caller logs them. ``state.status[0]`` is the record of all scalars. Unused message records form
+a linked *free list*.
 
 Kernels take the state as a plain tuple, whose type numba recognizes much faster than that of a named tuple.
 
-The *phases* ``COMPUTE``, ``CRASH``, ``RECOVERY`` and ``SYNC`` order the events of one instant.
+The phases ``COMPUTE``, ``CRASH``, ``RECOVERY`` and ``SYNC`` order the events of one instant.
 """
 
 # The type stubs of NumPy do not know the fields of records.

@@ -9,11 +9,10 @@ worker that runs ahead are held back until all earlier rounds are complete.
 The compiled loop in ``drifting_events`` moves the workers and messages. This module does what that loop requests: it forms
 cohorts, applies faults, supplies random numbers and memory, and logs finished rounds.
 
-A round is *open* until it is logged completely. Its offset is its position among the open rounds and in the
-loop's arrays, so offset 0 is the oldest, whose index in the trace is ``self.round_index``. A cohort's *number*
-counts only the rounds of its own workers, and selects its mixing steps. In each step, a worker has a record
-called its *seat*, and a *port* for each message that it sends or receives. Seats are indexed by ``[offset, step,
-worker]``.
+An *open round* is not logged completely yet. Its offset is its position among the open rounds and in the loop's arrays, so offset
+0 is the oldest, whose index in the trace is ``self.round_index``. A cohort's *number* counts only the rounds of its own workers,
+and selects its mixing steps. In each step, a worker has a seat and its ports (see ``drifting_events``). Seats are indexed by
+``[offset, step, worker]``.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """The links and messages of synchronous gossip without a barrier, laid out as arrays for the compiled event loop.
 
-A *mixing step* is one set of messages between neighbors. The steps either repeat the *cycle* of a schedule, or
-pair the workers at random, in which case the cycle is empty. A *port* is one end of a message, and belongs to
-its sender or its receiver. A *link set* holds the links of a whole schedule, or those of one step of random
-pairs.
+The mixing steps either repeat the *cycle* of a schedule, or pair the workers at random, in which case the cycle is empty. A *link
+set* holds the links of a whole schedule, or those of one step of random pairs.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from decentral.protocol.synchronous.mixing import MixingLinks, MixingStep, Mixin
 
 @dataclass(frozen=True, eq=False)
 class Wiring:
-    """A mixing step with one *port* for each end of each of its messages.
+    """A mixing step with one port for each end of each of its messages.
 
     Attributes:
         ports: The initial state of the ports, grouped by worker.

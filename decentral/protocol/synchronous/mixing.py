@@ -1,7 +1,7 @@
 """Mixing steps of synchronous rounds: which messages are sent, how long they take and which of them arrive.
 
 Links are given by their indices in a link table, and ``step.rows`` holds the link of each message of a step. A
-*cut* k is a network partition between the ranks below k and the others. If an algorithm may skip messages, the
+*network cut* k is a network partition between the ranks below k and the others. If an algorithm may skip messages, the
 mask ``senders`` marks the workers that send a payload, and the others send empty messages. Otherwise it is
 None.
 """

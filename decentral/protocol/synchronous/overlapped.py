@@ -156,7 +156,7 @@ class Overlapped(ClusterProtocol):
 class _OverlappedRun(SynchronousRun):
     """One run of :class:`Overlapped`.
 
-    Workers compute *groups* of gradients until the previous collective has ended, and then *post* them to the next
+    Workers compute *gradient groups* until the previous collective has ended, and then post them to the next
     one, which starts when all have posted or crashed. During the warm-up, workers wait for each collective instead.
     """
 

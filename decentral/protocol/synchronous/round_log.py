@@ -1,7 +1,5 @@
 """The event log of synchronous protocols, which sorts events by time and cuts them into pieces of a trace.
 
-A *group event*, such as an all-reduce, lists its participants in a *table*, whose index is the event's last operand.
-
 Each event is a tuple of integers. Simultaneous events are sorted by their *phase* (compute, crash, recovery,
 sync), and except in the last phase then by worker. An event that is recorded later than it happened has the
 difference as its *lag*.

@@ -68,13 +68,13 @@ def _ops(options: RoundOptions, environment: Environment, pattern: str) -> tuple
 class RoundsRun(SynchronousRun):
     """One run of ``Rounds``, vectorized over the workers. ``mixing`` is None for averages.
 
-    The *members* of a round are the workers that finish its local steps without a crash, and ``barrier_ns`` is when the
+    The members of a round are the workers that finish its local steps without a crash, and ``barrier_ns`` is when the
     last worker has finished or crashed. A round has a common ``start_ns``, when the previous one has ended. Without a barrier
     or with delayed averages, workers *run ahead*: each has its own, earlier ``began_ns``.
 
     Mixing without a barrier is valid here only if there are no crashes or partitions and messages cannot compete.
 
-    The trace is yielded in *pieces* of about ``events`` events. Generators yield the current time, up to
+    The trace is yielded in pieces of about ``events`` events. Generators yield the current time, up to
     which their caller applies crashes and recoveries. ``NEVER`` stands for an unlimited time or count.
     """
 

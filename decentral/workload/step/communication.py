@@ -1,7 +1,5 @@
 """The communication among the devices of one worker, for each kind of parallelism.
 
-The *exposed* time is the part of the communication that overlapping computation does not hide.
-
 ``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert
 parallelism. ``etp`` is the tensor parallelism within an expert, and ``virtual`` the number of interleaved
 pipeline stages per device.

@@ -1,9 +1,8 @@
 """The compute time of one device: matrix products, attention and memory-bound elementwise kernels.
 
-The *peak* is a device's theoretical FLOP/s, and the *ceiling* that of its fastest matrix product. Training
-reaches the share ``constants.sustained`` of the ceiling. ``Work`` holds the time of the same products at the
-peak (``peak_s``), at that sustained rate (``ceiling_s``) and with their actual shapes (``products_s``). Its
-``attention_s`` is the time that attention takes in addition.
+The peak is a device's theoretical FLOP/s. Training reaches the share ``constants.sustained`` of the ceiling. ``Work`` holds the
+time of the same products at the peak (``peak_s``), at that sustained rate (``ceiling_s``) and with their actual shapes
+(``products_s``). Its ``attention_s`` is the time that attention takes in addition.
 
 ``tp``, ``cp`` and ``ep`` are the degrees of tensor, context and expert parallelism, and ``etp`` is the tensor
 parallelism within an expert.
@@ -37,8 +36,7 @@ class Constants:
 
     Each description below ends with the origin of the default value, where "Fitted" means fitted to published measurements.
 
-    Some constants are fractions of a device's *ceiling*, which is the FLOP/s of its fastest matrix product, measured in
-    isolation.
+    Some constants are fractions of a device's ceiling, measured in isolation.
 
     Attributes:
         sustained: The fraction of the ceiling that matrix products reach during training, apart from the effect of their shapes.

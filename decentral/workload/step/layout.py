@@ -24,8 +24,8 @@ CUDA_GRAPHS = ("none", "partial", "full")
 class Layout:
     """The way in which a training job is split over devices, by tensor, pipeline, context and data parallelism.
 
-    The job uses tp * pp * cp * dp devices. A *replica* is one copy of the model on tp * pp * cp devices. A *worker* is a group of
-    replicas that synchronize at every step and act as one participant of the training algorithm, such as DiLoCo.
+    The job uses tp * pp * cp * dp devices. A replica occupies tp * pp * cp devices. A worker is a group of replicas that
+    synchronize at every step and act as one participant of the training algorithm, such as DiLoCo.
 
     Numeric attributes may be arrays that broadcast together, to describe many layouts at once. String and Boolean attributes must
     be single values.

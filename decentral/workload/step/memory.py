@@ -199,7 +199,7 @@ def _unsharded_bytes(model: Workload, layout: Layout) -> Numeric:
 def _saved_bytes(model: Transformer, layout: Layout) -> tuple[Numeric, Numeric, Numeric]:
     """Return an average layer's saved bytes per token with no, selective and full recomputation.
 
-    These are the activations that one device keeps for the backward pass. A *width* counts values per token.
+    These are the activations that one device keeps for the backward pass. An *activation width* counts values per token.
     """
     tp, hidden, gated = (np.asarray(x, float) for x in (layout.tp, model.hidden, model.gated))
     residual_width = hidden / (tp if layout.sequence_parallel else 1.0)

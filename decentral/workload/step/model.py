@@ -3,10 +3,9 @@
 A worker consists of dp / workers replicas of tp * pp * cp devices each, which synchronize at every step.
 A run's protocol adds the communication between workers.
 
-``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert
-parallelism. ``etp`` is the tensor parallelism within an expert, and ``virtual`` the number of interleaved
-pipeline stages per device. The *exposed* time of communication is the part that computation does not hide,
-and ``leaving`` is the share of its bytes that leaves a node.
+``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert parallelism. ``etp`` is
+the tensor parallelism within an expert, and ``virtual`` the number of interleaved pipeline stages per device. ``leaving`` is the
+share of a transfer's bytes that leaves a node.
 """
 
 from __future__ import annotations
