@@ -67,7 +67,7 @@ def test_lora_needs_gradients_state_and_messages_only_for_its_adapters():
 
 
 def test_lora_adapts_neither_routers_nor_experts():
-    shape = {"layers": 2, "hidden": 64, "heads": 4, "vocabulary": 100, "sequence": 16, "lora_rank": 3}
+    shape = {"layers": 2, "hidden": 64, "heads": 4, "ffn": 32, "vocab": 100, "sequence": 16, "lora_rank": 3}
     model = cost.Transformer(**shape, moe=cost.MoE(experts=4, top_k=2, ffn=32))
     assert model.trainable_parameters == 2 * 4 * 3 * (64 + 64)  # Four matrices of attention per layer.
 
