@@ -423,13 +423,6 @@ class Algorithm:
         """
         raise self._lacks("update(state, gradient, key)")
 
-    def local_optimizer(self, state) -> Optimizer | None:
-        """Return the optimizer with which a worker in ``state`` trains the parameters that the problem declares ``local``.
-
-        The algorithm never sees those parameters. The default, None, means that it does not support them.
-        """
-        return None
-
     def reduce(self, state, gradient, count, key):
         """Apply the mean gradient of an all-reduce to the global model, and return the new state.
 
@@ -578,9 +571,6 @@ class WithOptimizer(Algorithm):
     def update(self, state, gradient, key):
         x, optimizer = self.optimizer.descend(state.x, gradient, state.optimizer)
         return state._replace(x=x, optimizer=optimizer)
-
-    def local_optimizer(self, state) -> Optimizer | None:
-        return self.optimizer
 
     def query_point(self, state):
         return state.x if is_evaluated_elsewhere(state) else self.eval_params(state)

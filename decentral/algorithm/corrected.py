@@ -6,7 +6,6 @@ from typing import Any, TypeVar
 
 from decentral.algorithm.base import Algorithm, fill, known, pytree
 from decentral.errors import Conflict, InvalidInput
-from decentral.optimizer.base import Optimizer
 from decentral.protocol.base import Environment
 
 Own = TypeVar("Own", bound="Corrected")
@@ -43,9 +42,6 @@ class Corrected(Algorithm):
                 "Set algorithm.learning_rate.",
             )
         return self
-
-    def local_optimizer(self, state) -> Optimizer:
-        return Optimizer("sgd", learning_rate=self.learning_rate)
 
     def eval_params(self, state):
         return state.x

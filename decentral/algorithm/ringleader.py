@@ -125,9 +125,6 @@ class Ringleader(WithOptimizer, ServerAlgorithm):
     def update(self, state, gradient, key):
         return PulledState(state.x, jax.tree.map(jnp.add, state.gradient, gradient), state.number + 1)
 
-    def local_optimizer(self, state) -> None:
-        return None  # Only the server takes steps.
-
     def message(self, state, local, key):
         return (state.gradient, state.number, local.worker), self.init(state.x, key)
 

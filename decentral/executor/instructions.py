@@ -348,10 +348,7 @@ def adopt(worker: Actor, server: Actor, pair: Pair) -> tuple[None, PyTree, None]
 
 def copy(worker: Actor, source: Actor) -> tuple[PyTree, None]:
     """Replace the state of a worker that rejoins after a failure with the current state of its neighbor ``source``."""
-    state = source.algorithm.flow(source.state, source.elapsed)
-    if worker.state is not None:  # The op reads this state only if it has local parameters.
-        state = worker.algorithm.with_own_arrays(state, worker.state)
-    return state, None
+    return source.algorithm.flow(source.state, source.elapsed), None
 
 
 def reset(worker: Actor) -> tuple[PyTree]:

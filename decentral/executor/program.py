@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -20,7 +20,7 @@ from decentral.executor.edge_weights import EdgeWeights
 from decentral.executor.instructions import INSTRUCTIONS, STAGE_INSTRUCTIONS, Actor
 from decentral.problem.model_state import StateRule, scaled
 from decentral.problem.stage_pass import StagePass, for_problem, read_batches
-from decentral.trace.ops import COPY, Op, Operand
+from decentral.trace.ops import Op
 
 
 class ExecutionContext(NamedTuple):
@@ -90,17 +90,6 @@ class Program:
     persistent: tuple[str, ...] = ("worker", "server")
     model_state: StateRule | None = None
     readers: tuple[Any, ...] = ()
-
-    @property
-    def has_local_parameters(self) -> bool:
-        """Whether some parameters stay on their worker, so that only the workers hold complete models."""
-        return self.model_state is not None and self.model_state.local_parameters is not None
-
-    def as_executed(self, op: Op) -> Op:
-        """Return an op with the operands that it reads in this run: a worker that copies a state keeps its local parameters."""
-        if op.name == COPY.name and self.has_local_parameters:
-            return replace(op, operands=(Operand("worker"), op.operands[1]))
-        return op
 
     def algorithm_of(self, context: ExecutionContext, seed_index, kind: str = "") -> Any:
         """Return a seed's algorithm for whole models or one ``kind`` of stage, with any model state."""
@@ -208,7 +197,7 @@ class Program:
 
     def active(self) -> list[Op]:
         """Return the ops that occur in the trace, except for group ops."""
-        return [self.as_executed(op) for op in self.ops if op.name in self.occurs and not op.is_group]
+        return [op for op in self.ops if op.name in self.occurs and not op.is_group]
 
     def active_groups(self) -> list[Op]:
         """Return the types of all-reduces and mixing steps (group ops) that occur in the trace."""

@@ -34,13 +34,6 @@ def _check_outages(run: Setup) -> None:
             f"live: a worker of {run.name} keeps its model after an outage, whereas a simulated one downloads the server's. "
             "To make the two agree, set cluster.faults.on_return = 'keep'."
         )
-    rule = run.problems[0].state_rule()
-    if has_outages and rule is not None and rule.local_parameters is not None:
-        raise Conflict(
-            "problem.local",
-            "A live worker that copies a state after an outage would lose its local parameters. Remove the outages, or use "
-            "simulate.",
-        )
 
 
 def _check_settings(run: Setup) -> None:

@@ -69,7 +69,7 @@ def unexpected_training(ending: Ending) -> Iterator[str]:
     problem: Any = ending.setup.problems[0]
     rule = problem.state_rule()
     yield from _statistics_warnings(problem.model, rule, ending.trace, ending.run.elements)
-    yield from _optimizer_warnings(problem.model, rule, ending.setup.algorithms[0])
+    yield from _optimizer_warnings(problem.model, ending.setup.algorithms[0])
 
 
 def _statistics_warnings(
@@ -82,7 +82,7 @@ def _statistics_warnings(
     if pace < _LEAST_PACE:
         messages.append(
             f"running statistics advanced at about {pace:.0%} of their normal pace, because one-sided messages averaged "
-            "them with stale ones. To keep them out of messages, give the problem model_state='local' and local=[]."
+            "them with stale ones. To keep them out of messages, give the problem model_state='local'."
         )
     if statistics and any(
         isinstance(node, optax.contrib.ScheduleFreeState) for node in nodes_of(dict(elements))
@@ -95,23 +95,14 @@ def _statistics_warnings(
     return messages
 
 
-def _optimizer_warnings(model: Model, rule: ModelStateRule, algorithm: Algorithm) -> list[str]:
-    """Return warnings about clipping in parts, and about updates that torch.optim would not make.
+def _optimizer_warnings(model: Model, algorithm: Algorithm) -> list[str]:
+    """Return warnings about updates that torch.optim would not make.
 
-    *Local* parameters stay on their worker, and *shared* ones are communicated. ``TorchGroups`` holds the
-    parameter groups of a converted torch.optim optimizer.
+    ``TorchGroups`` holds the parameter groups of a converted torch.optim optimizer.
     """
     messages = []
     optimizer = optimizers_of(algorithm).get("optimizer")
-    if optimizer is None:
-        return messages
-    is_optax = isinstance(optimizer.kind, optax.GradientTransformation)
-    if rule.local_parameters is not None and is_optax and optimizer.clips:
-        messages.append(
-            "optax.clip_by_global_norm clipped the local and the shared parameters separately. To clip the whole "
-            "gradient, name the optimizer, as in Optimizer('adamw', learning_rate=0.001, clip=1.0)."
-        )
-    if not isinstance(optimizer.kind, TorchGroups):
+    if optimizer is None or not isinstance(optimizer.kind, TorchGroups):
         return messages
     unused = _stepped_without_gradient(optimizer.kind, model)
     if unused:
@@ -120,9 +111,8 @@ def _optimizer_warnings(model: Model, rule: ModelStateRule, algorithm: Algorithm
             "torch.optim skips them. Freeze parameters that are never used with requires_grad_(False)."
         )
     shapes = jax.eval_shape(model.initial_params, jax.random.key(0))
-    shared = rule.local_parameters.shared(shapes) if rule.local_parameters else shapes
     grouped = {member.name for member in optimizer.kind.members}
-    ungrouped = {name for name, shape in shared.items() if shape is not None and name not in grouped}
+    ungrouped = {name for name in shapes if name not in grouped}
     if not ungrouped:
         return messages
     moved = ungrouped & _moved_by_communication(algorithm, shapes)

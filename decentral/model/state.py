@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from functools import cached_property
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import optax
 from jax.extend.core import get_opaque_trace_state
 
 from decentral._internal.pytrees import PyTree
-from decentral.errors import Conflict, warn
-from decentral.model.local_parameters import LocalParameters, LocalState, join
+from decentral.errors import warn
 from decentral.problem.model_state import (
     MODEL_ORACLE,
     BatchLog,
@@ -81,14 +78,12 @@ class ModelStateRule(NamedTuple):
     Attributes:
         is_averaged: Whether the model state is sent with every message and averaged on arrival.
         senders: The number of nodes that send messages to one server. The forward passes of each count ``1 / senders`` there.
-        local_parameters: The parameters that are never sent, or None if there are none.
         local_state: The indices of the leaves of the model state that are never sent, although the others are averaged.
         is_live: Whether the events come from real processes, whose forward passes cannot see messages that arrive meanwhile.
     """
 
     is_averaged: bool
     senders: int = 1
-    local_parameters: LocalParameters | None = None
     local_state: tuple[int, ...] = ()
     is_live: bool = False
 
@@ -117,8 +112,6 @@ class WithModelState:
     The changes that a worker has made while it waited for a reply are kept. Every result is clipped to the range of the states
     that it combines, so a running variance cannot become negative.
 
-    The wrapper also trains the local parameters, which it hides from the algorithm.
-
     Attributes:
         algorithm: The algorithm, whose optimizers are bound to the whole model.
         rule: The rule that determines whether and how fast the model state is averaged.
@@ -132,24 +125,6 @@ class WithModelState:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.algorithm, name)
-
-    @cached_property
-    def inner(self) -> Any:
-        """The algorithm as it acts on the shared parameters."""
-        split = self.rule.local_parameters
-        return self.algorithm if split is None else split.restrict(self.algorithm)
-
-    def shared(self, params: PyTree) -> PyTree:
-        """Return the parameters, or their gradient, without the local ones."""
-        split = self.rule.local_parameters
-        return params if split is None else split.shared(params)
-
-    def _local(self, params: PyTree) -> PyTree:
-        assert self.rule.local_parameters is not None
-        return self.rule.local_parameters.local(params)
-
-    def _local_optimizer(self, algorithm_state: PyTree) -> Any:
-        return self.algorithm.local_optimizer(algorithm_state).for_part(self._local)
 
     def sent_state(self, model_state: PyTree) -> list:
         """Return the arrays of a model's non-trainable state that are attached to each message and averaged."""
@@ -173,63 +148,41 @@ class WithModelState:
 
     def init(self, params, key):  # noqa: D102
         zero = jnp.zeros((), jax.tree.leaves(params)[0].dtype)
-        algorithm_state = self.inner.init(self.shared(params), key)
+        algorithm_state = self.algorithm.init(params, key)
         state = TrainingState(
             algorithm_state, self.initial, BatchLog(loss=zero, gradient_norm=zero, is_set=jnp.asarray(False))
         )
         if hasattr(self.algorithm, "serve"):
             # With a server, changes of the model state are measured from the last synchronized one.
             state = state._replace(synchronized=self.sent_state(self.initial))
-        if self.rule.local_parameters is None:
-            return state
-        # Local parameters are never sent to other workers, and have an optimizer state of their own.
-        local_params = self._local(params)
-        optimizer = self._local_optimizer(algorithm_state)
-        optimizer_state = optimizer.transformation().init(local_params)
-        # Some optimizers evaluate other parameters than those that they train.
-        if optimizer.eval_params(local_params, optimizer_state) is not local_params:
-            message = (
-                "Local parameters do not support schedule-free, lookahead or SAM. Use another optimizer."
-            )
-            raise Conflict("problem.local", message)
-        return state._replace(local=LocalState(local_params, optimizer_state))
+        return state
 
     def init_server(self, params, key):  # noqa: D102
         averaged = self.sent_state(self.initial)
         zeros = jax.tree.map(jnp.zeros_like, averaged)
         count = jnp.zeros((), jax.tree.leaves(params)[0].dtype)
-        algorithm = self.inner.init_server(self.shared(params), key)
+        algorithm = self.algorithm.init_server(params, key)
         return AggregatorState(algorithm, self.initial, zeros, zeros, count, averaged)
 
     def flow(self, state, dt):  # noqa: D102
-        return state._replace(algorithm=self.inner.flow(state.algorithm, dt))
+        return state._replace(algorithm=self.algorithm.flow(state.algorithm, dt))
 
     def query_point(self, state):  # noqa: D102
-        return self.point_at(self.inner.query_point(state.algorithm), state)
+        return self.point_at(self.algorithm.query_point(state.algorithm), state)
 
     def point_at(self, params: PyTree, state: TrainingState) -> ModelTensors:
-        """Complete the shared parameters to the input of a worker's gradient computation."""
-        if self.rule.local_parameters is not None and state.local is not None:
-            params = join(params, state.local.params)
+        """Complete the parameters to the input of a worker's gradient computation."""
         return ModelTensors.at(params, state.model_state, jax.tree.leaves(params)[0].dtype)
 
     def update(self, state, gradient, key):  # noqa: D102
-        tensors = gradient.tensors
-        if state.local is not None:
-            optimizer = self._local_optimizer(state.algorithm)
-            if optimizer.arguments.get("clip") is not None:  # The norm is that of both parts together.
-                clip = optax.clip_by_global_norm(optimizer.arguments["clip"])
-                tensors, _ = clip.update(tensors, optax.EmptyState())
-            stepped = optimizer.descend(state.local.params, self._local(tensors), state.local.optimizer)
-            state = state._replace(local=LocalState(*stepped))
-        return _trained(state, self.inner.update(state.algorithm, self.shared(tensors), key), gradient)
+        return _trained(state, self.algorithm.update(state.algorithm, gradient.tensors, key), gradient)
 
     def reduce(self, state, gradient, count, key):  # noqa: D102
-        return _trained(state, self.inner.reduce(state.algorithm, gradient.tensors, count, key), gradient)
+        return _trained(state, self.algorithm.reduce(state.algorithm, gradient.tensors, count, key), gradient)
 
     def message(self, state, local, key):  # noqa: D102
         oracle = _ParameterOracle(self, local, state)
-        payload, algorithm = self.inner.message(state.algorithm, oracle, key)
+        payload, algorithm = self.algorithm.message(state.algorithm, oracle, key)
         state = oracle.state._replace(algorithm=algorithm)
         sent = self.sent_state(state.model_state)
         if state.synchronized is None:
@@ -239,7 +192,7 @@ class WithModelState:
         return StateMessage(payload, sent, progress), state._replace(synchronized=sent)
 
     def decode(self, message):  # noqa: D102
-        return message._replace(payload=self.inner.decode(message.payload))
+        return message._replace(payload=self.algorithm.decode(message.payload))
 
     def receive(self, state, message, mine, weight):  # noqa: D102
         def merged(current, theirs, sent):
@@ -255,23 +208,23 @@ class WithModelState:
         if isinstance(message, StateReply):
             state = state._replace(synchronized=message.model_state)
         return state._replace(
-            algorithm=self.inner.receive(state.algorithm, message.payload, mine.payload, weight),
+            algorithm=self.algorithm.receive(state.algorithm, message.payload, mine.payload, weight),
             model_state=self._with_leaves(state.model_state, is_floating, averaged),
         )
 
     def serve(self, server, message, key):  # noqa: D102
-        algorithm, reply = self.inner.serve(server.algorithm, message.payload, key)
+        algorithm, reply = self.algorithm.serve(server.algorithm, message.payload, key)
         return self._replied(self._collected(server, message), algorithm, reply)
 
     def collect(self, server, message, key):  # noqa: D102
-        algorithm = self.inner.collect(server.algorithm, message.payload, key)
+        algorithm = self.algorithm.collect(server.algorithm, message.payload, key)
         return self._collected(server, message)._replace(algorithm=algorithm)
 
     def respond(self, server, message):  # noqa: D102
-        return self._replied(server, *self.inner.respond(server.algorithm, message.payload))
+        return self._replied(server, *self.algorithm.respond(server.algorithm, message.payload))
 
     def without_pending(self, server):  # noqa: D102
-        return _emptied(server)._replace(algorithm=self.inner.without_pending(server.algorithm))
+        return _emptied(server)._replace(algorithm=self.algorithm.without_pending(server.algorithm))
 
     def _collected(self, server: AggregatorState, message: StateMessage) -> AggregatorState:
         assert message.progress is not None
@@ -302,22 +255,11 @@ class WithModelState:
         server = _emptied(server)._replace(algorithm=algorithm, model_state=model_state)
         return server, StateReply(reply, averaged)
 
-    def with_own_arrays(self, copied: TrainingState, own: TrainingState) -> TrainingState:
-        """Return a neighbor's state with the local parameters and statistics of the worker that copies it."""
-        leaves, structure = jax.tree.flatten(own.model_state)
-        for index, leaf in enumerate(jax.tree.leaves(copied.model_state)):
-            if self.rule.shares(index):
-                leaves[index] = leaf
-        return copied._replace(model_state=structure.unflatten(leaves), local=own.local)
-
     def eval_params(self, state):  # noqa: D102
-        params = self.inner.eval_params(state.algorithm)
-        if self.rule.local_parameters is None:
-            return params
-        return join(params, self._local_optimizer(state.algorithm).eval_params(*state.local))
+        return self.algorithm.eval_params(state.algorithm)
 
     def metrics(self, state):  # noqa: D102
-        return self.inner.metrics(state.algorithm)
+        return self.algorithm.metrics(state.algorithm)
 
 
 jax.tree_util.register_dataclass(WithModelState, ["algorithm", "initial"], ["rule"])
@@ -342,7 +284,7 @@ class _ParameterOracle:
                 "local.gradient is called inside lax.cond, lax.scan, vmap or jit, so its forward pass does not advance the "
                 "model's running statistics. Move the call to the top level of the method message."
             )
-        return self._algorithm.shared(gradient.tensors)
+        return gradient.tensors
 
 
 def _emptied(server: AggregatorState) -> AggregatorState:

@@ -44,7 +44,7 @@ from decentral.model.flops import Operations
 from decentral.model.jax_adapter import JaxModel
 from decentral.model.layouts import observed_layouts
 from decentral.model.mup_inference import convert_to_mup
-from decentral.model.sharing import local_arrays
+from decentral.model.sharing import local_state
 from decentral.model.stages import Stages
 from decentral.model.state import ModelStateRule
 from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
@@ -95,11 +95,10 @@ class ModelProblem(Problem):
         validation: The validation set, in the same form as one training data set.
         model_state: How the workers treat non-trainable state, such as BatchNorm statistics. With ``"average"``, each worker
             sends its state along with every message, and the receiver averages the states. With ``"local"``, each worker keeps
-            its own state, as in FedBN. In both cases, the average of the workers' models is evaluated with the average of their
+            its own state. In both cases, the average of the workers' models is evaluated with the average of their
             states.
-        local: The parameters and statistics that stay on their worker, as shell-style patterns of dotted names such as
-            ``["*.bn.*", "head.*"]``, or a function ``name -> bool``. The worker's optimizer trains these parameters, but they are
-            never sent. With ``model_state="local"``, the default is the scale and the bias of every BatchNorm layer.
+        local: The statistics that stay on their worker although the others are averaged, as shell-style patterns of dotted names
+            such as ``["head.*.running_*"]``, or a function ``name -> bool``.
         sampling: With ``"shuffle"``, each worker goes through its samples in a new random order in every epoch and drops the
             incomplete last batch. With ``"replacement"``, samples are drawn independently.
         weights: With ``"workers"``, all workers have the same weight in the objective. With ``"samples"``, a worker's weight is
@@ -210,7 +209,7 @@ class ModelProblem(Problem):
         self._set_evaluate_training(evaluate_training)
 
         model.check(self._example_batch)
-        self.local_arrays = local_arrays(model, local, self.model_state)
+        self.local_state = local_state(model, local)
         self._set_roles(roles, mup_base)
         self._partition = partition  # A partition function is called again to split the data among pipelines.
         if model.declares_stages:
@@ -292,7 +291,7 @@ class ModelProblem(Problem):
         # In a hierarchy, the smaller of the two levels' numbers of senders keeps either level from lagging behind.
         regions = servers - 1
         senders = max(1, min(regions, self.n_workers // regions)) if regions else self.n_workers
-        return ModelStateRule(self.model_state == "average", senders, *self.local_arrays, is_live)
+        return ModelStateRule(self.model_state == "average", senders, self.local_state, is_live)
 
     def begin_run(self) -> None:  # noqa: D102
         Prefetcher.invalidate_all()
@@ -510,8 +509,8 @@ class ModelProblem(Problem):
             self.exact_loss,
             self.initial_per_worker,
         ]
-        if any(self.local_arrays):
-            settings.append(self.local_arrays)
+        if self.local_state:
+            settings.append(self.local_state)
         parts = (
             self.model.digest(self._example_batch),
             [dataset.digest() for dataset in self._datasets()],

@@ -153,7 +153,6 @@ def image_classifier(
         accumulate=accumulate,
         validation=validation_set,
         model_state=model_state,
-        local=(),
         weights=weights,
         eval_samples=eval_samples,
         eval_batch_size=max(batch_size, 128),

@@ -21,16 +21,12 @@ MODEL_ORACLE = "model"
 
 
 class StateRule(Protocol):
-    """The interface of the rule by which workers share a model's non-trainable state and keep some parameters local."""
+    """The interface of the rule by which workers share a model's non-trainable state."""
 
     @property
     def is_averaged(self) -> bool:
         """Whether messages carry the state."""
         ...
-
-    @property
-    def local_parameters(self) -> Any:
-        """The parameters that stay on their worker, or None."""
 
     @property
     def local_state(self) -> tuple[int, ...]:
@@ -87,14 +83,12 @@ class TrainingState(NamedTuple):
         model_state: The non-trainable state of the model.
         log: The loss and the gradient norm of the latest update.
         synchronized: The averaged arrays of ``model_state`` at the last contact with the server, or None without a server.
-        local: The parameters that stay on the worker, or None if all are shared.
     """
 
     algorithm: Any
     model_state: PyTree
     log: BatchLog
     synchronized: list | None = None
-    local: Any = None
 
 
 class StateMessage(NamedTuple):

@@ -12,7 +12,6 @@ import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
-from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import ServerAlgorithm
 from decentral.errors import Conflict
 from decentral.executor import instructions
@@ -62,25 +61,6 @@ def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
         raise Conflict("algorithm", message, name)
 
 
-def _check_trains_local_parameters(algorithm: Algorithm, params: PyTree, key: Any) -> None:
-    """Raise :class:`InvalidInput` unless every worker has its own model, and an optimizer for its local parameters."""
-
-    def check(params, key):
-        has_own_models = type(algorithm).message is not Algorithm.message
-        if (
-            not has_own_models
-            or isinstance(algorithm, StageAlgorithm)
-            or algorithm.local_optimizer(algorithm.init(params, key)) is None
-        ):
-            raise Conflict(
-                "problem.local",
-                f"Local parameters need a whole model and an optimizer on each worker, which {type(algorithm).__name__} does "
-                "not have. Use a method such as LocalSGD, DiLoCo, FedBuff or Gossip, or share all parameters with local=[].",
-            )
-
-    jax.eval_shape(check, params, key)
-
-
 def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     """Return the shapes of a resolved algorithm's states and messages on a problem.
 
@@ -97,15 +77,17 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
         point = model = params
         recovery_state = algorithm.recovery_state(state)
     else:
-        if state_rule.local_parameters is not None or (
-            state_rule.local_state and problem.workers_per_model > 1
-        ):
-            _check_trains_local_parameters(algorithm, params, key)
+        if state_rule.local_state and problem.workers_per_model > 1:
+            raise Conflict(
+                "problem.local",
+                f"The argument local needs a whole model on each worker, which {type(algorithm).__name__} does not have. "
+                "Use a method such as LocalSGD, DiLoCo, FedBuff or Gossip, or remove the argument.",
+            )
         assert problem.model is not None
         executed_algorithm = state_rule.wrap(for_problem(algorithm, problem), problem.model.initial_state())
         state = jax.eval_shape(executed_algorithm.init, params, key)
         point = jax.eval_shape(executed_algorithm.query_point, state)
-        model = executed_algorithm.shared(params), executed_algorithm.sent_state(state.model_state)
+        model = params, executed_algorithm.sent_state(state.model_state)
         recovery_state = algorithm.recovery_state(state.algorithm), state.model_state
     # Step counters are left out, so that methods which store the same vectors download the same bytes.
     recovery = [

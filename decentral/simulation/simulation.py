@@ -181,9 +181,7 @@ class Simulation:
         """Return the kind of node whose models are evaluated, and the number of models per seed."""
         if self.trace.has_stages:
             return "stage", self.trace.n_workers // self.problems[0].workers_per_model
-        # With local parameters, the servers have no complete model.
-        has_global_model = not self.program.has_local_parameters if self.served else "server" in used_banks
-        if has_global_model:
+        if self.served or "server" in used_banks:
             return "server", 1
         return "worker", self.trace.n_workers
 

@@ -49,9 +49,6 @@ class Wrapper(Algorithm):
     def update(self, state, gradient, key):
         return state._replace(inner=self.inner.update(state.inner, gradient, key))
 
-    def local_optimizer(self, state):
-        return self.inner.local_optimizer(state.inner)
-
     def message(self, state, local, key):
         message, inner = self.inner.message(state.inner, local, key)
         return message, state._replace(inner=inner)

@@ -33,7 +33,7 @@ def from_torch(**options):
     )
 
 
-def fedbn():
+def local_statistics():
     return from_torch(model_state="local")
 
 
@@ -68,7 +68,7 @@ def from_equinox():
             return self.head(x), state
 
     model, state = eqx.nn.make_with_state(Net)(jax.random.key(0))
-    return dc.Problem.from_equinox(model, SAMPLES, state=state, n=2, local="norm.*")
+    return dc.Problem.from_equinox(model, SAMPLES, state=state, n=2)
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def from_equinox():
         (from_torch, dc.Gossip(0.1), None),
         (from_torch, dc.SGD(0.1), dc.AllReduce(accumulate=2)),
         (from_torch, dc.SGD(0.1), dc.Server(batch=4)),
-        (fedbn, dc.FedBuff(0.1, local_steps=2), None),
+        (local_statistics, dc.FedBuff(0.1, local_steps=2), None),
         (from_flax, dc.SGD(0.1), dc.Server()),
         (from_equinox, dc.DiLoCo(0.1, local_steps=4), None),
     ],

@@ -1,4 +1,4 @@
-"""Running statistics advance once per forward pass, and local parameters stay on their worker."""
+"""Running statistics advance once per forward pass, and local statistics stay on their worker."""
 
 import jax
 import jax.numpy as jnp
@@ -90,50 +90,19 @@ def test_gradients_inside_a_message_advance_the_statistics(executor):
         slow(dc.GradientTracking(0.1), None, "sequential"),
     ],
 )
-def test_local_parameters_follow_their_own_gradients(algorithm, protocol, executor):
-    problem = counting(local=["bias", "passes"])
+def test_local_statistics_count_their_own_forward_passes(algorithm, protocol, executor):
+    problem = counting(local=["passes"])
     result = dc.simulate(problem, GRAPH, algorithm, protocol, stop=16.0, record=ONCE, executor=executor)
     steps = result.trace.gradients_of_workers
     assert steps.all()
-    np.testing.assert_allclose([result.model(k)["bias"][0] for k in (0, 1)], (1 - 0.8**steps) * [1, -1])
     np.testing.assert_array_equal([result.model_state(k)["passes"] for k in (0, 1)], steps)
     assert result.model()["weight"].min() > 0.5
 
 
-@pytest.mark.slow
-def test_local_parameters_are_not_sent_but_count_in_the_clipped_norm():
-    algorithm = dc.LocalSGD({"kind": "sgd", "learning_rate": 1.0, "clip": 1.0}, local_steps=1)
-    result = dc.simulate(counting(local="bias"), GRAPH, algorithm, stop=1.0, record=ONCE)
-    assert result.info["message_bytes"] == 8 * (3 + 1)
-    np.testing.assert_allclose(np.concatenate(list(result.model(0).values())), 0.5)
-
-
-@pytest.mark.parametrize("algorithm", [dc.SGD(0.1), dc.ACCO(0.1), dc.Ringleader(0.1)])
-def test_one_global_model_cannot_have_local_parameters(algorithm):
-    with pytest.raises(dc.InvalidInput, match="Local parameters need"):
-        dc.simulate(counting(local="bias"), GRAPH, algorithm, stop=1.0)
-
-
-@pytest.mark.parametrize("patterns", ["*", "bais"])
-def test_local_must_select_some_but_not_all_parameters(patterns):
+@pytest.mark.parametrize("patterns", ["*", "bias", "pases"])
+def test_local_must_select_only_statistics(patterns):
     with pytest.raises(dc.InvalidInput, match="local"):
         counting(local=patterns)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("options", [{"model_state": "local"}, {"local": "1.*"}])
-def test_fedbn_keeps_whole_batch_norm_layers_on_the_clients(options):
-    torch = pytest.importorskip("torch")
-
-    def loss(module, batch):
-        return (module(batch[0]) - batch[1]).square().mean()
-
-    clients = [(np.array([[0.0], [target]]), np.full((2, 1), target)) for target in (1.0, -1.0)]
-    module = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.BatchNorm1d(1))
-    problem = dc.Problem.from_torch(module, clients, loss, **options)
-    result = dc.simulate(problem, GRAPH, dc.LocalSGD(0.1, local_steps=1), stop=1.0, record=ONCE)
-    np.testing.assert_allclose([result.model(k)["1.bias"][0] for k in (0, 1)], [0.2, -0.2], atol=1e-4)
-    assert result.info["message_bytes"] == 4 * 2
 
 
 @pytest.mark.slow
@@ -153,10 +122,3 @@ def test_the_warning_about_stale_statistics_gives_their_pace_and_a_remedy():
 def test_statistics_of_another_iterate_cause_a_warning():
     with pytest.warns(UserWarning, match="schedule-free"):
         dc.simulate(counting(), GRAPH, dc.SGD(optax.contrib.schedule_free_sgd(0.1)), stop=2.0, record=ONCE)
-
-
-@pytest.mark.slow
-def test_clipping_local_parameters_separately_causes_a_warning():
-    algorithm = dc.LocalSGD(optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(0.1)), local_steps=1)
-    with pytest.warns(UserWarning, match="separately"):
-        dc.simulate(counting(local="bias"), GRAPH, algorithm, stop=1.0, record=ONCE)

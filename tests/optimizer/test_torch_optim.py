@@ -130,17 +130,12 @@ def test_other_classes_are_rejected(net, cls):
         dc.SGD(cls(net.parameters()))
 
 
-@pytest.mark.parametrize(
-    ("method", "options", "from_torch"), [(dc.PETRA, {}, True), (dc.Gossip, {"local": ["*.bias"]}, False)]
-)
-def test_groups_reach_equal_stages_and_local_parameters(net, method, options, from_torch):
+def test_groups_reach_equal_stages(net):
     chosen = {name: name in ("3.weight", "2.bias") for name in net.state_dict()}
-    optimizer = optax.partition({True: optax.adam(0.1), False: optax.set_to_zero()}, chosen)
-    if from_torch:
-        optimizer = optim.Adam([net[3].weight, net[2].bias], lr=0.1)
-    problem = dc.Problem.from_torch(net, data(), n=4, batch_size=2, **options)
+    optimizer = optim.Adam([net[3].weight, net[2].bias], lr=0.1)
+    problem = dc.Problem.from_torch(net, data(), n=4, batch_size=2)
     params = dc.simulate(
-        problem, "ring", method(optimizer), stop=dc.StopAtGradients(24), record=dc.Record(count=1)
+        problem, "ring", dc.PETRA(optimizer), stop=dc.StopAtGradients(24), record=dc.Record(count=1)
     ).model()
     assert {name: not np.allclose(params[name], old) for name, old in net.state_dict().items()} == chosen
 

@@ -57,7 +57,7 @@ class EventInterpreter(Workspace):
             if op.is_mark:
                 continue
             if not op.is_group:
-                self._single(self.program.as_executed(op), event)
+                self._single(op, event)
             elif op.is_reduction:  # An all-reduce of gradients updates the global model.
                 reduce_gradients(self, op, self.clock.tick_group(event))
             else:
