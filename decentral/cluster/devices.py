@@ -1,4 +1,4 @@
-"""The specifications of accelerators, CPUs, storage systems and optical processing units (OPUs), with their sources.
+"""The specifications of accelerators and optical processing units (OPUs), with their sources.
 
 The values are stored in ``devices.json`` as dense TFLOP/s, decimal GB and one-way GB/s. The classes here convert them to FLOP/s,
 bytes and seconds. Each entry has a provenance tag: "read" if its values were read in the listed sources, "partly read" if only
@@ -22,7 +22,7 @@ _T = TypeVar("_T")
 HARDWARE: dict[str, Any] = json.loads(files("decentral.cluster").joinpath("devices.json").read_text("utf-8"))
 """The raw contents of ``devices.json``.
 
-Its keys include ``devices``, ``cpus``, ``storage``, ``opu``, ``links``, ``clusters``, ``power``, ``prices`` and ``units``.
+Its keys include ``devices``, ``opu``, ``links``, ``clusters``, ``power``, ``prices`` and ``units``.
 """
 CHANGED = ", changed"
 """The suffix that is appended to the name of a catalog device whose specifications the user has overridden."""
@@ -52,7 +52,7 @@ class Device:
         compute_units: The number of streaming multiprocessors (NVIDIA) or compute units (AMD), or None if this does not apply.
         sources: The sources of the values.
         tag: A label that states whether the values were checked against ``sources``: "read" (checked), "partly read" or "not
-            checked". See also :meth:`tag_of`.
+            checked".
         unchecked: The names of the individual values that were not checked against a source.
         notes: Caveats about the values.
     """
@@ -85,17 +85,6 @@ class Device:
                 "device.dtype", dtype, f"a dtype whose peak is known for {self.name}: {known}", self.notes
             )
         return self.peaks[dtype]
-
-    def tag_of(self, number: str) -> str:
-        """Return a label that states whether one of the device's specifications was checked against a published source.
-
-        The label is "not checked" if the specification is listed in the attribute ``unchecked``. Otherwise, it is the attribute
-        ``tag``, which labels the device's values as a whole: "read" (checked), "partly read" or "not checked".
-
-        Args:
-            number: The name of an attribute, such as ``"memory_bytes"``. For a peak FLOP/s, pass the dtype, such as ``"bf16"``.
-        """
-        return "not checked" if number in self.unchecked else self.tag
 
 
 _TAGS = {True: "read", "partial": "partly read"}
@@ -182,178 +171,6 @@ def _find(setting: str, name: str, catalog: Mapping[str, _T], allowed: str) -> _
     if matches:
         raise InvalidInput(setting, name, "an unambiguous name", f"This prefix matches {', '.join(matches)}.")
     raise InvalidInput(setting, name, allowed, suggest(str(name), catalog))
-
-
-# -- CPUs and storage ----------------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True)
-class Cpu:
-    """The specifications of one CPU socket.
-
-    Attributes:
-        name: The product name.
-        vendor: The manufacturer.
-        isa: The instruction set, such as "x86-64" or "Armv9".
-        cores: The number of cores.
-        clock_hz: The all-core clock rate under SIMD load if it is known, and otherwise the base clock (see ``notes``).
-        flops_per_cycle: The fp32 operations per cycle of one core.
-        memory_bytes_per_s: The memory bandwidth of all channels together.
-        memory_bytes: The largest memory with which it is sold, or None if that is not known.
-        power_w: The thermal design power in watts, or None if it is not known.
-        sources: The sources of the values.
-        tag: A label that states whether the values were checked against ``sources``: "read" (checked), "partly read" or "not
-            checked". See also :meth:`tag_of`.
-        unchecked: The names of the individual values that were not checked against a source.
-        notes: Caveats about the values.
-    """
-
-    name: str
-    vendor: str
-    isa: str
-    cores: int
-    clock_hz: float
-    flops_per_cycle: float
-    memory_bytes_per_s: float
-    memory_bytes: float | None
-    power_w: float | None
-    sources: tuple[str, ...]
-    tag: str
-    unchecked: tuple[str, ...] = ()
-    notes: str = ""
-
-    @property
-    def peak_flops(self) -> float:
-        """The fp32 peak in FLOP/s, which is cores * clock_hz * flops_per_cycle."""
-        return self.cores * self.clock_hz * self.flops_per_cycle
-
-    def tag_of(self, number: str) -> str:
-        """Return a label that states whether one of the CPU's specifications was checked against a published source.
-
-        The label is "not checked" if the specification is listed in the attribute ``unchecked``. Otherwise, it is the attribute
-        ``tag``, which labels the CPU's values as a whole: "read" (checked), "partly read" or "not checked".
-
-        ``"peak_flops"`` is computed from ``cores``, ``clock_hz`` and ``flops_per_cycle``, so it is "not checked" if any of them
-        is.
-
-        Args:
-            number: The name of the attribute, such as ``"clock_hz"``.
-        """
-        factors = ("cores", "clock_hz", "flops_per_cycle") if number == "peak_flops" else (number,)
-        return "not checked" if set(factors) & set(self.unchecked) else self.tag
-
-
-@dataclass(frozen=True)
-class Storage:
-    """The specifications of a storage system for checkpoints and training data. All rates are for sequential access.
-
-    Attributes:
-        name: The name of the product or of a site's file system.
-        kind: The type of storage: "NVMe drive", "hard disk", "parallel file system" or "object store".
-        scope: The part of the system for which the two bandwidths are given: one "drive", one "node", one "connection", or the
-            whole system with all its users ("shared").
-        read_bytes_per_s: The read bandwidth, or None if it is not known.
-        write_bytes_per_s: The write bandwidth, or None if it is not known.
-        capacity_bytes: The capacity, or None if it is unknown or unlimited.
-        sources: The sources of the values.
-        tag: A label that states whether the values were checked against ``sources``: "read" (checked), "partly read" or "not
-            checked". See also :meth:`tag_of`.
-        unchecked: The names of the individual values that were not checked against a source.
-        notes: Caveats about the values.
-    """
-
-    name: str
-    kind: str
-    scope: str
-    read_bytes_per_s: float | None
-    write_bytes_per_s: float | None
-    capacity_bytes: float | None
-    sources: tuple[str, ...]
-    tag: str
-    unchecked: tuple[str, ...] = ()
-    notes: str = ""
-
-    @property
-    def shared(self) -> bool:
-        """Whether all nodes share the storage's bandwidth. Otherwise, each node has the full bandwidth."""
-        return self.scope == "shared"
-
-    def tag_of(self, number: str) -> str:
-        """Return a label that states whether the value of an attribute was checked against a published source.
-
-        Args:
-            number: The name of the attribute, such as ``"read_bytes_per_s"``.
-
-        Returns:
-            ``"not checked"`` if the attribute is listed in ``unchecked``. Otherwise, the attribute ``tag``, which labels the
-            storage's values as a whole: ``"read"`` (checked), ``"partly read"`` or ``"not checked"``.
-        """
-        return "not checked" if number in self.unchecked else self.tag
-
-
-_CPU_FIELDS = {
-    "cores": ("cores", 1),
-    "clock_GHz": ("clock_hz", 1e9),
-    "fp32_flop_per_core_cycle": ("flops_per_cycle", 1.0),
-    "memory_GBps": ("memory_bytes_per_s", 1e9),
-    "memory_GB": ("memory_bytes", 1e9),
-    "tdp_W": ("power_w", 1.0),
-}
-_STORAGE_FIELDS = {
-    "read_GBps": ("read_bytes_per_s", 1e9),
-    "write_GBps": ("write_bytes_per_s", 1e9),
-    "capacity_TB": ("capacity_bytes", 1e12),
-}
-
-
-def _shared_arguments(entry: Mapping[str, Any], fields: Mapping[str, tuple[str, float]]) -> dict[str, Any]:
-    """Return the numbers and the provenance of the catalog entry of a CPU or a storage system."""
-    return _in_base_units(entry, fields) | {
-        "name": entry["name"],
-        "sources": tuple(entry["sources"]),
-        "tag": _TAGS.get(entry["verified"], "not checked"),
-        "unchecked": tuple(fields[key][0] for key in entry["unverified_fields"]),
-        "notes": entry["notes"],
-    }
-
-
-CPUS: dict[str, Cpu] = {
-    entry["name"]: Cpu(vendor=entry["vendor"], isa=entry["isa"], **_shared_arguments(entry, _CPU_FIELDS))
-    for entry in HARDWARE["cpus"]
-}
-"""The CPUs of the catalog, by name."""
-STORAGES: dict[str, Storage] = {
-    entry["name"]: Storage(
-        kind=entry["kind"], scope=entry["scope"], **_shared_arguments(entry, _STORAGE_FIELDS)
-    )
-    for entry in HARDWARE["storage"]
-}
-"""The storage systems of the catalog, by name."""
-
-
-def cpu(name: str) -> Cpu:
-    """Return the specifications of a CPU from the catalog.
-
-    Args:
-        name: A key of ``CPUS`` or a unique prefix of one. Case is ignored.
-
-    Raises:
-        InvalidInput: The name is unknown, or is a prefix of several names.
-    """
-    return _find("cpu.name", name, CPUS, "the name of a known processor")
-
-
-def storage(name: str, setting: str = "storage.name") -> Storage:
-    """Return the specifications of a storage system from the catalog.
-
-    Args:
-        name: A key of ``STORAGES`` or a unique prefix of one. Case is ignored.
-        setting: The configuration key to mention in an error message if the lookup fails, such as ``"data.storage"``.
-
-    Raises:
-        InvalidInput: The name is unknown, or is a prefix of several names.
-    """
-    return _find(setting, name, STORAGES, "the name of a known storage system")
 
 
 # -- optical units -------------------------------------------------------------------------------------------------------

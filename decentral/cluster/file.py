@@ -31,7 +31,6 @@ from decentral.cluster.compute import (
     kinds_scaled_by_mean,
     shape_keys,
 )
-from decentral.cluster.devices import storage
 from decentral.cluster.faults import Faults
 from decentral.cluster.graph import GraphSpec
 from decentral.cluster.hardware import hardware_from
@@ -366,34 +365,13 @@ def _job(tables: Table, problems: list[str]) -> Job:
         settings["model"] = lazy_names.read_model("cluster.model", tables["model"], problems, notes)
     for key, kind in (("failures", Failures), ("data", Data)):
         if tables[key]:
-            settings[key] = made(f"cluster.{key}", _with_storage(key, tables[key]), {key: kind}, kind, key)
+            settings[key] = made(f"cluster.{key}", tables[key], {key: kind}, kind, key)
     return Job(
         parallelism=tuple(tables["parallelism"].items()),
         has_stragglers="compute" in tables,
         notes=tuple(notes),
         **settings,
     )
-
-
-def _with_storage(key: str, table: Table) -> Table:
-    """Replace the name of a storage system in the table ``data`` or ``failures`` by its bandwidth.
-
-    Training data is read from the storage, whereas checkpoints against failures are written to it. A
-    bandwidth that the table states itself takes precedence.
-    """
-    if "storage" not in table:
-        return table
-    system = storage(table.pop("storage"), f"cluster.{key}.storage")
-    if key == "data":
-        rate_key = "read_bytes_per_s" if system.shared else "node_read_bytes_per_s"
-        bytes_per_s = system.read_bytes_per_s
-    else:
-        rate_key = "storage_bytes_per_s" if system.shared else "node_write_bytes_per_s"
-        bytes_per_s = system.write_bytes_per_s
-    if bytes_per_s is None:
-        advice = f"Set cluster.{key}.{rate_key} instead."
-        raise InvalidInput(f"cluster.{key}.storage", system.name, "a storage with a known bandwidth", advice)
-    return {rate_key: bytes_per_s} | table
 
 
 def in_cluster(key: str) -> str:

@@ -49,10 +49,9 @@ _TABLES: dict[str, dict[str, Any]] = {
     "site prices": PRICE_KEYS,
     "prices": PRICE_KEYS
     | {"opu_hour": NotNegative, "kg_co2_per_kwh": NotNegative, "pue": AtLeastOne, "load_power_w": Positive},
-    "failures": {"restart_s": NotNegative, "storage": str}
+    "failures": {"restart_s": NotNegative}
     | dict.fromkeys(("device_mtbf_s", "storage_bytes_per_s", "node_write_bytes_per_s"), Positive),
-    "data": {"storage": str}
-    | dict.fromkeys(("sample_bytes", "read_bytes_per_s", "node_read_bytes_per_s"), Positive),
+    "data": dict.fromkeys(("sample_bytes", "read_bytes_per_s", "node_read_bytes_per_s"), Positive),
     "site": DEVICE_KEYS | {"workers": Workers, "prices": Table},
     "graph": {
         "n": Workers,

@@ -70,9 +70,9 @@ def test_every_value_has_a_source_and_a_tag():
         assert all(peak > 1e12 for peak in known.peaks.values())
         assert all(hasattr(known, field) or field in known.peaks for field in known.unchecked)
     b300 = device("B300")
-    assert b300.tag_of("bf16") == "partly read"
-    assert b300.tag_of("memory_bytes") == b300.tag_of("fp8") == "not checked"
-    assert device("A100-SXM4-80GB").tag_of("bf16") == "read"
+    assert b300.tag == "partly read"
+    assert {"memory_bytes", "fp8"} <= set(b300.unchecked)
+    assert device("A100-SXM4-80GB").tag == "read"
     assert "source" in HARDWARE["clusters"][0]
     assert "TFLOP/s dense" in HARDWARE["units"]
 

@@ -123,8 +123,7 @@ def test_daly_against_a_simulation():
 
 def test_checkpoints_and_storage():
     # BLOOM's checkpoint on Jean-Zay: 2.3 TB in 40 s
-    (jean_zay,) = (each for each in HARDWARE["storage"] if "2021" in each["name"])
-    assert failures.checkpoint_s(2.3e12, 48, 5e9, jean_zay["write_GBps"] * 1e9) == pytest.approx(40)
+    assert failures.checkpoint_s(2.3e12, 48, 5e9, 57.5e9) == pytest.approx(40)
     assert failures.checkpoint_s(2.3e12, [1, 10], 5e9) == pytest.approx([460, 46])
     with raises_invalid("checkpoint_s"):
         failures.synchronous_goodput(0, 0, 1e6, 8)
@@ -218,27 +217,3 @@ def test_a_token_is_sent_once_to_each_node_and_rank():
     sent = moe.all_to_all_bytes(1, 1, 6, 32, 8, once=True)
     assert sent.outside == pytest.approx(others.mean(), rel=0.015)
     assert sent.inside == pytest.approx(ranks.mean() * 7 / 8, rel=0.015)
-
-
-# -- the data ----------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("kind", ["cpus", "storage"])
-def test_hardware_entries_have_sources(kind):
-    entries = HARDWARE[kind]
-    assert len({entry["name"] for entry in entries}) == len(entries)
-    for entry in entries:
-        assert entry["sources"]
-        assert entry["verified"] in (True, False, "partial")
-        assert set(entry["unverified_fields"]) <= set(entry)
-        assert bool(entry["unverified_fields"]) == (entry["verified"] is not True)
-        assert ("not checked against the source" in entry["sources"]) or entry["verified"] is not False
-
-
-def test_cpus_reach_their_specified_peaks():
-    tflops = {
-        cpu["name"].split()[0]: cpu["cores"] * cpu["clock_GHz"] * cpu["fp32_flop_per_core_cycle"] / 1e3
-        for cpu in HARDWARE["cpus"]
-    }
-    assert tflops["Grace"] == pytest.approx(7.1, rel=0.01)  # a Superchip: 7.1 TFLOP/s fp64
-    assert tflops["Altra"] == pytest.approx(3.84)

@@ -6,16 +6,11 @@ import numpy as np
 import pytest
 
 from decentral.cluster import (
-    CPUS,
     HARDWARE,
     OPTICAL_UNITS,
-    STORAGES,
     Device,
-    cpu,
     device,
     optical_unit,
-    read_cluster,
-    storage,
 )
 from decentral.workload.step import optical as cost
 from decentral.workload.step.kernels import Constants, product
@@ -89,23 +84,6 @@ def test_rates_of_the_third_generation():
     )
 
 
-def test_processors_and_storage_in_si_units():
-    grace = cpu("grace")
-    assert grace.peak_flops == pytest.approx(7.14e12, rel=0.001)
-    assert grace.memory_bytes == 480e9
-    assert grace.tag_of("peak_flops") == grace.tag_of("clock_hz") == "not checked"
-    assert cpu("Graviton4").power_w is None
-    altra = CPUS["Altra Q80-30"]
-    assert (altra.tag_of("peak_flops"), altra.peak_flops) == ("read", 3.84e12)
-    drive, site = storage("NVMe PCIe 5"), storage("Jean-Zay WORK (rotating)")
-    assert (drive.read_bytes_per_s, drive.capacity_bytes, drive.shared) == (13e9, 15.36e12, False)
-    assert (site.write_bytes_per_s, site.capacity_bytes, site.shared) == (300e9, None, True)
-    assert storage("S3, one connection").tag_of("write_bytes_per_s") == "not checked"
-    assert [each.name for each in STORAGES.values() if each.read_bytes_per_s is None] == [
-        "Jean-Zay 2021 (GPFS on NVMe), one job"
-    ]
-
-
 @pytest.mark.parametrize(
     ("call", "rejected"),
     [
@@ -116,30 +94,11 @@ def test_processors_and_storage_in_si_units():
         ),
         (lambda: GEN2.mode("anchors"), raises_invalid("mode", "'anchor'", got="anchors")),
         (lambda: GEN2.mode("anchor").frames(complex_rows=True), raises_invalid("mode", got="anchor")),
-        (lambda: cpu("EPYC 9655"), raises_invalid("cpu.name")),
-        (lambda: storage("NVMe"), raises_invalid("storage.name", "PM9A3", "PM1743")),
-        (lambda: storage("floppy", "failures.storage"), raises_invalid("failures.storage")),
     ],
 )
 def test_unknown_and_ambiguous_names_are_rejected(call, rejected):
     with rejected:
         call()
-
-
-def test_bandwidths_of_a_storage():
-    """A bandwidth applies per node unless all nodes share the storage. An unknown bandwidth must be specified."""
-
-    def job(name):
-        data = {"storage": name, "sample_bytes": 1.0}
-        failures = {"storage": name, "device_mtbf_s": 1e8}
-        return read_cluster("a40_25gbe", model="7b", data=data, failures=failures).job
-
-    local = job("S3, one instance with 100 Gb/s")
-    assert local.failures.node_write_bytes_per_s == local.data.node_read_bytes_per_s == 12.5e9
-    shared = job("Jean-Zay WORK (rotating)")
-    assert (shared.failures.storage_bytes_per_s, shared.data.read_bytes_per_s) == (300e9, 350e9)
-    with raises_invalid("cluster.data.storage", "cluster.data.read_bytes_per_s"):
-        job("Jean-Zay 2021 (GPFS on NVMe), one job")
 
 
 # -- the OPU -------------------------------------------------------------------------------------------------------------
