@@ -35,7 +35,7 @@ from decentral.cluster.faults import Faults
 from decentral.cluster.graph import GraphSpec
 from decentral.cluster.hardware import hardware_from
 from decentral.cluster.inheritance import PATH_KEYS, Table, file_tables, merge_tables, subtable, with_bases
-from decentral.cluster.job import Data, Failures, Job
+from decentral.cluster.job import Failures, Job
 from decentral.cluster.links import LINKS, LinkModel, NodeLinks, TableLinks
 from decentral.cluster.measurements import PLAUSIBLE_BYTES_PER_S, PLAUSIBLE_LATENCY_S
 from decentral.cluster.prices import Prices
@@ -363,9 +363,9 @@ def _job(tables: Table, problems: list[str]) -> Job:
     notes: list[str] = []
     if "model" in tables:
         settings["model"] = lazy_names.read_model("cluster.model", tables["model"], problems, notes)
-    for key, kind in (("failures", Failures), ("data", Data)):
-        if tables[key]:
-            settings[key] = made(f"cluster.{key}", tables[key], {key: kind}, kind, key)
+    if tables["failures"]:
+        kinds = {"failures": Failures}
+        settings["failures"] = made("cluster.failures", tables["failures"], kinds, Failures, "failures")
     return Job(
         parallelism=tuple(tables["parallelism"].items()),
         has_stragglers="compute" in tables,
@@ -397,7 +397,7 @@ def _check_tables(merged: Table, problems: list[str]) -> Table:
     unchecked_keys = ("compute", "links", "faults", "optical_units", "model", *_SPEEDS, *_SERVER)
     unchecked = {key: merged.pop(key) for key in unchecked_keys if key in merged}
     tables = _check("cluster", merged, problems, schema="cluster") | unchecked
-    for key in ("hardware", "prices", "parallelism", "failures", "data"):
+    for key in ("hardware", "prices", "parallelism", "failures"):
         tables[key] = _check(f"cluster.{key}", tables.get(key, {}), problems, schema=key)
     tables["sites"] = {
         name: _check(f"cluster.sites.{name}", site, problems, schema="site")

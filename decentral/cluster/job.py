@@ -32,21 +32,6 @@ class Failures:
 
 
 @dataclasses.dataclass(frozen=True)
-class Data:
-    """The reading of training data, which overlaps with computation.
-
-    Attributes:
-        sample_bytes: The bytes that are read per sample.
-        read_bytes_per_s: The rate at which all nodes together read.
-        node_read_bytes_per_s: The rate at which one node reads.
-    """
-
-    sample_bytes: float
-    read_bytes_per_s: float = math.inf
-    node_read_bytes_per_s: float = math.inf
-
-
-@dataclasses.dataclass(frozen=True)
 class Job:
     """The model that a cluster trains, and how it is trained.
 
@@ -61,7 +46,6 @@ class Job:
         optimizer_bytes: The optimizer's memory per trainable parameter, or None to derive it from the optimizer.
         tokens: The tokens or samples of the whole training, for which ``decentral cost`` gives totals.
         failures: The failures that restart the job, or None.
-        data: The speed of reading data, or None if it is unlimited.
         has_stragglers: Whether each replica within a worker draws its own compute time.
         notes: Remarks on the source of the model's dimensions.
 
@@ -77,7 +61,6 @@ class Job:
     optimizer_bytes: float | None = None
     tokens: float | None = None
     failures: Failures | None = None
-    data: Data | None = None
     has_stragglers: bool = False
     notes: tuple[str, ...] = dataclasses.field(default=(), compare=False)
 

@@ -18,9 +18,7 @@ Table = dict[str, Any]
 
 KEYS: dict[str, Any] = {
     **dict.fromkeys(("file", "name", "description"), str),
-    **dict.fromkeys(
-        ("graph", "hardware", "sites", "prices", "sources", "parallelism", "failures", "data"), Table
-    ),
+    **dict.fromkeys(("graph", "hardware", "sites", "prices", "sources", "parallelism", "failures"), Table),
     **dict.fromkeys(("compute", "links", "faults", "model"), Any),
     "optical_units": Table | list[Table],
     **dict.fromkeys(("flops_per_gradient", "latency_factor", "bandwidth_factor", "tokens"), Positive),
@@ -51,7 +49,6 @@ _TABLES: dict[str, dict[str, Any]] = {
     | {"opu_hour": NotNegative, "kg_co2_per_kwh": NotNegative, "pue": AtLeastOne, "load_power_w": Positive},
     "failures": {"restart_s": NotNegative}
     | dict.fromkeys(("device_mtbf_s", "storage_bytes_per_s", "node_write_bytes_per_s"), Positive),
-    "data": dict.fromkeys(("sample_bytes", "read_bytes_per_s", "node_read_bytes_per_s"), Positive),
     "site": DEVICE_KEYS | {"workers": Workers, "prices": Table},
     "graph": {
         "n": Workers,

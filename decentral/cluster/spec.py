@@ -420,7 +420,6 @@ class ClusterSpec:
             "*batch",
             "parallelism.*",
             "optimizer_bytes",
-            "data.*",
             "failures.*",
             "tokens",
             *device_detail_keys,

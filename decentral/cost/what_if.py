@@ -38,7 +38,6 @@ PART_LABELS = {
     "optical": "waiting for OPUs and workers",
     "between workers": "between workers",
     "stragglers": "stragglers",
-    "data": "data loading",
     "failures": "failures",
 }
 """The printed label of each part of a step, in the order of the breakdown."""

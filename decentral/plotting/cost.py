@@ -34,7 +34,6 @@ COLORS = {
     "optical": "#e377c2",
     "between workers": "#bd1f01",
     "stragglers": "#4d4d4d",
-    "data": "#7fb77e",
     "failures": "#000000",
 }
 """The color of each part of a step.

@@ -72,10 +72,7 @@ def test_a_worker_waits_for_its_slowest_replica():
     assert slowdown == pytest.approx(1 + 1 / 2 + 1 / 3 + 1 / 4)
 
 
-def test_slow_storage_stalls_gradients_and_checkpoints():
-    assert step_on(TWO_NODES, data={"sample_bytes": 1e6, "read_bytes_per_s": 1e6}).step_s == pytest.approx(
-        128
-    )
+def test_slow_storage_stalls_checkpoints():
     fast, slow = (
         restart_goodput(
             load_cluster(TWO_NODES, failures={"device_mtbf_s": 1e7, "storage_bytes_per_s": rate}), 7e9

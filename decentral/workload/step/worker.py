@@ -85,16 +85,6 @@ def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, metho
         hardware: _best_estimate(hardware, job, model, batch, method)
         for hardware in dict.fromkeys(cluster.hardware)
     }
-    if job.data is not None:
-        # All workers share the storage. Reading overlaps with the step, so only its excess adds time.
-        read_bytes_per_s = min(job.data.read_bytes_per_s, job.data.node_read_bytes_per_s * cluster.nodes)
-        # The stages of a pipeline read a batch only once, so each counts with its share of the model.
-        readers = len(cluster.hardware) * method.stage_flops_share
-        read_s = readers * batch * job.data.sample_bytes / read_bytes_per_s
-        estimates = {
-            hardware: dataclasses.replace(best, parts=best.parts | {"data": max(read_s - best.step_s, 0.0)})
-            for hardware, best in estimates.items()
-        }
     steps_s = {hardware: float(best.step_s) for hardware, best in estimates.items()}
     fastest = min(estimates.values(), key=lambda best: best.step_s)
     fullest = max(
