@@ -31,7 +31,7 @@ def _add_sweep(commands: Commands) -> None:
         "sweep",
         sweep,
         "run a spec with many settings, skipping the runs that already exist",
-        "Run a spec on a grid of values, a list of points, or random draws. Runs are identified by their settings, so a "
+        "Run a spec on a grid of values or a list of points. Runs are identified by their settings, so a "
         "repeated sweep computes only the missing runs, and a larger sweep adds to the existing ones.",
     )
     parser.set_defaults(single_threaded=True)
@@ -42,17 +42,10 @@ def _add_sweep(commands: Commands) -> None:
         nargs="+",
         action="extend",
         default=[],
-        help="comma-separated values of dotted keys, e.g. topology.n=16,64 algorithm.lr=0.1,0.3; "
-        "with --random also ranges: KEY=1e-3..1e-1:log",
+        help="comma-separated values of dotted keys, e.g. topology.n=16,64 algorithm.lr=0.1,0.3",
     )
     parser.add_argument(
         "--list", metavar="FILE", help="run the points in a CSV file with one column per dotted key"
-    )
-    parser.add_argument(
-        "--random",
-        metavar="N",
-        type=int,
-        help="draw N points from the values and ranges, using the spec's seed",
     )
     parser.add_argument("--seeds", metavar="N", type=int, help="the number of seeds of each run")
     add_launcher(
@@ -110,7 +103,6 @@ def sweep(options: argparse.Namespace) -> int:
         options.spec,
         parse_axes(options.set),
         points=None if options.list is None else read_points(options.list),
-        draws=options.random,
         seeds=options.seeds,
         smoke=options.smoke,
         out=options.out,
@@ -174,11 +166,10 @@ def _print_sweep(completed: Sweep, requested: Container[str]) -> int:
         print(f"failed        {run.id}  {run.label}\n              {run.failure['message']}")
     if len(failed) > MOST_LISTED:
         print(f"              and {len(failed) - MOST_LISTED} more")
-    if completed.search != "random":
-        # An edge describes a setting whose best value is the smallest or the largest that was tried.
-        edges = [edge for best in completed.best() for edge in best.edges]
-        for edge in edges[:MOST_LISTED]:
-            print(f"grid edge     {edge}: extend the grid in this direction")
+    # An edge describes a setting whose best value is the smallest or the largest that was tried.
+    edges = [edge for best in completed.best() for edge in best.edges]
+    for edge in edges[:MOST_LISTED]:
+        print(f"grid edge     {edge}: extend the grid in this direction")
     print(f"sweep folder  {completed.folder}")
     if n_finished and len(completed.having("finished")) > TABLE_RUNS:
         print(f"table         decentral compare {quoted(completed.folder)}")

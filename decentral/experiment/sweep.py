@@ -38,7 +38,6 @@ def sweep(
     axes: Mapping[str, Any] | None = None,
     *,
     points: Sequence[Mapping[str, Any]] | None = None,
-    draws: int | None = None,
     seeds: int | None = None,
     smoke: bool = False,
     out: str | Path | None = None,
@@ -60,12 +59,9 @@ def sweep(
         source: The spec, given as the path of a TOML file, the name of a packaged experiment, or a mapping with the spec's
             tables.
         axes: The values to try for each dotted key of the spec, such as ``{"topology.n": [8, 16]}``. Several lists form a grid of
-            all combinations. A single value is also accepted. For a random search (see ``draws``), you can also give a range such
-            as ``"1e-3..1e-1:log"``.
+            all combinations. A single value is also accepted.
         points: An explicit list of settings, each of which maps dotted keys to values. Each is combined with every combination of
             values in ``axes``.
-        draws: The number of combinations for a random search, which replaces the grid. They are drawn from the lists and ranges
-            in ``axes``, using the spec's seed.
         seeds: The number of seeds of each run, which overrides the one in the spec.
         smoke: Whether to sweep the small test version of the experiment, which the spec's ``[smoke]`` table defines.
         out: The sweep folder. The default is ``runs/NAME-sweep``.
@@ -100,9 +96,7 @@ def sweep(
         >>> len(decentral.load(grid.folder))
         2
     """
-    plan = plan_sweep(
-        source, axes, points=points, draws=draws, seeds=seeds, smoke=smoke, out=out, retry=retry
-    )
+    plan = plan_sweep(source, axes, points=points, seeds=seeds, smoke=smoke, out=out, retry=retry)
     return run_plan(plan, launcher=launcher, progress=progress)
 
 

@@ -102,7 +102,6 @@ def plan_sweep(
     axes: Mapping[str, Any] | None = None,
     *,
     points: Sequence[Mapping[str, Any]] | None = None,
-    draws: int | None = None,
     seeds: int | None = None,
     smoke: bool = False,
     out: str | Path | None = None,
@@ -111,17 +110,14 @@ def plan_sweep(
 ) -> SweepPlan:
     """Validate a sweep and find the runs to compute, without running or writing anything.
 
-    ``axes`` has the values to try by dotted key, and ``draws`` samples that many points instead of taking all
-    combinations. ``points`` lists settings explicitly. With ``retry``, failed runs are computed again.
+    ``axes`` has the values to try by dotted key. ``points`` lists settings explicitly.
+    With ``retry``, failed runs are computed again.
     """
     ranks.require_one_process("A sweep")
     tables = read_tables(source, smoke=smoke)
     if seeds is not None:
         tables["seeds"] = seeds
-    seed = tables.get("seed", 0)
-    if not isinstance(seed, int) or seed < 0:
-        seed = 0  # The validation of each run reports the invalid seed.
-    requested_points = points_of(axes or {}, listed=points, draws=draws, seed=seed)
+    requested_points = points_of(axes or {}, listed=points)
     folder = Path(out) if out is not None else Path("runs") / f"{tables.get('name')}-sweep"
     earlier_record = _record_of(folder, tables)
     earlier_runs = earlier_record["runs"] if earlier_record else []
@@ -133,16 +129,10 @@ def plan_sweep(
     new_specs = {run_id: spec for run_id, spec in runs.specs.items() if run_id not in earlier_groups}
     new_groups = _groups(new_specs, runs.sizes, earlier_groups)
 
-    if points is not None:
-        search = "list"
-    elif draws is not None:
-        search = "random"
-    else:
-        search = "grid"
     record = {
         "name": next(iter(runs.specs.values())).name,
         "source": tables,
-        "search": search,
+        "search": "grid" if points is None else "list",
         "provenance": earlier_record["provenance"]
         if earlier_record
         else provenance(command_line, device=False),

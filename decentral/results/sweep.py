@@ -107,7 +107,7 @@ class Sweep:
         folder: The sweep folder.
         name: The name of the experiment.
         source: The base configuration (spec) of the experiment, as a dictionary. Each run overrides some of its settings.
-        search: The way in which the settings of the runs were chosen: ``"grid"``, ``"list"`` or ``"random"``. If runs were added
+        search: The way in which the settings of the runs were chosen: ``"grid"`` or ``"list"``. If runs were added
             to the sweep later, it describes the latest addition.
         provenance: The package versions, the commit and the command line with which the sweep was first started.
         runs: All runs, in the order in which they were requested.

@@ -119,10 +119,10 @@ def command(draw: random.Random) -> list[str]:
             "--dry-run",
             "--out",
             NOWHERE,
-            "--random",
+            "--seeds",
             count,
             "--set",
-            "topology.n=4..8",
+            "topology.n=4,8",
             *sets,
         ]
     if way < 0.95:

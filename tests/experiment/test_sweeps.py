@@ -98,28 +98,6 @@ def test_points_of_a_grid_and_of_a_list():
     ]
 
 
-def test_random_points():
-    """Draws are uniform within the ranges, and do not change when more draws or another key are added."""
-    ranges = {"a": "1e-3..1e-1:log", "b": "1..3.0", "c": "1..3", "d": "1..100:log"}
-    many = points_of(ranges, draws=4000, seed=7)
-    for key, low, middle, high in (
-        ("a", 1e-3, 1e-2, 1e-1),
-        ("b", 1, 2, 3),
-        ("c", 1, 2, 3),
-        ("d", 1, 10, 100),
-    ):
-        values = np.array([point[key] for point in many])
-        assert low <= values.min() <= values.max() <= high
-        assert 0.47 < (values < middle).mean() + (values == middle).mean() / 2 < 0.53
-    assert (
-        np.bincount([point["c"] for point in many])[1:].min() > 1200
-    )  # The endpoints are as frequent as the inner value.
-    few = points_of({"a": ranges["a"], "e": ["x", "y", "z"]}, draws=5, seed=7)
-    assert [point["a"] for point in few] == [point["a"] for point in many[:5]]
-    assert {point["e"] for point in few} <= {"x", "y", "z"}
-    assert points_of({"a": ranges["a"]}, draws=5, seed=8) != points_of({"a": ranges["a"]}, draws=5, seed=7)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "words"),
@@ -127,11 +105,6 @@ def test_random_points():
         (["--set", "topology.n=16,,8"], "--set topology.n"),
         (["--set", "topology.n=8", "topology.n=16"], "'topology.n=16'"),
         (["--set", "topology.n"], "KEY=VALUE"),
-        (["--set", f"{RATE}=0..1:log"], "'0..1:log'"),
-        (["--set", f"{RATE}=2..1"], "LOW < HIGH"),
-        (["--set", f"{RATE}=0.1..0.2"], "--random N"),
-        (["--random", "3", "--set", "topology.n=8"], "--set KEY"),
-        (["--random", "0", "--set", "topology.n=8,16"], "10000"),
         (["--set", "topology.m=1,2"], "topology.m"),
         (["--set", "topology.n=0,2,1"], "topology.n = 0"),
         (["--list", "nothing.csv"], "'nothing.csv'"),
@@ -506,11 +479,6 @@ def test_the_best_run_has_the_lowest_error_and_reports_the_edge_of_the_grid():
     assert best.metric == "suboptimality"
     (edge,) = best.edges
     assert "largest" in edge
-
-
-def test_a_random_search_rejects_an_empty_list():
-    with raises_invalid("--set topology.n"):
-        points_of({"topology.n": []}, draws=2)
 
 
 @pytest.mark.parametrize("points", [3, [3], "ab"])

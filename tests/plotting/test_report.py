@@ -208,15 +208,6 @@ def test_a_sweep(tmp_path, capsys):
     assert line["axes"] == {"optimizer.learning_rate": [0, 1]}
     final = json.loads((path / "runs/000000000000/summary.json").read_text())["algorithms"]["gossip"]["final"]
     assert line["metrics"]["loss"]["mean"][0] == pytest.approx(final["loss"]["mean"], rel=1e-5)
-    # The draws of a random search share no values, so each algorithm is drawn as unconnected points.
-    record = json.loads((path / "sweep.json").read_text())
-    write_json(path / "sweep.json", record | {"search": "random"})
-    lines = Reader(report(path)).data["curves"]["lines"]
-    assert [line["name"] for line in lines] == ["Gossip", "A2CiD2"]
-    assert lines[0]["axes"] == {
-        "optimizer.learning_rate": [0, None, 0, None, 1, None],
-        "topology.n": [0, None, 1, None, 0, None],
-    }
     (path / "runs").rename(path / "others")
     assert "No run is finished." in Reader(report(path)).words
     (path / "sweep.json").write_text("{")

@@ -283,7 +283,7 @@ def _sweep(path: Path) -> _Report:
             comparison = load(path)
         rows = json.loads(comparison.table(format="json"))
         tables = _tables(comparison, rows)
-        curves = curves_of_sweep(comparison, rows, joined=sweep.search != "random")
+        curves = curves_of_sweep(comparison, rows)
         best_settings = _best_settings(sweep, comparison, rows)
     failure_rows = {run.id: {"settings": run.label, **(run.failure or {})} for run in failed}
     warning_items = [

@@ -19,18 +19,16 @@ MOST_CATEGORIES = 12
 
 
 class _Line(NamedTuple):
-    """The rows of a sweep's table that form one line, and the settings against which it is drawn."""
+    """The rows of a sweep's table that form one line, and the setting against which it is drawn."""
 
-    keys: list[str]
+    key: str
     rows: list[Mapping[str, Any]]
 
 
-def curves_of_sweep(
-    comparison: Comparison, rows: Sequence[dict[str, Any]], *, joined: bool
-) -> dict[str, Any] | None:
+def curves_of_sweep(comparison: Comparison, rows: Sequence[dict[str, Any]]) -> dict[str, Any] | None:
     """Return the chart data for the ``rows`` of a comparison's table, or None if no setting varies.
 
-    With ``joined``, points that differ only in the setting on the x axis are connected.
+    Points that differ only in the setting on the x axis are connected.
     """
     # result.place says where a result is stored, and has its settings if it belongs to a sweep.
     swept_keys = [list((result.place and result.place.settings) or {}) for result in comparison]
@@ -42,16 +40,10 @@ def curves_of_sweep(
 
     metrics = _comparable_metrics(rows)
     curves = {}
-    lines = _connected_lines(rows, swept_keys) if joined else _scattered_points(rows, swept_keys)
-    for name, line in lines.items():
-        if joined:  # Connect the points from left to right.
-            (x_key,) = line.keys
-            line.rows.sort(key=lambda row, x_key=x_key: positions[x_key][row[x_key]])
-        # Unconnected points are separated by empty rows, whose NaN coordinates leave gaps in the line.
-        x_values = {
-            key: np.array([positions[key].get(row.get(key), np.nan) for row in line.rows])
-            for key in line.keys
-        }
+    for name, line in _connected_lines(rows, swept_keys).items():
+        # Connect the points from left to right.
+        line.rows.sort(key=lambda row, key=line.key: positions[key][row[key]])
+        x_values = {line.key: np.array([positions[line.key][row[line.key]] for row in line.rows])}
         intervals = {
             metric: (_column(line.rows, metric, "mean"), _column(line.rows, metric, "half_width"))
             for metric in metrics
@@ -79,17 +71,8 @@ def _connected_lines(rows: Sequence[dict[str, Any]], swept_keys: list[list[str]]
         for x_key in keys:
             fixed_settings = ", ".join(f"{key} = {row[key]}" for key in keys if key != x_key)
             label = f"{row['algorithm']} ({fixed_settings})" if fixed_settings else row["algorithm"]
-            line = lines.setdefault(label, _Line(keys=[x_key], rows=[]))
+            line = lines.setdefault(label, _Line(key=x_key, rows=[]))
             line.rows.append(row)
-    return lines
-
-
-def _scattered_points(rows: Sequence[dict[str, Any]], swept_keys: list[list[str]]) -> dict[str, _Line]:
-    """Return one line per algorithm, with a gap after every point so that none are connected."""
-    lines: dict[str, _Line] = {}
-    for row, keys in zip(rows, swept_keys, strict=True):
-        line = lines.setdefault(row["algorithm"], _Line(keys=keys, rows=[]))
-        line.rows.extend([row, {}])  # An empty row is drawn as a gap.
     return lines
 
 
