@@ -1,4 +1,4 @@
-"""The import of event logs (CSV or npz) from real clusters as traces, and the export of traces as such logs.
+"""The import of event logs (CSV or npz) from real clusters as traces.
 
 Each row of a CSV file with a header, or each index of equally long npz arrays, is one event. Rows must be in order of time.
 
@@ -52,13 +52,12 @@ Example::
 
 from __future__ import annotations
 
-import codecs
 import csv
 import io
 import math
 import os
 from collections import deque
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
@@ -102,7 +101,7 @@ from decentral.trace.ops import (
 from decentral.trace.torch_profiler import profile_files, read_profiles
 from decentral.trace.trace import Trace
 
-__all__ = ["export_csv", "import_trace"]
+__all__ = ["import_trace"]
 
 _ROW_OPS = {
     name: op
@@ -511,66 +510,3 @@ def _durations(column: np.ndarray) -> np.ndarray:
             _at(row),
         )
     return seconds
-
-
-def export_csv(trace: Trace, path: str | os.PathLike[str]) -> Path:
-    """Write a trace as a CSV event log that :func:`import_trace` can read.
-
-    Times are written with full precision. The number of workers, the end time and the seed are not stored.
-
-    Args:
-        trace: A trace with one seed, at most one server, and no all-reduces or mixing steps.
-        path: The file to write. An existing file is replaced atomically.
-
-    Returns:
-        The path of the file.
-
-    Raises:
-        InvalidInput: The trace has several seeds or servers, or contains event types that the CSV format cannot express.
-    """
-    path = Path(path)
-    unsupported = [op.name for op in trace.ops if trace.counts[op.name] and op.name not in _ROW_OPS]
-    if unsupported or len(trace.seed_runs) != 1 or trace.banks:
-        if unsupported:
-            obstacle = f"the event types {unsupported}"
-        elif trace.banks:
-            obstacle = f"{trace.persistent['server']} servers"
-        else:
-            obstacle = f"{len(trace.seed_runs)} seeds"
-        raise Conflict(
-            "trace",
-            f"A trace with {obstacle} cannot be written as CSV. The CSV format supports only one seed and at most one server. "
-            "It does not support all-reduces or mixing steps. Use Trace.save instead.",
-        )
-    with files.replacing(path) as file:
-        writer = csv.writer(codecs.getwriter("utf-8")(file), lineterminator="\n")
-        header = _COLUMNS if trace.duration_s is not None else _COLUMNS[:-1]
-        writer.writerow(header)
-        # If the first event is after time 0, a `start` row keeps the import from shifting the times.
-        if trace.time_s[:1].any():
-            writer.writerow((0.0, "start", 0, "", "", "")[: len(header)])
-        writer.writerows(_rows(trace))
-    return path
-
-
-def _rows(trace: Trace) -> Iterator[Sequence]:
-    """Yield one CSV row for each event of a trace."""
-    # Each event has a list of one duration, or an empty list if the trace has none.
-    durations = np.empty((len(trace), 0)) if trace.duration_s is None else trace.duration_s[:, None]
-    row_id_of_slot: dict[tuple[str, int], int] = {}  # The two slots of an exchange share one id.
-    columns = (trace.time_s.tolist(), trace.op.tolist(), trace.operands.tolist(), durations.tolist())
-    for time_s, code, operands, duration_s in zip(*columns, strict=True):
-        op = trace.ops[code]
-        # An operand's bank is its kind. A slot (a gradient, message or optical unit) gives the row its id.
-        banks_and_indices = list(zip(_banks(op), operands, strict=False))
-        workers = [index for bank, index in banks_and_indices if bank == "worker"]
-        slots = [(bank, index) for bank, index in banks_and_indices if bank not in ("worker", "server")]
-        identifier = ""
-        if slots:
-            _, first_id = slots[0]
-            if op.opens_slots:
-                # Later rows that use any of these slots must repeat this row's id.
-                row_id_of_slot.update((slot, first_id) for slot in slots)
-            identifier = row_id_of_slot.get(slots[0], first_id)
-        peer = workers[1] if len(workers) > 1 else ""
-        yield time_s, op.name, workers[0], peer, identifier, *duration_s

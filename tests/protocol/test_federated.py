@@ -36,7 +36,6 @@ from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.topology import named
-from decentral.trace.import_trace import export_csv, import_trace
 from decentral.trace.merging import merge
 from tests.helpers.errors import raises_invalid
 
@@ -415,12 +414,9 @@ def test_several_servers(tmp_path):
 @pytest.mark.parametrize(
     ("protocol", "cluster"), [(Federated(), CLUSTER), (Federated(), None), (QUORUM, CLUSTER)]
 )
-def test_a_log_of_a_federated_run(protocol, cluster, tmp_path):
-    """A trace gives the same result after export to CSV and import. Every message is received, lost or in flight."""
-    trace, environment = run(protocol, cluster)
-    again = import_trace(export_csv(trace, tmp_path / "log.csv"), N)
-    np.testing.assert_array_equal(again.duration_s, trace.duration_s)
-    np.testing.assert_array_equal(*(servers_of(each, ALGORITHM, environment)[1] for each in (again, trace)))
+def test_the_messages_of_a_federated_run(protocol, cluster):
+    """Every message is received, lost or in flight."""
+    trace, _ = run(protocol, cluster)
     done = activity(trace).messages
     lost = trace.counts["upload_again"] + trace.counts["answer_again"]
     assert done.worker.size == trace.messages_of_events.sum()

@@ -8,12 +8,9 @@ from decentral import Gossip, problem, topology
 from decentral.analysis.activity import activity
 from decentral.protocol import Requirements, StopAtTime
 from decentral.simulation.api import prepare
-from decentral.trace.groups import Groups
-from decentral.trace.import_trace import export_csv, import_trace
-from decentral.trace.merging import merge
-from decentral.trace.trace import Trace
+from decentral.trace.import_trace import import_trace
 from tests.helpers.errors import raises_invalid, warns_with
-from tests.helpers.example_traces import COME_BACK, IDEAL, ONE_SIDED, PAIRED, SERVED, trace_of
+from tests.helpers.example_traces import trace_of
 
 RATE = {"kind": "sgd", "learning_rate": 0.1}
 GOSSIP = Gossip(optimizer=RATE)
@@ -226,37 +223,6 @@ def test_worker_states_and_a_global_model_do_not_mix():
     trace = trace_of((1.0, 0, "gradient", 0), (2.0, 0, "exchange", 0, 1))
     with raises_invalid("trace", "SGD"):
         decentral.replay(trace, problem.quadratic(n=3, d=1), decentral.SGD(optimizer=RATE))
-
-
-@pytest.mark.parametrize(
-    "trace",
-    [PAIRED, ONE_SIDED, SERVED, COME_BACK, IDEAL, ASKING],
-    ids=["paired", "one", "server", "back", "ideal", "units"],
-)
-def test_export_and_import_round_trip(trace, tmp_path):
-    again = import_trace(export_csv(trace, tmp_path / "x.csv"), trace.n_workers)
-    assert events(again) == events(trace)
-    if trace.duration_s is None:
-        assert again.duration_s is None
-    else:
-        np.testing.assert_array_equal(again.duration_s, trace.duration_s)
-    assert export_csv(again, tmp_path / "y.csv").read_bytes() == (tmp_path / "x.csv").read_bytes()
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["x.csv", "y.csv"]
-
-
-def test_times_keep_every_digit(tmp_path):
-    time_s = np.cumsum(np.random.default_rng(0).exponential(size=1000))
-    trace = Trace.from_arrays(time_s, np.zeros(1000, int), np.arange(1000) % 7, n_workers=7, ops=["gradient"])
-    assert import_trace(export_csv(trace, tmp_path / "x.csv")).hash == trace.hash
-
-
-def test_what_cannot_be_exported(tmp_path):
-    table = Groups.of([([0, 1], [1, 0], [1.0, 1.0])])
-    with raises_invalid("trace", "'mix'"):
-        export_csv(trace_of((1.0, 0, "mix", 0, 0), groups=table), tmp_path / "x.csv")
-    with raises_invalid("trace", 2, "Trace.save"):
-        export_csv(merge([COME_BACK, COME_BACK]), tmp_path / "x.csv")
-    assert not list(tmp_path.iterdir())
 
 
 HEAD = "time_s, op, worker, peer, id\n"
