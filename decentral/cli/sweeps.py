@@ -31,7 +31,7 @@ def _add_sweep(commands: Commands) -> None:
         "sweep",
         sweep,
         "run a spec with many settings, skipping the runs that already exist",
-        "Run a spec on a grid of values or a list of points. Runs are identified by their settings, so a "
+        "Run a spec on a grid of values. Runs are identified by their settings, so a "
         "repeated sweep computes only the missing runs, and a larger sweep adds to the existing ones.",
     )
     parser.set_defaults(single_threaded=True)
@@ -43,9 +43,6 @@ def _add_sweep(commands: Commands) -> None:
         action="extend",
         default=[],
         help="comma-separated values of dotted keys, e.g. topology.n=16,64 algorithm.lr=0.1,0.3",
-    )
-    parser.add_argument(
-        "--list", metavar="FILE", help="run the points in a CSV file with one column per dotted key"
     )
     parser.add_argument("--seeds", metavar="N", type=int, help="the number of seeds of each run")
     add_launcher(
@@ -94,7 +91,7 @@ def sweep(options: argparse.Namespace) -> int:
     from pathlib import Path
     from tempfile import TemporaryDirectory
 
-    from decentral._internal.config.grid import parse_axes, read_points
+    from decentral._internal.config.grid import parse_axes
     from decentral.experiment.launchers import launcher_from
     from decentral.experiment.sweep import run_plan
     from decentral.experiment.sweep_plan import plan_sweep
@@ -102,7 +99,6 @@ def sweep(options: argparse.Namespace) -> int:
     plan = plan_sweep(
         options.spec,
         parse_axes(options.set),
-        points=None if options.list is None else read_points(options.list),
         seeds=options.seeds,
         smoke=options.smoke,
         out=options.out,

@@ -15,7 +15,7 @@ import tomli_w
 
 import decentral
 from decentral import Sweep
-from decentral._internal.config.grid import parse_axes, points_of, read_points
+from decentral._internal.config.grid import parse_axes, points_of
 from decentral.cli import main as cli
 from decentral.errors import InvalidInput, InvalidInputs, RunWarning
 from decentral.experiment import batch as merging
@@ -89,9 +89,7 @@ def test_points_of_a_grid_and_of_a_list():
         "seed": 1,
         "times": [[1, 2], [3, 4]],
     }
-    Path("points.csv").write_text("topology.n, topology.kind\n16,ring\n64,\n")
-    listed = read_points("points.csv")
-    assert listed == [{"topology.n": 16, "topology.kind": "ring"}, {"topology.n": 64}]
+    listed = [{"topology.n": 16, "topology.kind": "ring"}, {"topology.n": 64}]
     assert points_of({"seed": np.arange(2)}, listed=listed)[1:3] == [
         listed[0] | {"seed": 1},
         listed[1] | {"seed": 0},
@@ -107,7 +105,6 @@ def test_points_of_a_grid_and_of_a_list():
         (["--set", "topology.n"], "KEY=VALUE"),
         (["--set", "topology.m=1,2"], "topology.m"),
         (["--set", "topology.n=0,2,1"], "topology.n = 0"),
-        (["--list", "nothing.csv"], "'nothing.csv'"),
         (["--launcher", "fork", "--set", "topology.n=8"], "spawn:4"),
     ],
 )

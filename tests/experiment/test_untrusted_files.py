@@ -14,7 +14,6 @@ import pytest
 import tomli_w
 
 from decentral._internal import files
-from decentral._internal.config.grid import read_points
 from decentral._internal.config.overrides import read_tables
 from decentral.analysis.tables import comparison_table
 from decentral.cli.main import main
@@ -58,7 +57,6 @@ READERS = {
     "outages.csv": lambda path: read_outages(path, 2, "s"),
     "outages.json": lambda path: read_outages(path, 2, "s"),
     "spec.toml": read_tables,
-    "points.csv": read_points,
     "meta.npz": load_meta_parameters,
 }
 

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import itertools
 import math
 import tomllib
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from decentral._internal import files
 from decentral._internal.config.overrides import flat, parse_override
 from decentral.errors import Conflict, InvalidInput
 
@@ -50,25 +46,6 @@ def _parse_values(key: str, text: str) -> list[Any]:
     return [parse_override(f"{key}={piece}")[1] for piece in text.split(",")]
 
 
-def read_points(path: str | Path) -> list[Point]:
-    """Read one point per row of a CSV file. An empty cell keeps the spec's value."""
-    allowed = "a CSV file with one column per dotted key and one row per run"
-    text = files.read_text(path, "--list", allowed).removeprefix("\ufeff")  # Excel writes a byte order mark.
-    with files.blaming(path, "--list", allowed):
-        rows = list(csv.DictReader(io.StringIO(text, newline=""), skipinitialspace=True))
-    if not rows or any(None in row or None in row.values() for row in rows):
-        raise InvalidInput(
-            "--list",
-            str(path),
-            allowed,
-            "The file has no data rows, or a row of the wrong length. "
-            "Give at least one row, with as many cells in each row as in the header.",
-        )
-    return [
-        dict(parse_override(f"{key}={cell}") for key, cell in row.items() if cell.strip()) for row in rows
-    ]
-
-
 def points_of(axes: Mapping[str, Any], *, listed: Sequence[Mapping[str, Any]] | None = None) -> list[Point]:
     """Return the grid of ``axes`` combined with each ``listed`` point.
 
@@ -83,8 +60,8 @@ def points_of(axes: Mapping[str, Any], *, listed: Sequence[Mapping[str, Any]] | 
     set_twice = {key for point in listed_points for key in point if key in plain_axes}
     if set_twice:
         keys = ", ".join(sorted(set_twice))
-        message = f"Both --set and the list of points (--list) give values for {keys}. Set each key in only one of them."
-        raise Conflict("--set", message, got=keys)
+        message = f"Both axes and points give values for {keys}. Set each key in only one of them."
+        raise Conflict("points", message, got=keys)
     values_by_key = {
         key: values if isinstance(values, list) else [values] for key, values in plain_axes.items()
     }
