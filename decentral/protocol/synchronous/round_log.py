@@ -141,13 +141,6 @@ class RoundLog:
         self._chunks = [events[start:].copy()]
         self._size -= int(cumulative_sizes[start])
 
-    def take_all(self) -> Trace:
-        """Remove all events from the log and return them."""
-        events = self._sorted_events()
-        self._chunks = [self._chunks[0][:0]]
-        self._size = 0
-        return self._trace(events)
-
     def _sorted_events(self) -> np.ndarray:
         events = np.concatenate(self._chunks)
         return events.take(np.lexsort((events[:, _PRIORITY], events[:, _TIME])), axis=0)
