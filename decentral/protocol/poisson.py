@@ -118,12 +118,12 @@ class Poisson(NodeProtocol):
     def _check_schedule(self) -> None:
         """Check the name of the schedule of time-varying graphs, and reject settings that it does not take."""
         if self.schedule is not None and (
-            self.schedule not in tuple(SCHEDULES) or self.schedule in ("list", "push_sum")
+            self.schedule not in tuple(SCHEDULES) or self.schedule == "push_sum"
         ):
             raise InvalidInput(
                 "protocol.schedule",
                 self.schedule,
-                "the name of a schedule of time-varying graphs, other than 'list' and 'push_sum'",
+                "the name of a schedule of time-varying graphs, other than 'push_sum'",
                 suggest(str(self.schedule), SCHEDULES),
             )
         if self.schedule:

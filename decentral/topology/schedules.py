@@ -10,12 +10,11 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
-import networkx as nx
 import numpy as np
 import scipy.sparse as sp
 from scipy.sparse.csgraph import connected_components
@@ -24,7 +23,7 @@ from decentral._internal import files
 from decentral.errors import SEEDS, Conflict, InvalidInput, check_flag, check_integer, check_number
 from decentral.topology import graphs, spectra
 from decentral.topology.base import Topology
-from decentral.topology.directed import DirectedTopology, neighbors, push_sum_weights
+from decentral.topology.directed import DirectedTopology, neighbors
 from decentral.topology.nodes import require_connected, require_neighbors, worker_name
 
 
@@ -506,57 +505,8 @@ def random_geometric(
     rounds = check_integer("schedule.rounds", rounds, 1)
     seeds = np.random.SeedSequence(check_integer("schedule.seed", seed, 0, SEEDS)).generate_state(rounds)
     drawn = [graphs.random_geometric(n, radius, seed=int(s)) for s in seeds]
-    return dataclasses.replace(from_graphs(n, drawn), name="random_geometric")
-
-
-def from_graphs(
-    topology: Topology | DirectedTopology | int, graphs: Sequence[nx.Graph | Sequence[tuple[int, int]]]
-) -> Schedule:
-    """Return a mixing schedule that cycles through a list of graphs, one per round.
-
-    Undirected graphs get Metropolis weights, and directed graphs get push-sum weights. The graph of a single round need not be
-    connected. In a TOML configuration, this schedule has ``kind = "list"``.
-
-    Args:
-        topology: The number of workers, or a topology from which only the number of workers and their labels are taken.
-        graphs: One networkx graph or list of edges ``(i, j)`` per round. The nodes are the labels of the topology if it has any,
-            and otherwise 0 to n-1. Arcs point from the sender to the receiver.
-
-    Raises:
-        InvalidInput: An edge does not join two different workers, or directed and undirected graphs are mixed.
-    """
-    n = _workers(topology)
-    rounds = []
-    seen_directedness = set()
-    worker_of_label: dict[Any, int] = {label: k for k, label in enumerate(getattr(topology, "labels", ()))}
-    for k, graph in enumerate(graphs):
-        edges = _round_edges(f"schedule.graphs[{k}]", graph, n, worker_of_label)
-        seen_directedness.add(isinstance(graph, nx.DiGraph))
-        if True in seen_directedness:
-            rounds.append(push_sum_weights(n, np.unique(edges, axis=0)))
-        else:
-            rounds.append(spectra.metropolis(n, np.unique(np.sort(edges, axis=1), axis=0)))
-    if len(seen_directedness) > 1:
-        message = "The list has both directed and undirected graphs. Make all of them directed, or all of them undirected."
-        raise Conflict("schedule.graphs", message)
-    return Schedule("list", n, tuple(rounds))
-
-
-def _round_edges(
-    name: str, graph: nx.Graph | Sequence[tuple[int, int]], n: int, worker_of_label: dict[Any, int]
-) -> np.ndarray:
-    """Check the edges of one round, and return them as worker indices of shape ``(E, 2)``."""
-    allowed = f"a graph or a list of edges (i, j), each between two different workers from 0 to {n - 1}"
-    try:
-        labeled = graph.edges() if isinstance(graph, nx.Graph) else graph
-        pairs = [(worker_of_label.get(u, u), worker_of_label.get(v, v)) for u, v in labeled]
-        edges = np.array(pairs) if pairs else np.empty((0, 2), int)
-    except (TypeError, ValueError):
-        raise InvalidInput(name, graph, allowed) from None
-    is_integer = np.issubdtype(edges.dtype, np.integer)
-    if not is_integer or np.any((edges < 0) | (edges >= n)) or np.any(edges[:, 0] == edges[:, 1]):
-        raise InvalidInput(name, edges[:5].tolist(), allowed)
-    return edges
+    edges = [np.unique(np.sort(list(graph.edges()), axis=1), axis=0) for graph in drawn]
+    return Schedule("random_geometric", n, tuple(spectra.metropolis(n, pairs) for pairs in edges))
 
 
 SCHEDULES: dict[str, Callable[..., Schedule]] = {
@@ -570,5 +520,5 @@ SCHEDULES: dict[str, Callable[..., Schedule]] = {
         one_peer_exponential,
         random_geometric,
     )
-} | {"list": from_graphs}
+}
 """The functions that build mixing schedules, keyed by their names in a spec."""

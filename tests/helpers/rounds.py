@@ -7,6 +7,7 @@ from decentral.cluster import Cluster, Faults, Links, NodeLinks
 from decentral.cluster.compute import Constant, Exponential, LogNormal
 from decentral.executor.batched.schedule import make_plan
 from decentral.protocol import StopAtTime
+from decentral.topology import Schedule, spectra
 
 
 def rows(trace):
@@ -65,3 +66,9 @@ CLUSTERS = st.builds(
     faults=FAULTS,
     speeds=st.sampled_from([(1.0,), (1.0, 0.3)]),
 )
+
+
+def in_turn(n: int, *graphs) -> Schedule:
+    """Return the schedule that cycles through some lists of edges, with Metropolis weights."""
+    edges = [np.sort(np.array(graph, np.int64).reshape(-1, 2), axis=1) for graph in graphs]
+    return Schedule("in turn", n, tuple(spectra.metropolis(n, pairs) for pairs in edges))

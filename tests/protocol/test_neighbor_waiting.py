@@ -12,6 +12,7 @@ from decentral.analysis.activity import activity
 from decentral.cluster import NodeLinks, RecordedTimes
 from decentral.cluster.compute import Exponential
 from decentral.protocol import Requirements, StepCosts
+from tests.helpers.rounds import in_turn
 
 MIXES = Requirements(patterns=("mix",))
 PAIRS = Requirements(patterns=("pairs",))
@@ -84,7 +85,7 @@ def test_a_fault_after_the_end_changes_nothing(protocol, requirements, cluster):
 
 def test_messages_of_different_rounds_share_a_nic():
     # Both pairs straddle two nodes. Pair (0, 2) sends for its second round at 3 s, as pair (1, 3) does for its first.
-    protocol = Rounds("list", graphs=(((0, 2), (1, 3)),) * 3 + (((0, 1), (2, 3)),))
+    protocol = Rounds(in_turn(4, *[[(0, 2), (1, 3)]] * 3, [(0, 1), (2, 3)]))
     links = NodeLinks(node_size=2, nic_bytes_per_s=100.0)
     trace = timeline(
         Cluster(speeds=(1.0, 1 / 3), links=links), StopAtTime(30.0), protocol, n=4, graph="complete"
@@ -97,7 +98,7 @@ def test_random_pairs_share_nics_like_the_same_pairs_in_a_list():
     cluster = Cluster(compute=Exponential(1.0), links=NodeLinks(node_size=2, nic_bytes_per_s=100.0))
     random = timeline(cluster, StopAtGradients(120), requirements=PAIRS)
     pairs = random.operands[rows_of(random, "exchange")].reshape(20, 3, 2).tolist()
-    listed = timeline(cluster, StopAtGradients(60), Rounds("list", graphs=pairs), graph="complete")
+    listed = timeline(cluster, StopAtGradients(60), Rounds(in_turn(6, *pairs)), graph="complete")
     assert gradient_ends_s(listed, 0) == pytest.approx(gradient_ends_s(random, 0)[:10])
 
 

@@ -49,7 +49,7 @@ from decentral.protocol.synchronous.rounds import Rounds
 from decentral.topology import SCHEDULES, Schedule, Topology, named, named_directed
 from tests.helpers.cases import durations_ns
 from tests.helpers.errors import raises_invalid, raises_with, warns_with
-from tests.helpers.rounds import CLUSTERS, check_timeline
+from tests.helpers.rounds import CLUSTERS, check_timeline, in_turn
 from tests.helpers.timelines import ticks
 
 COMMUNICATION_PATTERNS = ("mix", "average", "exchange", "pairs")
@@ -169,7 +169,7 @@ def test_the_messages_of_a_star_share_the_nic_of_its_hub():
 def test_workers_of_a_node_share_its_nic():
     """Pairs i, i + 2 between two nodes of 2: both messages of 1,000 bytes leave by one NIC of 10 kB/s: 0.2 s."""
     links = NodeLinks(node_size=2, inter_latency_s=0.01, nic_bytes_per_s=1e4)
-    across = Rounds(mixing="list", graphs=(((0, 2), (1, 3)), ((0, 1), (2, 3))))
+    across = Rounds(in_turn(4, [(0, 2), (1, 3)], [(0, 1), (2, 3)]))
     trace = run(across, requirements("exchange"), Cluster(links=links), stop=5.0, topology=named("ring", n=4))
     np.testing.assert_allclose(ticks(trace, "exchange")[0], [1.21, 1.21, 2.21, 2.21, 3.42, 3.42, 4.42, 4.42])
 
@@ -415,7 +415,6 @@ def test_bad_arguments_are_rejected(arguments, rejected):
         ),  # no schedule of pairs
         (Rounds(overlap=True), requirements("average"), None, raises_invalid("protocol.overlap")),
         (Rounds(overlap=True), requirements(local_steps=4), None, raises_invalid("protocol.overlap", 4)),
-        (Rounds("list", graphs=(((0, 1), (2, 3)),)), requirements(), None, raises_invalid("schedule", 6)),
         (
             Rounds(Schedule("own", 2, (np.full((2, 2), 0.5),))),
             requirements(),

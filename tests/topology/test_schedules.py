@@ -23,6 +23,7 @@ from decentral.topology import (
     neighbors,
 )
 from tests.helpers.errors import raises_invalid
+from tests.helpers.rounds import in_turn
 
 
 def product(schedule: Schedule) -> np.ndarray:
@@ -42,7 +43,7 @@ def peers(schedule: Schedule) -> np.ndarray:
 
 def make(kind: str) -> Schedule:
     graph = named_directed("random_digraph", n=16) if kind == "push_sum" else named("torus", n=16)
-    return SCHEDULES[kind](graph, *([[nx.path_graph(16)]] if kind == "list" else []))
+    return SCHEDULES[kind](graph)
 
 
 # -- every schedule ----------------------------------------------------------------------------------------------------
@@ -151,9 +152,8 @@ def test_random_geometric_draws_fifty_connected_graphs_as_dadao_does():
     assert not np.array_equal(other[0].toarray(), schedule[0].toarray())
 
 
-def test_graphs_of_your_own():
-    halves = [[(0, 1), (3, 2)], nx.Graph([(1, 2)]), []]
-    schedule = SCHEDULES["list"](4, halves)
+def test_rounds_of_your_own():
+    schedule = in_turn(4, [(0, 1), (3, 2)], [(1, 2)], [])
     assert [schedule.pairs(k).tolist() for k in range(4)] == [
         [[0, 1], [2, 3]],
         [[1, 2]],
@@ -163,12 +163,8 @@ def test_graphs_of_your_own():
     assert schedule.matchings_only
     with raises_invalid("edge_rates", "{0, 1}", "{2, 3}"):
         schedule.topologies()
-    arcs = [nx.DiGraph([(0, 1), (0, 2)]), nx.DiGraph([(1, 0), (2, 1)])]
-    directed = SCHEDULES["list"](3, arcs)
-    assert not directed.row_stochastic
-    np.testing.assert_allclose(directed[0].toarray()[:, 0], 1 / 3)
-    with raises_invalid("schedule", got="list"):
-        directed.pairs(0)
+    with raises_invalid("schedule", got="one_peer_exponential"):
+        SCHEDULES["one_peer_exponential"](3, directed=True).pairs(0)
 
 
 # -- directed topologies -----------------------------------------------------------------------------------------------
@@ -215,13 +211,6 @@ def test_push_sum_weights_divide_by_the_senders_degree():
     np.testing.assert_allclose(values / weights, 5.5)
 
 
-def test_edges_of_a_round_name_the_users_nodes():
-    topology = Topology.from_graph(nx.path_graph(["c", "a", "b"]))
-    for rounds in ([[("c", "b")], [("a", "b")]], [nx.Graph([("b", "c")]), nx.Graph([("a", "b")])]):
-        schedule = SCHEDULES["list"](topology, rounds)
-        assert [schedule.pairs(k).tolist() for k in range(2)] == [[[0, 2]], [[1, 2]]]
-
-
 def test_neighbors_of_an_undirected_topology_are_those_of_edges_in_use():
     start, targets = neighbors(named("path", n=4))
     assert (start.tolist(), targets.tolist()) == ([0, 1, 3, 5, 6], [1, 0, 2, 1, 3, 2])
@@ -240,19 +229,11 @@ def test_neighbors_of_an_undirected_topology_are_those_of_edges_in_use():
     ("call", "rejected"),
     [
         (
-            lambda: SCHEDULES["list"](5, [[(0, 1)], [(2, 3), (3, 4)]]),
+            lambda: in_turn(5, [(0, 1)], [(2, 3), (3, 4)]),
             raises_invalid("schedule", 2, 0, 1, 5),
         ),
-        (lambda: SCHEDULES["list"](3, [nx.DiGraph([(0, 1), (1, 2)])]), raises_invalid("schedule", 3)),
-        (lambda: SCHEDULES["list"](3, []), raises_invalid("schedule.rounds")),
-        (lambda: SCHEDULES["list"](3, [[(0, 3)]]), raises_invalid("schedule.graphs[0]", 2)),
-        (lambda: SCHEDULES["list"](3, [[(1, 1)]]), raises_invalid("schedule.graphs[0]")),
-        (lambda: SCHEDULES["list"](3, [[(0, 1, 2)] * 2]), raises_invalid("schedule.graphs[0]")),
-        (lambda: SCHEDULES["list"](3, [["ab"]]), raises_invalid("schedule.graphs[0]")),
-        (
-            lambda: SCHEDULES["list"](2, [[(0, 1)], nx.DiGraph([(0, 1)])]),
-            raises_invalid("schedule.graphs"),
-        ),
+        (lambda: Schedule.of([[1, 0, 0], [0.5, 0.5, 0], [0, 0.5, 0.5]]), raises_invalid("schedule", 3)),
+        (lambda: in_turn(3), raises_invalid("schedule.rounds")),
         (lambda: SCHEDULES["one_peer_exponential"](6), raises_invalid("topology.n", "directed", got=6)),
         (lambda: SCHEDULES["one_peer_exponential"](8, directed=1), raises_invalid("schedule.directed")),
         (

@@ -129,7 +129,6 @@ class Rounds(ClusterProtocol):
         rounds: The number of rounds before a random schedule repeats.
         radius: The connection radius of the schedule ``"random_geometric"``.
         mixing_seed: The seed of a random schedule.
-        graphs: One list of edges per round, for ``mixing="list"``.
 
     Raises:
         InvalidInput: An argument is out of range, two arguments cannot be combined, or an argument does not apply to the chosen
@@ -185,7 +184,6 @@ class Rounds(ClusterProtocol):
     rounds: int | None = None
     radius: float | None = None
     mixing_seed: int | None = None
-    graphs: tuple[tuple[tuple[int, int], ...], ...] | None = None
 
     def __post_init__(self) -> None:
         if self.local_steps is not None:
@@ -235,11 +233,6 @@ class Rounds(ClusterProtocol):
                     "Remove it, or set protocol.mixing to a schedule that uses it.",
                     got=value,
                 )
-        if self.mixing == "list" and self.graphs is None:
-            raise Conflict(
-                "protocol.graphs",
-                "mixing = 'list' needs the graph of each round. Set protocol.graphs to one list of edges per round.",
-            )
 
     @property
     def buffers_message(self) -> bool:
@@ -259,7 +252,6 @@ class Rounds(ClusterProtocol):
             "directed": self.directed,
             "rounds": self.rounds,
             "radius": self.radius,
-            "graphs": self.graphs,
             "seed": self.mixing_seed,
         }
         return {name: value for name, value in options.items() if value is not None}
