@@ -48,8 +48,7 @@ class Cluster:
             :class:`~decentral.cluster.NodeLinks`.
         faults: The message losses, worker outages and network partitions. See :class:`~decentral.Faults`.
         speeds: The relative speeds of the workers. A worker of speed 2 needs half the time for a gradient. A list that is shorter
-            than the number of workers is repeated. If the workers have names, you can build the list with
-            ``topology.in_order({"Oslo": 1.0, ...})``.
+            than the number of workers is repeated.
         slow_workers: The number of permanent stragglers. They are chosen at random from the seed of the run.
         slow_factor: The factor, at least 1, by which the speed of each straggler is divided.
         speed_sigma: The spread of the workers' speeds. Each speed is multiplied by a log-normal factor of mean 1, which is drawn
@@ -140,9 +139,7 @@ class Cluster:
                 made(f"cluster.{name}", getattr(self, name), classes_by_kind, base_class, default_kind),
             )
         if not isinstance(self.speeds, tuple | list | np.ndarray) or not len(self.speeds):
-            advice = (
-                "To convert a dict of speeds by node label to such a list, use topology.in_order(speeds)."
-            )
+            advice = "List the speeds in the order of the workers."
             raise InvalidInput("cluster.speeds", self.speeds, "a list of at least one speed", advice)
         object.__setattr__(self, "speeds", tuple(self.speeds))
 

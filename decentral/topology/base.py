@@ -57,7 +57,7 @@ class Topology(Workers):
         edge_rates: The expected number of exchanges per unit time on each of the E edges, shape ``(E,)``. An edge of rate 0
             stays in ``edges``, but it is never used and affects neither the spectral constants nor the mixing matrices.
         labels: The user's name for each worker, or an empty tuple if the workers are simply 0, 1, and so on. Tables, charts and
-            messages show the labels, and :meth:`in_order` accepts values by label.
+            messages show the labels.
         links: The latencies and bandwidths between workers, as a dict with keys such as ``latency_s``, or None.
             :func:`decentral.topology.nodes.links_of` describes the format. A run uses these values if its cluster
             does not specify links.

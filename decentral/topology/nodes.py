@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import re
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from typing import Any
 
 import networkx as nx
@@ -60,33 +60,6 @@ class Workers:
         pairs.setflags(write=False)
         for field, value in (("n", n), ("labels", labels), (name, pairs)):
             object.__setattr__(self, field, value)
-
-    def in_order(self, values: Mapping[Any, Any]) -> list:
-        """Convert a mapping from worker labels to values, such as speeds or data sets, to a list in the order of the workers.
-
-        If the topology has no ``labels``, the keys are the indices of the workers.
-
-        Raises:
-            InvalidInput: A worker has no value, or a key is not the label of a worker.
-
-        Example:
-            >>> import networkx
-            >>> from decentral import Topology
-            >>> graph = Topology.from_graph(networkx.path_graph(["Oslo", "Rome"]))
-            >>> graph.in_order({"Rome": 2.5, "Oslo": 1.0})  # For example, the speeds of a Cluster.
-            [1.0, 2.5]
-        """
-        labels = self.labels or range(self.n)
-        missing = [label for label in labels if label not in values]
-        unknown = [key for key in values if key not in labels]
-        if missing:
-            problem = f"There is no value for {missing[:5]}."
-        elif unknown:
-            problem = f"The keys {unknown[:5]} are not labels of workers."
-        else:
-            return [values[label] for label in labels]
-        message = f"{problem} Give one value for each of the {self.n} workers, whose first labels are {list(labels)[:10]}."
-        raise Conflict("values", message, list(values))
 
     def _label_summary(self) -> dict[str, Any]:
         """Return the workers' labels as an entry of the topology's summary, if there are any."""

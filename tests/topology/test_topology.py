@@ -441,9 +441,6 @@ def test_workers_are_the_nodes_in_the_graphs_own_order_and_keep_their_names():
     topology = Topology.from_graph(nx.Graph([("10", 2), (2, (1, 2)), ((1, 2), "a")]), name="mine")
     assert (topology.name, topology.labels) == ("mine", ("10", 2, (1, 2), "a"))
     np.testing.assert_array_equal(topology.edges, [[0, 1], [1, 2], [2, 3]])
-    assert topology.in_order({"a": 4, (1, 2): 3, "10": 1, 2: 2}) == [1, 2, 3, 4]
-    with raises_invalid("values", "'10'"):
-        topology.in_order({"a": 4, (1, 2): 3, 10: 1, 2: 2})
     assert named("ring", n=4).labels == ()
 
 
