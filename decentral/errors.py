@@ -312,6 +312,14 @@ class GridEdgeWarning(RunWarning):
     """A warning that the best value of a tuned hyperparameter is the smallest or the largest that was tried."""
 
 
+WARNING_KINDS: dict[str, type[UserWarning]] = {
+    "divergence": DivergenceWarning,
+    "grid_edge": GridEdgeWarning,
+    "run": RunWarning,
+}
+"""The names under which a manifest stores the classes of warnings. Subclasses come before their bases."""
+
+
 _collected: ContextVar[list[UserWarning] | None] = ContextVar("collected_warnings", default=None)
 
 
@@ -341,15 +349,20 @@ def warn(finding: str | UserWarning) -> None:
 def collected_warnings() -> Iterator[list[UserWarning]]:
     """Hold back the warnings of :func:`warn` in a list. If the block fails, issue them, since they may explain the error."""
     collected: list[UserWarning] = []
+    unexplained = collected
     token = _collected.set(collected)
     try:
         yield collected
-    except BaseException:
+        unexplained = []
+    finally:
         _collected.reset(token)
-        for warning in collected:
+        for warning in unexplained:
             warn(warning)
-        raise
-    _collected.reset(token)
+
+
+def warning_kind(category: type[Warning]) -> str:
+    """Return the name under which a manifest stores a class of warnings."""
+    return next((kind for kind, known in WARNING_KINDS.items() if issubclass(category, known)), "other")
 
 
 def without_numbers(message: str) -> str:

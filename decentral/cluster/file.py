@@ -223,7 +223,7 @@ def _spec(
 
 
 def _graph_spec(graph: Table, site_names: Sequence[str], links: LinkModel) -> GraphSpec:
-    default_kind = "nodes" if getattr(links, "node_size", None) else "sites"
+    default_kind = "nodes" if isinstance(links, NodeLinks) and links.node_size else "sites"
     return GraphSpec(
         graph.get("kind", default_kind),
         edges=edge_indices(graph, site_names).tolist(),

@@ -215,7 +215,8 @@ class ClusterSpec:
 
     @property
     def _node_size(self) -> int:
-        return getattr(self.base.links, "node_size", None) or 1
+        links = self.base.links
+        return (links.node_size or 1) if isinstance(links, NodeLinks) else 1
 
     @property
     def _rank_devices(self) -> int:
@@ -226,7 +227,8 @@ class ClusterSpec:
         """The number of workers that the description assigns to sites, or 0."""
         if any(site.workers for site in self.sites):
             return sum(site.workers or 1 for site in self.sites)
-        return len(getattr(self.base.links, "placement", None) or ())
+        links = self.base.links
+        return len(links.placement or ()) if isinstance(links, NodeLinks | TableLinks) else 0
 
     def _ranks(self) -> int:
         """Return the number of ranks that the description gives."""

@@ -30,12 +30,13 @@ from decentral.results.sweep import status_of
 from decentral.results.writer import RunWriter, keeping_warnings, new_manifest
 from decentral.simulation.batch import group_by_kind, kind_of, outcomes, together
 from decentral.simulation.common_target import with_target
+from decentral.simulation.diagnostics.findings import issue
 from decentral.simulation.events import with_events
 from decentral.simulation.inputs import Cache
 from decentral.simulation.setup import Setup
 
 
-def precision(spec: Spec):
+def precision_of(spec: Spec):
     """Turn float64 on or off as the spec requires, unless ``JAX_ENABLE_X64`` is set."""
     is_set_by_user = "JAX_ENABLE_X64" in os.environ
     return jax.enable_x64(
@@ -45,14 +46,14 @@ def precision(spec: Spec):
 
 def run_alone(spec: Spec, folder: Path, command_line: list[str] | None = None) -> None:
     """Compute or resume one run. An error goes into its manifest instead of being raised."""
-    captured: list[str] = []
+    captured: dict[str, Any] = {}
     try:
-        with keeping_warnings(captured, aloud=False), precision(spec):
+        with keeping_warnings(captured, aloud=False), precision_of(spec):
             if not _resumed(folder, spec):
                 run(spec, out=folder, overwrite=True, command_line=command_line, plot=False, progress=False)
     except Exception as error:
         if status_of(folder)[0] != "failed":  # The run failed before it could record the error itself.
-            write_failure(folder, spec, described(error), command_line, captured)
+            write_failure(folder, spec, described(error), command_line, captured.get("warnings", ()))
 
 
 def _resumed(folder: Path, spec: Spec) -> bool:
@@ -129,11 +130,11 @@ def _run_merged(
     manifests: dict[str, dict[str, Any]] = {}
     errors: dict[str, str] = {}
     first_spec = next(iter(specs.values()))
-    with precision(first_spec):
+    with precision_of(first_spec):
         for run_id, spec in specs.items():
             try:
                 manifests[run_id] = new_manifest(spec.name, command_line, **fingerprints(spec))
-                with keeping_warnings(manifests[run_id]["warnings"], aloud=False):
+                with keeping_warnings(manifests[run_id], aloud=False):
                     experiments[run_id] = spec.experiment(cache)
                     setups[run_id] = with_events(checked_setups(experiments[run_id]))
             except Exception as error:
@@ -197,7 +198,8 @@ def _run_batch(
         for run_id, outcome in zip(setups, outcomes(simulation, batch), strict=True):
             run_wall_s = wall_s_per_run | {"timeline": outcome.setup.events_wall_s}
             results[run_id].append(dataclasses.replace(outcome.result(), wall_s=run_wall_s))
-            manifests[run_id]["warnings"] += map(str, outcome.warnings)
+            with keeping_warnings(manifests[run_id], aloud=False):
+                issue(outcome.warnings)
             if outcome.ending.bad.any():
                 non_finite_ids.add(run_id)
         simulation = outcome = None  # Its state is freed before the next one is allocated.

@@ -15,7 +15,7 @@ from decentral._internal.config.overrides import addressed, flat, named_algorith
 from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
 from decentral.algorithm.base import as_algorithm, method_name
 from decentral.cluster import Cluster
-from decentral.errors import InvalidInput
+from decentral.errors import InvalidInput, collected_warnings
 from decentral.executor.devices import Devices
 from decentral.experiment.experiment import Experiment
 from decentral.experiment.run import Destination, run_experiment
@@ -136,12 +136,20 @@ def compare(
         else folders.file_names(list(labeled_algorithms))
     )
     methods = {}
-    for label, (algorithm, own_protocol) in labeled_algorithms.items():
-        chosen_protocol = protocol_for(
-            algorithm, experiment.n_workers, experiment.cluster, protocol, own_protocol
-        )
+    for label, entry in labeled_algorithms.items():
+        algorithm, own_protocol = _with_protocol(entry)
+        with collected_warnings() as noticed:
+            algorithm = as_algorithm(algorithm, "algorithms")
+            chosen_protocol = protocol_for(
+                algorithm, experiment.n_workers, experiment.cluster, protocol, own_protocol
+            )
         methods[label] = Method(
-            file_names[label], algorithm, chosen_protocol, constants, own_protocol is not None
+            file_names[label],
+            algorithm,
+            chosen_protocol,
+            constants,
+            own_protocol is not None,
+            warnings=tuple(noticed),
         )
     search = None if tune is None else _as_tune(tune, methods)
     first_problem, _ = experiment.problem_at(0)
@@ -155,8 +163,8 @@ def compare(
         )
 
 
-def _labeled(algorithms: Any) -> dict[str, tuple[Algorithm, Any]]:
-    """Return each algorithm with its protocol, if it was given one, by its label.
+def _labeled(algorithms: Any) -> dict[str, Any]:
+    """Return the entries of ``algorithms`` by their labels.
 
     The algorithms of a list are labeled by their kind, and repetitions are numbered, as in "gossip (2)".
     """
@@ -167,25 +175,26 @@ def _labeled(algorithms: Any) -> dict[str, tuple[Algorithm, Any]]:
             "algorithms", algorithms, "a list of algorithms, or a dictionary from labels to algorithms"
         )
     if isinstance(algorithms, Mapping):
-        return {str(label): _with_protocol(entry) for label, entry in algorithms.items()}
+        return {str(label): entry for label, entry in algorithms.items()}
     kind_of_class = {cls: kind for kind, cls in ALGORITHMS.items()}
     occurrences = Counter[str]()
     entries = {}
     for entry in algorithms:
-        algorithm, protocol = _with_protocol(entry)
+        algorithm, _ = _with_protocol(entry)
+        with collected_warnings():  # The comparison builds the algorithm again.
+            cls = type(as_algorithm(algorithm, "algorithms"))
         # A method that was selected by name keeps that name, instead of the kind of its class.
-        user_algorithm = entry[0] if isinstance(entry, tuple | list) else entry
-        kind = method_name(user_algorithm) or kind_of_class.get(type(algorithm), type(algorithm).__name__)
+        kind = method_name(algorithm) or kind_of_class.get(cls, cls.__name__)
         occurrences[kind] += 1
         label = kind if occurrences[kind] == 1 else f"{kind} ({occurrences[kind]})"
-        entries[label] = (algorithm, protocol)
+        entries[label] = entry
     return entries
 
 
-def _with_protocol(entry: Any) -> tuple[Algorithm, Any]:
-    if isinstance(entry, tuple | list) and len(entry) == 2:
-        return as_algorithm(entry[0], "algorithms"), entry[1]
-    return as_algorithm(entry, "algorithms"), None
+def _with_protocol(entry: Any) -> Sequence[Any]:
+    """Return the algorithm of an entry, and its protocol or None."""
+    is_pair = isinstance(entry, tuple | list) and len(entry) == 2
+    return entry if is_pair else (entry, None)
 
 
 def _as_tune(tune: Any, methods: Mapping[str, Method]) -> Tune:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -36,10 +36,13 @@ class Experiment(Inputs):
     Attributes:
         tune: The search for hyperparameters, or None.
         tables: The tables of the spec that has built the objects, or None if the user has passed them.
+        with_settings: The function that gives a method new values for dotted keys. A spec builds the method again
+            from its table, because an object no longer shows which of its settings are defaults.
     """
 
     tune: Tune | None = None
     tables: Mapping[str, Any] | None = None
+    with_settings: Callable[[Method, Mapping[str, Any]], Method] = with_settings
 
     @property
     def survives_divergence(self) -> bool:
@@ -67,7 +70,7 @@ class Experiment(Inputs):
 
     def at(self, values: Mapping[str, Mapping[str, Any]]) -> Experiment:
         """Return a copy with new hyperparameters, given as ``{method: {dotted key: value}}``."""
-        changed = {name: with_settings(self.by_name[name], point) for name, point in values.items()}
+        changed = {name: self.with_settings(self.by_name[name], point) for name, point in values.items()}
         return self.with_methods(list((self.by_name | changed).values()))
 
     def with_measurement(self, setup: Setup) -> Experiment:

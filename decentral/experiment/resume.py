@@ -129,7 +129,7 @@ def resume(
         manifest = folders.read_manifest(path)
         writer = RunWriter(path, manifest)
         with (
-            keeping_warnings(manifest.setdefault("warnings", [])),
+            keeping_warnings(manifest),
             precision(manifest.get("flags", {}).get("x64") is True),
             loggers.opened(log, path) as open_loggers,
         ):

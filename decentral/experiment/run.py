@@ -184,7 +184,7 @@ def run_experiment(
     with contextlib.ExitStack() as stack:
         set_resume_hint = stack.enter_context(interruptible())
         manifest = _manifest(experiment, destination, manifest_entries)
-        stack.enter_context(keeping_warnings(manifest.setdefault("warnings", [])))
+        stack.enter_context(keeping_warnings(manifest))
         if live is not None:
             live.check_protocols(*(method.protocol for method in experiment.methods))
             manifest["live"] = live.describe()

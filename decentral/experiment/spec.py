@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import inspect
 import json
@@ -29,6 +30,7 @@ from decentral.errors import (
     attempt,
     check_choice,
     check_integer,
+    collected_warnings,
     suggest,
 )
 from decentral.executor.choice import EXECUTORS
@@ -43,7 +45,6 @@ from decentral.experiment.tables import (
     read_algorithm_tables,
     read_table,
 )
-from decentral.experiment.tune import Tune
 from decentral.problem import Problem
 from decentral.protocol import Protocol
 from decentral.results.folder import check_name
@@ -131,22 +132,11 @@ class Spec:
             key = category, json.dumps(arguments, sort_keys=True, default=str)
             return cache.get(key, lambda: arguments)[0]
 
-        protocols = self.protocols()
-        methods = [
-            Method(
-                name,
-                self.algorithms[name],
-                protocols[name],
-                table.constants or "assumed",
-                has_own_protocol=table.protocol is not None,
-            )
-            for name, table in zip(self.algorithm_names(), self.algorithm, strict=True)
-        ]
         experiment = Experiment.of(
             shared_table("problem", self.problem),
             shared_table("topology", self.topology),
             name=self.name,
-            methods=tuple(methods),
+            methods=tuple(map(self._method, self.algorithm)),
             cluster=self._cluster,
             stop=build_object("stop", self.stop),
             record=build_object("record", self.record),
@@ -154,9 +144,37 @@ class Spec:
             tune=build_object("tune", self.tune),
             executor=self.executor or "auto",
             tables=self.as_dict(),
+            with_settings=self._with_settings,
             cache=cache,
         )
         return dataclasses.replace(experiment, seeds=self.seed_range)
+
+    def _method(self, table: Any) -> Method:
+        with collected_warnings() as noticed:
+            algorithm = build_object("algorithm", table)
+            choices = map(self._given_protocol, (self.protocol, table.protocol))
+            protocol = protocol_for(algorithm, self.topology.n, self._cluster, *choices)
+        return Method(
+            table.name or table.kind,
+            algorithm,
+            protocol,
+            table.constants or "assumed",
+            has_own_protocol=table.protocol is not None,
+            warnings=tuple(noticed),
+        )
+
+    def _with_settings(self, method: Method, values: Mapping[str, Any]) -> Method:
+        """Build a method again, as if the values of dotted keys stood in its table."""
+        names = self.algorithm_names()
+        plain = _plain(self.algorithm[names.index(method.name)])
+        for key, value in values.items():
+            set_in(plain, key, copy.deepcopy(value), f"tune.algorithm.{method.name}.{key}")
+        errors: list[str] = []
+        table = read_table(f"algorithm.{method.name}", plain, "algorithm", errors)
+        errors += misspelled_names({"algorithm": plain}, names)
+        if errors:
+            raise InvalidInputs(self.name, errors)
+        return dataclasses.replace(self._method(table), tuned=values)
 
     @cached_property
     def algorithms(self) -> dict[str, Algorithm]:
@@ -249,7 +267,8 @@ def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool
         raise InvalidInputs(where, dict.fromkeys(errors))
 
     spec = Spec(**validated, name=tables["name"], seed=seed, seeds=seeds)
-    conflicts = [] if is_partial else _conflicts(spec)
+    with collected_warnings():  # The run builds its objects again, and issues their warnings then.
+        conflicts = [] if is_partial else _conflicts(spec)
     if conflicts:
         raise InvalidInputs(where, dict.fromkeys(conflicts))
     return spec
@@ -315,23 +334,12 @@ def _conflicts(spec: Spec) -> list[str]:
         )
         conflicts.append(Conflict("tune.seeds", message, got=tune.seeds))
     errors = list(map(str, conflicts))
-    attempt(spec.experiment, errors)  # Building the objects serves as a check.
-    if tune is not None:
-        attempt(partial(_check_grids, spec, tune, errors), errors)
+    experiment = attempt(spec.experiment, errors)  # Building the objects serves as a check.
+    if tune is not None and experiment is not None:
+        points = attempt(lambda: list(tune.points_to_check(spec.algorithm_names())), errors)
+        for name, point in points or ():
+            attempt(partial(experiment.at, {name: point}), errors)
     return errors
-
-
-def _check_grids(spec: Spec, tune: Tune, errors: list[str]) -> None:
-    """Validate each value of the tuning grids as if it stood in its algorithm's table."""
-    tables = dict(zip(spec.algorithm_names(), spec.algorithm, strict=True))
-    for name, point in tune.points_to_check(list(tables)):
-        plain = _plain(tables[name])
-        for key, value in point.items():
-            attempt(partial(set_in, plain, key, value, f"tune.algorithm.{name}.{key}"), errors)
-        table = read_table(f"algorithm.{name}", plain, "algorithm", errors)
-        errors += misspelled_names({"algorithm": plain}, list(tables))
-        if table is not None and isinstance(table.protocol, Mapping):
-            attempt(dataclasses.replace(spec, algorithm=(table,)).protocols, errors)
 
 
 def _plain(value: Any) -> Any:

@@ -169,9 +169,7 @@ def _compute_and_report(
             done = total - len(remaining)
             resume_hint(f"{done} of {total} runs in {plan.folder} are done. {_REPEAT}")
             run_folder = plan.folder / "runs" / run_id
-            show_warnings(
-                run_id, run["set"], folders.read_manifest(run_folder).get("warnings", ()), plan.warned
-            )
+            show_warnings(run_id, run["set"], folders.read_manifest(run_folder), plan.warned)
             _, failure = status_of(run_folder)
             if failure:
                 write_line(f"failed: run {run_id} ({label_of(run['set'])}): {failure['message']}")

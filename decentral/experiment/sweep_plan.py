@@ -22,8 +22,8 @@ from decentral._internal.config.grid import Point, points_of
 from decentral._internal.config.overrides import changed, check_not_tuned, read_tables
 from decentral.analysis.tables import comparison_table
 from decentral.cluster import MeasuredTime
-from decentral.errors import Conflict, InvalidInput, InvalidInputs, warn, without_numbers
-from decentral.experiment.batch import precision
+from decentral.errors import WARNING_KINDS, Conflict, InvalidInput, InvalidInputs, warn, without_numbers
+from decentral.experiment.batch import precision_of
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.hashing import source_hash
 from decentral.experiment.spec import Spec, validate
@@ -57,7 +57,7 @@ class SweepPlan:
             runs are included.
         status: The status of each run, by id: ``"finished"``, ``"failed"`` or ``"missing"``.
         todo: The ids of the runs that will be computed.
-        warned: The warning messages that were already shown. Numbers are removed from the messages, so that a
+        warned: The warning messages that were already shown, by warning class. Numbers are removed from the messages, so that a
             warning which differs only in a number is not shown again.
     """
 
@@ -68,7 +68,7 @@ class SweepPlan:
     sizes: dict[str, dict[str, Size]] = field(repr=False)
     status: dict[str, str]
     todo: tuple[str, ...]
-    warned: set[str] = field(repr=False)
+    warned: dict[type, set[str]] = field(repr=False)
 
     def table(self) -> str:
         """Return a table of the requested runs with their sizes and status."""
@@ -151,7 +151,7 @@ class _CheckedRuns:
     specs: dict[str, Spec] = field(default_factory=dict)
     status: dict[str, str] = field(default_factory=dict)
     sizes: dict[str, dict[str, Size]] = field(default_factory=dict)
-    warned: set[str] = field(default_factory=set)
+    warned: dict[type, set[str]] = field(default_factory=dict)
 
 
 def _check_runs(
@@ -176,8 +176,8 @@ def _check_runs(
             runs.specs[run_id] = spec
             runs.points[run_id] = point
             if run_id not in earlier_ids or runs.status[run_id] != "finished":
-                captured_warnings: list[str] = []
-                with keeping_warnings(captured_warnings, aloud=False), precision(spec):
+                captured_warnings: dict[str, Any] = {}
+                with keeping_warnings(captured_warnings, aloud=False), precision_of(spec):
                     runs.sizes[run_id] = _sizes(spec.experiment(cache))
                 show_warnings(run_id, point, captured_warnings, runs.warned)
         except InvalidInput as error:
@@ -245,13 +245,19 @@ def _point_key(point: Point) -> str:
     return json.dumps(point, sort_keys=True, default=str)
 
 
-def show_warnings(run_id: str, point: Point, messages: Sequence[str], warned: set[str]) -> None:
+def show_warnings(
+    run_id: str, point: Point, manifest: Mapping[str, Any], warned: dict[type, set[str]]
+) -> None:
     """Show a run's warnings, unless ``warned`` has them already with other numbers."""
-    for text in messages:
-        if without_numbers(text) not in warned and len(warned) <= SHOWN:
+    for text in manifest.get("warnings", []):
+        category = WARNING_KINDS.get(str(manifest.get("warning_kinds", {}).get(text)), UserWarning)
+        # Each class has its own limit, so that many warnings of a class that the user has filtered out cannot hide the others.
+        shown = warned.setdefault(category, set())
+        if without_numbers(text) not in shown and len(shown) <= SHOWN:
             more = "Further warnings are not shown. They are listed in the manifest.json of each run."
-            warn(f"run {run_id} ({label_of(point)}): {text}" if len(warned) < SHOWN else more)
-            warned.add(without_numbers(text))
+            message = f"run {run_id} ({label_of(point)}): {text}" if len(shown) < SHOWN else more
+            warn(category(message))
+            shown.add(without_numbers(text))
 
 
 def _record_of(folder: Path, tables: Mapping[str, Any]) -> dict[str, Any] | None:

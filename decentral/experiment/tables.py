@@ -25,6 +25,7 @@ from decentral.cluster.keys import KEYS as CLUSTER_KEYS
 from decentral.errors import (
     InvalidInput,
     attempt,
+    collected_warnings,
     shown,
     suggest,
 )
@@ -136,7 +137,8 @@ def read_table(key: str, table: Any, category: str, problems: list[str], seed: i
         if category == "algorithm" and validated.protocol is not None:
             validated = _with_read_protocol(key, validated, problems)
         if validated is not None and _is_cheap(category, validated):
-            build_object(category, validated, seed)
+            with collected_warnings():  # The run builds the object again.
+                build_object(category, validated, seed)
         return validated
 
     def dotted_key(name: str) -> str:

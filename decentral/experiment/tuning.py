@@ -30,13 +30,12 @@ from decentral.executor.batched.executor import BatchedExecutor
 from decentral.executor.batched.schedule import BatchShapes
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.search import BATCH_SIZE, INITIAL_TRIALS, Index, initial_points, next_batch
-from decentral.experiment.settings import with_settings
 from decentral.experiment.tune import Tune, deciding
 from decentral.problem import PROBLEMS
 from decentral.results import folder as folders
 from decentral.results.writer import RunWriter
 from decentral.simulation.batch import group_by_kind, kind_of, outcomes, together
-from decentral.simulation.diagnostics.findings import Finding, named
+from decentral.simulation.diagnostics.findings import Finding, issue, named
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.events import NoGradients, with_events
 from decentral.simulation.outcome import RunOutcome
@@ -59,7 +58,9 @@ def _tune_of(experiment: Experiment) -> Tune:
 def _trials_experiment(experiment: Experiment, trials: Mapping[str, Sequence[Point]]) -> Experiment:
     """Return an experiment on the tuning seeds that has every trial as a separate method."""
     methods = [
-        dataclasses.replace(with_settings(experiment.by_name[name], point), name=_title(name, point))
+        dataclasses.replace(
+            experiment.with_settings(experiment.by_name[name], point), name=_title(name, point)
+        )
         for name, trial_points in trials.items()
         for point in trial_points
     ]
@@ -77,10 +78,10 @@ def _trials_experiment(experiment: Experiment, trials: Mapping[str, Sequence[Poi
 def _set_up(experiment: Experiment, trials: Mapping[str, list[Point]]) -> dict[str, Trials]:
     """Generate the events of each algorithm's trials, and group the trials into batches."""
     of_trials = _trials_experiment(experiment, trials)
-    setups = checked_setups(of_trials)
     # Every trial would repeat the warnings that the final run with the chosen values issues anyway.
-    with collected_warnings():
-        setups = {setup.name: setup for setup in _with_gradients(setups)}
+    with collected_warnings() as noticed:
+        setups = {setup.name: setup for setup in _with_gradients(checked_setups(of_trials))}
+    issue(warning for warning in noticed if not str(warning).startswith(tuple(of_trials.by_name)))
     rounds = {}
     for name, trial_points in trials.items():
         trial_names = [_title(name, point) for point in trial_points]
@@ -235,9 +236,8 @@ def with_choices(experiment: Experiment, record: Mapping[str, Any]) -> Experimen
     for name, entry in record.get("algorithms", {}).items():
         if name in experiment.grids():
             findings = _tuning_findings(experiment.grids()[name], entry, _tune_of(experiment).target)
-            methods[name] = dataclasses.replace(
-                methods[name], tuned=entry["chosen"], warnings=tuple(named(name, findings))
-            )
+            warnings = (*methods[name].warnings, *named(name, findings))
+            methods[name] = dataclasses.replace(methods[name], tuned=entry["chosen"], warnings=warnings)
     return experiment.with_methods(list(methods.values()))
 
 

@@ -341,6 +341,7 @@ KINDS = {
     "log": list,
     "diverged": bool,
     "input_hashes": dict,
+    "warning_kinds": dict,
     "extended": list,
     "titles": dict,
 }

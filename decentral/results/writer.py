@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from decentral._internal import ranks
-from decentral.errors import Conflict, RunWarning, described
+from decentral.errors import Conflict, RunWarning, described, warning_kind
 from decentral.results import folder as folders
 from decentral.results.checkpoint import write_checkpoint
 from decentral.results.provenance import provenance
@@ -26,7 +26,9 @@ def new_manifest(
 ) -> dict[str, Any]:
     """Return the manifest of a run that starts now, with any further ``entries``."""
     manifest = {"status": "running", "name": name, "start": folders.now(), "end": None}
-    return manifest | provenance(command_line, device=device) | {"warnings": []} | entries
+    return (
+        manifest | provenance(command_line, device=device) | {"warnings": [], "warning_kinds": {}} | entries
+    )
 
 
 def mark_resumed(manifest: dict[str, Any]) -> None:
@@ -45,14 +47,17 @@ def mark_resumed(manifest: dict[str, Any]) -> None:
 
 
 @contextlib.contextmanager
-def keeping_warnings(messages: list[str], *, aloud: bool = True) -> Iterator[None]:
-    """Add each distinct user warning to the messages of a manifest, and show it too if ``aloud``."""
+def keeping_warnings(manifest: dict[str, Any], *, aloud: bool = True) -> Iterator[None]:
+    """Record each distinct user warning in the manifest, and show it too if ``aloud``."""
+    messages = manifest.setdefault("warnings", [])
+    kinds = manifest.setdefault("warning_kinds", {})
     original_show = warnings.showwarning
 
     def show(message, category, filename, lineno, file=None, line=None) -> None:
         is_user_warning = issubclass(category, UserWarning)
         if is_user_warning and str(message) not in messages:
             messages.append(str(message))
+            kinds[str(message)] = warning_kind(category)
         if aloud or not is_user_warning:
             original_show(message, category, filename, lineno, file, line)
 

@@ -35,7 +35,7 @@ from decentral.protocol.stop import as_stop
 from decentral.results.record import Record
 from decentral.simulation.budgets import resolved_stop
 from decentral.simulation.diagnostics import before_events
-from decentral.simulation.diagnostics.findings import findings_of, issue, named, with_warnings
+from decentral.simulation.diagnostics.findings import findings_of, issue, named
 from decentral.simulation.diagnostics.unused_settings import unused_settings
 from decentral.simulation.environment import environment_of
 from decentral.simulation.hyperparameters import resolve_all
@@ -68,7 +68,7 @@ class Method:
         constants: The rates from which default step sizes are derived, one of ``CONSTANTS``.
         has_own_protocol: Whether the user has chosen the protocol for this algorithm alone.
         tuned: The values that tuning chose, by dotted key.
-        warnings: The warnings about that choice.
+        warnings: The warnings about that choice, and those from building the objects.
     """
 
     name: str
@@ -238,10 +238,12 @@ def setup_of(
 ) -> Setup:
     """Return the setup of one algorithm, given the arguments of :func:`decentral.simulate`."""
     name = name or method_name(algorithm)
-    algorithm = as_algorithm(algorithm)
-    inputs = Inputs.of(problem, topology, **options)
-    protocol = protocol_for(algorithm, inputs.n_workers, inputs.cluster, protocol)
-    method = Method(name or type(algorithm).__name__.lower(), algorithm, protocol, constants)
+    with collected_warnings() as noticed:
+        algorithm = as_algorithm(algorithm)
+        inputs = Inputs.of(problem, topology, **options)
+        protocol = protocol_for(algorithm, inputs.n_workers, inputs.cluster, protocol)
+    name = name or type(algorithm).__name__.lower()
+    method = Method(name, algorithm, protocol, constants, warnings=tuple(noticed))
     return setups_of(inputs.with_methods([method]), may_stream=may_stream, check_unused=check_unused)[0]
 
 
@@ -266,7 +268,10 @@ def setups_of(
         ]
         shared_warnings += map(RunWarning, unused_settings(runs))
     issue([*shared_warnings, *(warning for _, warnings in checked for warning in warnings)])
-    return [with_warnings(setup, [*shared_warnings, *warnings]) for setup, warnings in checked]
+    return [
+        dataclasses.replace(setup, warnings=tuple(map(str, shared_warnings + warnings)))
+        for setup, warnings in checked
+    ]
 
 
 def _topologies_and_problems(inputs: Inputs, dry: bool) -> tuple[list, list[Problem], list[UserWarning]]:

@@ -302,7 +302,11 @@ class RunOutcome:
 
     def _warning_entries(self) -> dict[str, list]:
         entries = {}
-        messages = [*self.setup.warnings, *map(str, self.run.warnings + self.warnings)]
+        messages = [
+            *self.setup.warnings,
+            *self.setup.event_warnings,
+            *map(str, self.run.warnings + self.warnings),
+        ]
         if messages:
             entries["warnings"] = list(dict.fromkeys(messages))
         if any(isinstance(warning, DivergenceWarning) for warning in self.warnings):

@@ -72,7 +72,8 @@ class Setup:
         trace_name: The name under which the events are saved. If several setups share their events, it is the name of the first
             of these setups.
         events_wall_s: The wall time in which the events were generated.
-        warnings: The messages of the warnings that were issued about the inputs and the events.
+        warnings: The messages of the warnings that were issued about the inputs.
+        event_warnings: The same for the events. They are replaced with the events when a run is extended.
         tuned: The hyperparameter values that tuning chose, by dotted key, or None if the algorithm was not tuned.
     """
 
@@ -100,6 +101,7 @@ class Setup:
     trace_name: str = ""
     events_wall_s: float = 0.0
     warnings: tuple[str, ...] = ()
+    event_warnings: tuple[str, ...] = ()
     tuned: Mapping[str, Any] | None = None
 
     @property

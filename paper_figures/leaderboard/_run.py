@@ -14,8 +14,7 @@ from typing import Any
 import numpy as np
 
 import decentral
-from decentral import RunWarning
-from decentral.errors import InvalidInput
+from decentral.errors import DivergenceWarning, GridEdgeWarning, InvalidInput
 from decentral.plotting import save_figure
 from paper_figures.leaderboard._files import check_replaceable, claim, scores_json, write_text
 from paper_figures.leaderboard._registered import registered_algorithms, with_registered
@@ -124,9 +123,8 @@ def _computed(
     """Compute the runs that the sweep in ``folder`` lacks, and return all their scores by name."""
     with warnings.catch_warnings():
         # The table marks these runs.
-        warnings.filterwarnings(
-            "ignore", ".*(value that was tried|the run diverged|Further warnings)", RunWarning
-        )
+        warnings.simplefilter("ignore", GridEdgeWarning)
+        warnings.simplefilter("ignore", DivergenceWarning)
         # Each point is a whole spec, so that the folder stays usable after the leaderboard's spec has been edited.
         sweep = decentral.sweep({"name": "leaderboard"}, points=specs, out=folder, **sweep_options)
         runs = {spec_hash(run.tables): run for run in sweep}

@@ -12,7 +12,7 @@ from matplotlib.axes import Axes
 
 from decentral.cluster import Cluster, Faults
 from decentral.errors import Conflict
-from decentral.experiment.batch import precision
+from decentral.experiment.batch import precision_of
 from decentral.experiment.spec import load_spec
 from decentral.plotting.style import INK
 from decentral.problem import Problem
@@ -149,7 +149,7 @@ def bounds_of_run(run: RunFolder, algorithm: str) -> dict[str, np.ndarray]:
     )  # Unlike the packaged spec, this one has the tuned learning rates.
     time_s, gaps = run.metric(algorithm, "time_s"), run.metric(algorithm, "suboptimality")[:, 0]
     protocol, method, per_seed = spec.protocols()[algorithm], spec.algorithms[algorithm], []
-    with precision(spec):
+    with precision_of(spec):
         for seed, times, gap in zip(spec.seed_range, time_s, gaps, strict=True):
             problem = spec.problem_of(seed)
             environment = environment_of(

@@ -438,8 +438,11 @@ def test_seeds_that_stop_at_different_times_are_computed_again(tmp_path):
     decentral.run(tables(stop={"kind": "gradients", "gradients": 100}), out=tmp_path, plot=False)
     with pytest.warns(RestartWarning):
         decentral.resume(tmp_path, stop=StopAtGradients(150), plot=False)
+    extended = decentral.load(tmp_path)[0]
+    assert len(extended.warnings) == 1
     assert_same_result(
-        decentral.load(tmp_path)[0], simulated(tables(stop={"kind": "gradients", "gradients": 150}))
+        dataclasses.replace(extended, warnings=()),
+        simulated(tables(stop={"kind": "gradients", "gradients": 150})),
     )
 
 

@@ -406,3 +406,22 @@ def test_the_direction_of_the_target_applies_only_to_the_targets_metric():
     grid = {"optimizer": {"learning_rate": [0.1, 1.0]}}
     assert deciding(Tune(grid), record, recorded) == ("validation_score", "above")
     assert deciding(Tune(grid, metric="loss"), record, recorded) == ("loss", "below")
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "values"),
+    [
+        ("diloco", "outer_optimizer.learning_rate", [0.5, 0.7]),
+        ("demo", "outer_optimizer.learning_rate", [0.5, 0.7]),
+        ("gossip", "protocol.kind", ["poisson", "rendezvous"]),
+        ("local_sgd", "protocol", [{"local_steps": 2}, {"local_steps": 3}]),
+    ],
+)
+def test_a_tuned_value_acts_as_if_it_stood_in_the_table(kind, key, values):
+    name, _, nested = key.partition(".")
+    source = tables({name: {nested: values} if nested else values}, kind)
+    (method,) = load_spec(source).experiment().at({kind: {key: values[1]}}).methods
+    del source["tune"]
+    source["algorithm"][0][name] = {nested: values[1]} if nested else values[1]
+    (expected,) = load_spec(source).experiment().methods
+    assert (method.algorithm, method.protocol) == (expected.algorithm, expected.protocol)

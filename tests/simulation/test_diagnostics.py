@@ -68,3 +68,27 @@ def test_only_one_function_of_the_package_issues_warnings():
     assert [path.name for path in (ROOT / "decentral").rglob("*.py") if call.search(path.read_text())] == [
         "errors.py"
     ]
+
+
+def test_a_warning_about_a_table_is_issued_once_and_kept(tmp_path):
+    algorithm = {"kind": "gossip", "optimizer": SGD | {"nesterov": True}}
+    problem = {"kind": "quadratic", "d": 2}
+    ring = {"kind": "ring", "n": 3}
+    stop = {"kind": "time", "time_s": 9.0}
+    spec = {"name": "tiny", "problem": problem, "topology": ring, "stop": stop, "algorithm": [algorithm]}
+    results = [recorded(decentral.simulate, problem, ring, algorithm, stop=stop)]
+    comparisons = [
+        recorded(decentral.compare, problem, ring, [algorithm], stop=stop),
+        recorded(decentral.run, spec, out=tmp_path, plot=False),
+    ]
+    results += [(comparison[0], issued) for comparison, issued in comparisons]
+    for result, (message,) in results:
+        assert "nesterov" in message
+        assert result.warnings == (message,)
+
+
+def test_an_extended_run_drops_the_findings_about_its_earlier_events():
+    with pytest.warns(RunWarning, match="no worker computed"):
+        short = decentral.simulate(quadratic(n=3, d=2), "ring", decentral.Gossip(SGD), stop=0.01)
+    longer, _ = recorded(decentral.resume, short, stop=9.0)
+    assert not set(short.warnings) & set(longer.warnings)

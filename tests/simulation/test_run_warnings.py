@@ -251,7 +251,7 @@ class Complaining(Rendezvous):
     """A protocol that warns in every pass over its events, with another number for each seed."""
 
     def diagnose(self, run):
-        warnings.warn(f"link 3 has {run.seed + 10} messages queued.", stacklevel=1)
+        decentral.errors.warn(f"link 3 has {run.seed + 10} messages queued.")
 
 
 @pytest.mark.slow

@@ -66,7 +66,7 @@ function ofStyle(name) {
   return found;
 }
 
-/** Decode the output of packed() in decentral.apps.report.page (little-endian values, zlib, base64) into a typed array. */
+/** Decode the output of packed() in decentral.plotting.report.page (little-endian values, zlib, base64) into a typed array. */
 async function unpacked(text, Kind) {
   const bytes = Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0));
   const stream = new Blob([bytes]).stream().pipeThrough(new DecompressionStream("deflate"));

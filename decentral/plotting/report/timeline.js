@@ -1,6 +1,6 @@
 // The Gantt chart of a run. It draws individual events where they are stored and fit on the screen, and busy fractions elsewhere.
 
-const SPAN = 2 ** 32 - 2; // The number of ticks in a run, as in decentral.apps.report.timeline
+const SPAN = 2 ** 32 - 2; // The number of ticks in a run, as in decentral.plotting.report.timeline
 const LOST = 1; // The outcome code of a lost message or a discarded computation.
 const RED = "#bd1f01";
 const MOST_LINES = 1500;

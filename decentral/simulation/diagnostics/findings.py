@@ -34,16 +34,10 @@ def issue(warnings: Iterable[UserWarning]) -> None:
         warn(warning)
 
 
-def with_warnings(setup: Setup, warnings: Iterable[UserWarning]) -> Setup:
-    """Return a setup that keeps further warnings for its result."""
-    messages = dict.fromkeys([*setup.warnings, *map(str, warnings)])
-    return dataclasses.replace(setup, warnings=tuple(messages))
-
-
 def diagnosed(
     setup: Setup, checks: Iterable[Callable[[Setup], Iterable[Finding]]], noticed: Iterable[Finding] = ()
 ) -> Setup:
     """Run checks, and issue and keep their findings after those that the run's components have ``noticed``."""
     warnings = named(setup.name, [*noticed, *findings_of(setup, checks)])
     issue(warnings)
-    return with_warnings(setup, warnings)
+    return dataclasses.replace(setup, event_warnings=tuple(map(str, warnings)))
