@@ -98,3 +98,9 @@ from .topology import Topology as Topology
 from .trace.trace import Trace as Trace
 
 __version__: str
+from .algorithm import LTADMM as LTADMM
+from .algorithm import SPARTA as SPARTA
+from .algorithm import ClippedGossip as ClippedGossip
+from .algorithm import PerWorker as PerWorker
+from .algorithm import QuasiGlobalMomentum as QuasiGlobalMomentum
+from .algorithm import RelaySGD as RelaySGD

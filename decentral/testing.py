@@ -19,13 +19,15 @@ import numpy as np
 
 from decentral._internal import ranks
 from decentral._internal.arrays import unwrap_keys
-from decentral._internal.pytrees import PyTree
+from decentral._internal.pytrees import PyTree, of_worker
 from decentral.algorithm import Algorithm
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.errors import Conflict, DecentralError, InvalidInput
-from decentral.executor.instructions import INSTRUCTIONS, Actor, Local, communicate
+from decentral.executor.instructions import INSTRUCTIONS, Actor, FromWorker, Local, apply_message, communicate
+from decentral.executor.program import stack_algorithms
 from decentral.problem import Problem, from_sample_loss
 from decentral.protocol import Environment, Poisson
+from decentral.simulation.shapes import check_hyperparameter_shapes, shapes_of
 from decentral.topology import Topology, named
 
 __all__ = ["AlgorithmCheckFailed", "check_algorithm"]
@@ -67,7 +69,7 @@ def check_algorithm(
 
     * ``resolve``: The algorithm can fill in its unset step sizes for the given problem and graph. Doing so a second time changes
       nothing.
-    * ``pytree``: The class is decorated with :func:`decentral.pytree`, and its leaves are numeric scalars. Changing their values
+    * ``pytree``: The class is decorated with :func:`decentral.pytree`, and its leaves are numeric. Changing their values
       does not change the pytree structure, so it causes no recompilation.
     * ``traced``: JAX can trace every method, with the hyperparameters traced too.
     * ``shapes``: The algorithm's methods return arrays of consistent shapes and dtypes:
@@ -82,6 +84,8 @@ def check_algorithm(
       ``flow(flow(s, a), b) = flow(s, a + b)``.
     * ``conserved``: The method ``Algorithm.conserved`` returns a quantity whose sum over the workers must not be changed by
       communication. This is checked for a pairwise exchange, an average or a doubly stochastic mixing step.
+    * ``shared``: An entry of a message that is summed stands for the same parameter at every worker, so a random mask must come
+      from ``local.shared_key``, or be undone by ``decode``.
     * ``pure``: The same arguments give bitwise identical results, and the arguments are not modified.
 
     All checks except ``resolve`` and ``pytree`` run once per floating-point precision. Their failures are reported with the
@@ -199,12 +203,15 @@ def _run_checks(bench: _Bench, failures: dict[str, str]) -> None:
     shapes = attempt("traced", _trace, functions)
     if shapes is None or not attempt("shapes", _check_shapes, *shapes):
         return  # The remaining checks would fail for the same reason.
+    attempt("traced", lambda bench: shapes_of(bench.problem, bench.algorithm))  # This rejects free gradients.
     vmapped_functions = _batched(functions)
     samples = attempt("vmap", _samples, vmapped_functions)
     if samples is None:
         return
     attempt("flow", _check_flow, vmapped_functions, samples)
     attempt("conserved", _check_conserved, samples)
+    if bench.pattern in ("mix", "push_sum", "average") and not bench.environment.requirements.per_neighbor:
+        attempt("shared", _check_shared, functions, samples)
     unbatched_results = attempt("pure", _check_pure, functions, samples)
     if unbatched_results is not None:
         attempt("vmap", _check_vmap, vmapped_functions, samples, unbatched_results)
@@ -217,7 +224,7 @@ def _run_checks(bench: _Bench, failures: dict[str, str]) -> None:
 class _Bench:
     """The inputs that all checks share.
 
-    ``algorithm`` is resolved. ``array_algorithm`` is a copy whose hyperparameters are arrays of ``dtype``, as in a simulation.
+    ``algorithm`` is resolved. ``array_algorithm`` is the first worker's copy, whose hyperparameters are arrays.
     """
 
     algorithm: Algorithm
@@ -233,7 +240,7 @@ class _Bench:
         cls, algorithm: Algorithm, environment: Environment, problem: Problem, seed: int, pattern: str
     ) -> _Bench:
         dtype = np.dtype(problem.dtype).name
-        array_algorithm = jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), algorithm)
+        array_algorithm, _ = stack_algorithms([of_worker(algorithm, 0)], dtype)
         return cls(algorithm, array_algorithm, problem, environment, dtype, seed, pattern)
 
     @property
@@ -260,7 +267,10 @@ class _Bench:
         def oracle(params, key, count):
             return self.problem.oracle(algorithm.oracle)(params, self.problem.shards, worker, key, count)
 
-        return Actor(state, elapsed, jnp.uint32(0), algorithm, oracle, key, None, worker)
+        actor = Actor(state, elapsed, jnp.uint32(0), algorithm, oracle, key, None, worker)
+        if self.environment.requirements.per_neighbor:
+            actor = actor._replace(neighbors=jnp.asarray(self.environment.neighbors[0]))
+        return actor._replace(seed_key=jax.random.key(self.seed))
 
 
 def _small_problem(n: int, dtype: str, seed: int) -> Problem:
@@ -292,9 +302,13 @@ def _functions(bench: _Bench) -> dict[str, Callable]:
     def message(algorithm, state, worker, key):
         # Local gives the method the worker's index and gradient oracle, as in a simulation.
         actor = bench.actor(algorithm, state, elapsed=jnp.zeros((), bench.dtype), worker=worker, key=key)
-        return algorithm.message(state, Local(actor), key)
+        is_collective = bench.pattern in ("mix", "push_sum", "average")
+        return algorithm.message(state, Local(actor, actor.port_to(1), is_collective=is_collective), key)
 
     def receive(algorithm, sent, theirs, mine):
+        if bench.environment.requirements.per_neighbor:
+            actor = bench.actor(algorithm, sent, jnp.zeros((), bench.dtype), worker=0, key=None)
+            return apply_message(actor, sent, FromWorker(theirs, actor.neighbors[0]), FromWorker(mine, 0))
         # A server's reply arrives as it is, whereas a worker's message may be compressed.
         theirs = theirs if bench.has_server else algorithm.decode(theirs)
         weight = 1.0
@@ -412,6 +426,7 @@ def _resolve(
     ``"exchange"``, and defaults to the first one that the algorithm supports.
     """
     requirements = algorithm.requirements(Environment(topology))
+    requirements.check_effects()
     pattern = requirements.patterns[0] if pattern is None else pattern
     if pattern not in requirements.patterns:
         raise _Failed(
@@ -433,19 +448,20 @@ def _resolve(
         raise _Failed(
             f"resolve must leave a resolved algorithm unchanged, but a second call changes {resolved} to {resolved_twice}."
         )
+    check_hyperparameter_shapes(resolved, topology.n)
     return resolved, environment, pattern
 
 
 def _check_pytree(algorithm: Algorithm) -> None:
-    """Check that the algorithm is a pytree of scalars whose values do not affect its structure."""
+    """Check that the algorithm is a pytree of numbers whose values do not affect its structure."""
     leaves, structure = jax.tree.flatten(algorithm)
     # JAX treats an object of an unregistered class as a single leaf.
     if any(leaf is algorithm for leaf in leaves):
         raise _Failed("The class is not registered as a JAX pytree. Decorate it with @decentral.pytree.")
     for path, leaf in jax.tree_util.tree_flatten_with_path(algorithm)[0]:
-        if isinstance(leaf, bool) or not np.issubdtype(np.asarray(leaf).dtype, np.number) or np.ndim(leaf):
+        if isinstance(leaf, bool) or np.asarray(leaf).dtype.kind not in "biuf":
             raise _Failed(
-                f"The field {jax.tree_util.keystr(path)} = {leaf!r} is not a numeric scalar. "
+                f"The field {jax.tree_util.keystr(path)} = {leaf!r} is not a number or an array. "
                 "Declare it with decentral.static(...)."
             )
     rebuilt = jax.tree.unflatten(structure, leaves)
@@ -462,7 +478,7 @@ def _same_values(algorithm: Algorithm, other: Algorithm) -> bool:
     leaves, structure = jax.tree.flatten(algorithm)
     others, other_structure = jax.tree.flatten(other)
     return structure == other_structure and all(
-        a is b or bool(a == b) for a, b in zip(leaves, others, strict=True)
+        a is b or np.array_equal(a, b) for a, b in zip(leaves, others, strict=True)
     )
 
 
@@ -473,7 +489,6 @@ def _trace(bench: _Bench, functions: dict[str, Callable]) -> tuple[dict[str, PyT
     scalar = jax.ShapeDtypeStruct((), bench.dtype)
     worker = jax.ShapeDtypeStruct((), jnp.int32)
     inputs = {"params": params, "gradient": params, "key": key, "dt": scalar, "worker": worker}
-    abstract_algorithm = jax.tree.map(lambda leaf: scalar, bench.array_algorithm)
     outputs = {}
 
     def trace(name):
@@ -481,7 +496,7 @@ def _trace(bench: _Bench, functions: dict[str, Callable]) -> tuple[dict[str, PyT
             # JAX caches the traced shapes of each function object, so a new lambda is needed to trace it again.
             return jax.eval_shape(
                 lambda *arguments: functions[name](*arguments),
-                abstract_algorithm,
+                bench.array_algorithm,
                 *(inputs[need] for need in NEEDS[name]),
             )
         except Exception as error:
@@ -560,7 +575,8 @@ def _check_flow(bench: _Bench, batched: dict[str, Callable], samples: dict) -> N
 
 
 def _check_conserved(bench: _Bench, samples: dict) -> None:
-    if not bench.sends or bench.has_server:
+    # The sample states have no common graph, on which messages per neighbor could be paired.
+    if not bench.sends or bench.has_server or bench.environment.requirements.per_neighbor:
         return
     elapsed = jnp.linspace(0.6, 1.7, STATES, dtype=bench.dtype)
     columns = (samples["state"], elapsed, samples["worker"], samples["key"])
@@ -568,6 +584,31 @@ def _check_conserved(bench: _Bench, samples: dict) -> None:
     for before, after in jax.jit(partial(_conserved_sums, bench))(bench.array_algorithm, columns):
         gap = _gap(after, before, max(_largest(samples["state"]), _largest(before)))
         _check_tolerance(gap, bench, f"{what} changes the sum of the values that `conserved` returns")
+
+
+def _check_shared(bench: _Bench, functions: dict[str, Callable], samples: dict) -> None:
+    """Check that the entries of a compact message respond to the same parameters, whatever the worker and its key."""
+    algorithm = bench.array_algorithm
+    params = _row(samples["params"], 0)
+
+    def response(worker, key):
+        def sent(params):
+            state = algorithm.update(algorithm.init(params, key), params, key)
+            message, _ = functions["message"](algorithm, state, worker, key)
+            return algorithm.decode(message)
+
+        return jax.jvp(sent, (params,), (_row(samples["params"], 1),))[1]
+
+    # Entries in the shape of a parameter stand for that parameter, even if they are rounded at random.
+    dense_shapes = {(), *(leaf.shape for leaf in jax.tree.leaves(params))}
+    for leaf in jax.tree.leaves(jax.vmap(response)(samples["worker"], samples["key"])):
+        if leaf.shape[1:] in dense_shapes or not jnp.issubdtype(leaf.dtype, jnp.floating):
+            continue
+        if np.any((leaf != 0) & (leaf[0] != 0) & ~np.isclose(leaf, leaf[0], rtol=1e-3)):
+            raise _Failed(
+                "The workers' messages are summed, but an entry stands for different parameters at different workers. Draw "
+                "a common mask from local.shared_key, or send the indices and expand the message in decode."
+            )
 
 
 def _conserved_sums(bench: _Bench, algorithm: Algorithm, columns: tuple) -> list[tuple[PyTree, PyTree]]:

@@ -33,7 +33,8 @@ NO = "–"
 SGD = {"kind": "sgd", "learning_rate": 0.01}
 STEP_SIZES = {
     "DeMo": {"outer_optimizer": SGD | {"kind": "sign_sgd"}},
-    "GradientTracking": {"learning_rate": 0.01},
+    "QuasiGlobalMomentum": {"learning_rate": 0.01},
+    "LTADMM": {"learning_rate": 0.01},
 }
 """The step sizes without a default, other than the learning rate of ``optimizer``."""
 OWN_OPTIMIZER = ("A2CiD2", "DeMo", "Gossip")

@@ -7,6 +7,9 @@ import re
 from typing import Any, TypeVar, dataclass_transform
 
 import jax
+import numpy as np
+
+from decentral.errors import InvalidInput
 
 Class = TypeVar("Class", bound=type)
 
@@ -73,3 +76,46 @@ def pytree(cls: Class) -> Class:
 
     jax.tree_util.register_pytree_with_keys(cls, flatten, unflatten)
     return cls
+
+
+@pytree
+class PerWorker:
+    """A hyperparameter with one value per worker, for any traced field of an algorithm.
+
+    The methods that take a state see only the value of their own worker. ``PerWorker(numpy.arange(n))`` gives each worker its
+    index. A server sees the value of the worker that it serves.
+
+    Args:
+        values: An array whose first axis has one entry per worker. Integers and booleans keep their type.
+
+    Example:
+        >>> import decentral
+        >>> method = decentral.A2CiD2(0.02, eta=decentral.PerWorker([0.1, 0.1, 0.5, 0.5]))
+        >>> result = decentral.simulate(decentral.problem.quadratic(n=4, d=3), "ring", method, stop=10.0)
+    """
+
+    values: Any
+
+    def __post_init__(self) -> None:
+        values = np.asarray(self.values)
+        if values.dtype.kind not in "biuf" or not values.ndim or not np.isfinite(values).all():
+            raise InvalidInput("values", self.values, "an array of finite numbers, with one entry per worker")
+        object.__setattr__(self, "values", values)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, PerWorker) and np.array_equal(self.values, other.values)
+
+    def __hash__(self) -> int:
+        return hash(np.shape(self.values))
+
+
+def is_per_worker(node: object) -> bool:
+    """Return whether a node of a pytree is a ``PerWorker``."""
+    return isinstance(node, PerWorker)
+
+
+def of_worker(tree: PyTree, worker: Any) -> PyTree:
+    """Replace each ``PerWorker`` in a pytree by one worker's value."""
+    return jax.tree.map(
+        lambda node: node.values[worker] if is_per_worker(node) else node, tree, is_leaf=is_per_worker
+    )

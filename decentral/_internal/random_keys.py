@@ -30,6 +30,7 @@ class Draw(IntEnum):
     STAGE_MESSAGE = 12
     INITIAL_SERVER_STATE = 13
     OPTIMIZER_NOISE = 14
+    SHARED = 15
 
 
 @partial(jax.jit, static_argnums=1)

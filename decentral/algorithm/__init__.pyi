@@ -9,11 +9,14 @@ from .async_local_sgd import AsyncLocalSGD as AsyncLocalSGD
 from .base import ALGORITHMS as ALGORITHMS
 from .base import Algorithm as Algorithm
 from .base import Optimizer as Optimizer
+from .base import PerWorker as PerWorker
 from .base import State as State
+from .base import neighbor_mask as neighbor_mask
 from .base import pytree as pytree
 from .base import static as static
 from .choco import CHOCO as CHOCO
 from .choco import CHOCOState as CHOCOState
+from .clipped_gossip import ClippedGossip as ClippedGossip
 from .compression import COMPRESSORS as COMPRESSORS
 from .compressor import Compressor as Compressor
 from .continuized import Continuized as Continuized
@@ -40,6 +43,8 @@ from .gradient_tracking import GradientTracking as GradientTracking
 from .gradient_tracking import GradientTrackingState as GradientTrackingState
 from .halos import HALoS as HALoS
 from .local_sgd import LocalSGD as LocalSGD
+from .lt_admm import LTADMM as LTADMM
+from .lt_admm import LTADMMState as LTADMMState
 from .momentum_look_ahead import MomentumLookAhead as MomentumLookAhead
 from .msda import MSDA as MSDA
 from .msda import MSDAState as MSDAState
@@ -49,6 +54,10 @@ from .petra import PETRA as PETRA
 from .pipeline import StageAlgorithm as StageAlgorithm
 from .pipeline import StagePass as StagePass
 from .pipeline import StageState as StageState
+from .quasi_global_momentum import QuasiGlobalMomentum as QuasiGlobalMomentum
+from .quasi_global_momentum import QuasiGlobalMomentumState as QuasiGlobalMomentumState
+from .relay_sgd import RelaySGD as RelaySGD
+from .relay_sgd import RelaySGDState as RelaySGDState
 from .ringleader import Ringleader as Ringleader
 from .server import QuorumAlgorithm as QuorumAlgorithm
 from .server import ServerAlgorithm as ServerAlgorithm
@@ -56,6 +65,8 @@ from .sgd import SGD as SGD
 from .sgp import SGP as SGP
 from .sgp import SGPState as SGPState
 from .sparse_loco import SparseLoCo as SparseLoCo
+from .sparta import SPARTA as SPARTA
+from .sparta import SPARTAState as SPARTAState
 from .streaming_diloco import StreamingDiLoCo as StreamingDiLoCo
 from .streaming_diloco import StreamingState as StreamingState
 from .wp import WP as WP

@@ -13,11 +13,11 @@ from typing import Protocol as TypingProtocol
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
 from decentral._internal import lazy_names
 from decentral._internal.config.kinds import function_of, made, split_table
 from decentral._internal.lazy_names import Kinds
+from decentral._internal.pytrees import PerWorker as PerWorker
 from decentral._internal.pytrees import PyTree
 from decentral._internal.pytrees import pytree as pytree
 from decentral._internal.pytrees import static as static
@@ -66,6 +66,11 @@ ALGORITHMS = Kinds.of(
     extra="EXTRA",
     d2="D2",
     gradient_tracking="GradientTracking",
+    quasi_global_momentum="QuasiGlobalMomentum",
+    relay_sgd="RelaySGD",
+    clipped_gossip="ClippedGossip",
+    lt_admm="LTADMM",
+    sparta="SPARTA",
     petra="PETRA",
     dfa="DFA",
     acco="ACCO",
@@ -246,15 +251,6 @@ class Algorithm:
         return "gradient" if self.feedback is None else self.feedback
 
     @property
-    def gradients_per_message(self) -> int:
-        """The number of gradients that a worker computes inside :meth:`message` each time it sends, which is 0 by default.
-
-        To compute a gradient inside :meth:`message`, an algorithm calls ``local.gradient(params)``, where ``local`` is an
-        argument of that method. The simulator adds these gradients to the run's gradient count.
-        """
-        return 0
-
-    @property
     def events_per_update(self) -> int:
         """The number of gradients, or of all-reduced mean gradients, that the algorithm combines into one parameter update.
 
@@ -289,44 +285,6 @@ class Algorithm:
         """
         return "cluster"
 
-    def exchange_weights(self, environment: Environment) -> np.ndarray | None:
-        """Return, for each edge of the graph, the factor that scales the averaging step of a pairwise exchange on that edge.
-
-        By default, edges with long delays get factors below 1, which keeps averaging stable (:doc:`/delays`). The simulator calls
-        this method before a run with pairwise exchanges and simulated link delays. In each exchange, it then passes the edge's
-        factor to :meth:`receive` as ``weight``.
-
-        Args:
-            environment: The run's communication graph, rates and delays.
-
-        Returns:
-            An array of shape ``(edges,)``, or None for a factor of 1 on every edge.
-        """
-        return environment.delayed.weights if self.step_sizes == "cluster" else None
-
-    def update_weights(self, environment: Environment) -> np.ndarray | None:
-        """Return a weight for each worker's gradient updates, for example to compensate for unequal worker speeds.
-
-        Each worker's weight is passed to :meth:`with_update_weight`, which applies it.
-
-        Args:
-            environment: The run's communication graph, rates and delays.
-
-        Returns:
-            An array of shape ``(n,)`` for n workers, or None (the default) to treat all workers equally.
-        """
-        return None
-
-    def with_update_weight(self, weight) -> Algorithm:
-        """Return a copy of the algorithm whose gradient updates are scaled for one worker.
-
-        An algorithm must define this method if its :meth:`update_weights` returns weights.
-
-        Args:
-            weight: This worker's entry of :meth:`update_weights`, as a scalar that JAX traces.
-        """
-        raise self._lacks("with_update_weight(weight)")
-
     def requirements(self, environment: Environment) -> Requirements:
         """Return a description of the communication that the algorithm needs, such as pairwise exchanges or an all-reduce.
 
@@ -357,9 +315,7 @@ class Algorithm:
             >>> decentral.DiLoCo().default_protocol(n_workers=8) == decentral.Rounds()
             True
         """
-        # The patterns do not depend on the graph, whose constants take long to compute if it is large.
-        graph = named("ring", n=min(n_workers, 16))
-        requirements = self.requirements(Environment(graph))
+        requirements = declared_requirements(self, n_workers)
         pattern = check_choice("requirements.patterns", requirements.patterns[0], USUAL_PROTOCOLS)
         return made("protocol", USUAL_PROTOCOLS[pattern], PROTOCOLS, ())
 
@@ -443,8 +399,11 @@ class Algorithm:
 
         Args:
             state: The sender's state.
-            local: An object with the sender's index, ``local.worker``, and its gradient oracle, ``local.gradient(params)``.
-            key: A JAX random key for this message, for example for a random compressor.
+            local: An object with the sender's index, ``local.worker``. In an average or a mixing step, ``local.shared_key`` is a
+                random key that all workers have in common. With ``Requirements(per_neighbor=True)``, ``local.port`` is the
+                receiver's position in the sender's row of ``environment.neighbors``. With the pattern ``"dual_exchange"``,
+                ``local.gradient(params)`` computes the message's one gradient.
+            key: A JAX random key for this message, for example for a random compressor. It differs between workers.
 
         Returns:
             A pair ``(message, state)``. The message is a pytree of arrays with fixed shapes, and its size in bytes determines the
@@ -462,6 +421,10 @@ class Algorithm:
     def receive(self, state, message, mine, weight):
         """Return a worker's new state after it has received ``message``.
 
+        With ``Requirements(per_neighbor=True)``, the last three arguments have a leading axis with one row per port.
+        ``weight[p]`` is the entry of the mixing matrix, or half the usual factor outside of mixing steps. If nothing has arrived
+        on a port, its weight is 0 and its row of ``message`` equals that of ``mine``.
+
         Args:
             state: The receiver's state.
             message: The received message, after :meth:`decode`. If the workers communicate with a mixing matrix or an all-reduce,
@@ -469,7 +432,7 @@ class Algorithm:
             mine: The receiver's own message in the same exchange, also decoded. Gossip, for example, moves along
                 ``message - mine``. If the receiver sent nothing, this is the message that it would send now.
             weight: A factor of at most 1, by which the algorithm should multiply its averaging step. The factor keeps averaging
-                stable over links with delays, so an algorithm that ignores it may diverge (see :meth:`exchange_weights`). It is
+                stable over links with delays, so an algorithm that ignores it may diverge (:doc:`/delays`). It is
                 always 1 unless the run has both link delays and pairwise exchanges on Poisson clocks.
         """
         raise self._lacks("receive(state, message, mine, weight)")
@@ -560,11 +523,6 @@ class WithOptimizer(Algorithm):
             )
             check_no_own_iterate(state, f"the communication of {type(self).__name__}", remedy)
 
-    def with_update_weight(self, weight) -> WithOptimizer:
-        weighted = copy.copy(self)  # The constructor would check values that are traced here.
-        object.__setattr__(weighted, "optimizer", with_scaled_steps(self.optimizer, weight))
-        return weighted
-
     def init(self, params, key) -> PyTree:
         return State(params, self.optimizer.transformation().init(params))
 
@@ -579,6 +537,37 @@ class WithOptimizer(Algorithm):
         if is_evaluated_elsewhere(getattr(state, "optimizer", None)):  # A server may have no optimizer.
             return self.optimizer.eval_params(state.x, state.optimizer)
         return state.x
+
+
+def with_step_scale(algorithm: Any, scale: jax.Array) -> Any:
+    """Return a copy of a ``WithOptimizer`` whose optimizer's steps are multiplied by a traced scalar."""
+    scaled = copy.copy(algorithm)  # The constructor would check values that are traced here.
+    object.__setattr__(scaled, "optimizer", with_scaled_steps(algorithm.optimizer, scale))
+    return scaled
+
+
+def declared_requirements(algorithm: Algorithm, n_workers: int = 4) -> Requirements:
+    """Return an algorithm's requirements on a small ring, for those of them that do not depend on the graph."""
+    # The constants of a large graph take long to compute.
+    return algorithm.requirements(Environment(named("ring", n=min(n_workers, 16))))
+
+
+def neighbor_mask(algorithm: Algorithm, environment: Environment | None) -> PerWorker:
+    """Return which of each worker's ports lead to a neighbor, as booleans of shape ``(workers, ports)``.
+
+    Args:
+        algorithm: The algorithm that needs the mask, which is named in the error.
+        environment: The argument of :meth:`~decentral.Algorithm.resolve`.
+
+    Raises:
+        InvalidInput: The graph is unknown.
+    """
+    if environment is None:
+        message = (
+            f"{type(algorithm).__name__} keeps state per neighbor, so it needs the graph. Pass the topology."
+        )
+        raise Conflict("environment", message)
+    return PerWorker(environment.neighbors >= 0)
 
 
 def known(name: str, value: float | None, advice: str) -> float:

@@ -91,10 +91,6 @@ class Continuized(Accelerated):
     def oracle(self) -> str:
         return "dual"
 
-    @property
-    def gradients_per_message(self) -> int:
-        return 1
-
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(exchanges_per_time_unit=2 / environment.topology.n, patterns=("dual_exchange",))
 

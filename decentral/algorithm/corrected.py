@@ -13,9 +13,7 @@ Own = TypeVar("Own", bound="Corrected")
 
 @pytree
 class Corrected(Algorithm):
-    """The base class of EXTRA, D² and gradient tracking, which remove the bias of decentralized SGD on non-IID data.
-
-    In every round, each worker computes one gradient and mixes once with its neighbors.
+    """The base class of methods with a constant step size, such as EXTRA and D², that correct D-PSGD on non-IID data.
 
     Args:
         learning_rate: The constant step size.

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import copy
+import dataclasses
 import math
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.accelerated import Accelerated, check_order
-from decentral.algorithm.base import STEP_SIZES, fill, known, leafwise, pytree, static
+from decentral.algorithm.base import STEP_SIZES, PerWorker, fill, known, leafwise, pytree, static
 from decentral.errors import Conflict, check_choice, check_flag, check_number, warn
 from decentral.protocol.base import Environment, Requirements
 
@@ -95,6 +94,9 @@ class DADAO(Accelerated):
             :math:`\tilde\delta = 1`, :math:`\gamma = 1/(4L)` and :math:`\tilde\gamma = 1/(4 \sqrt{L \nu})`.
         time_unit: The time unit of the differential equations, as a multiple of the workers' mean time per gradient. The default
             is 1 without a cluster. With a cluster, it is chosen to suit the delays and the workers' speeds.
+        gradient_time: Each worker's mean time per gradient, as a :class:`~decentral.PerWorker`. Its gradient steps are multiplied
+            by ``gradient_time / time_unit``, so that slow and fast workers influence the model equally. By default it is taken
+            from the cluster if the method adapts to one, and the steps are not scaled otherwise.
         step_sizes: ``"cluster"`` adapts the method to link delays and unequal worker speeds. ``"paper"`` keeps the paper's
             constants, with which a latency of 5 % of the time of a gradient can cause divergence.
         warm_start: Whether to start from :math:`\tilde x = x` and :math:`y = \tilde y = -\nu x`, which is a fixed point if all
@@ -133,6 +135,7 @@ class DADAO(Accelerated):
     delta: float | None = None
     delta_tilde: float | None = None
     time_unit: float | None = None
+    gradient_time: Any = dataclasses.field(default=None, kw_only=True)
     step_sizes: str = static(default="cluster", kw_only=True)
     warm_start: bool = static(default=True, kw_only=True)
 
@@ -147,39 +150,6 @@ class DADAO(Accelerated):
         return (
             self.step_sizes == "cluster" and environment is not None and bool(environment.exchanges_overlap)
         )
-
-    def update_weights(self, environment: Environment) -> np.ndarray | None:
-        """Return a weight for each worker's gradient steps, so that slow and fast workers influence the model equally.
-
-        A slow worker takes fewer steps, so its steps must be larger. :meth:`with_update_weight` applies the weights.
-
-        Args:
-            environment: The run's communication graph, rates and delays.
-
-        Returns:
-            Each worker's mean time per gradient, as an array of shape ``(workers,)``, or None if no weighting is needed. It is
-            None if the run has no cluster (a model of compute times and links), if ``step_sizes="paper"`` keeps the published
-            step sizes, or if the weights would not change any step.
-        """
-        if not self._adapts_to(environment):
-            return None
-        times = environment.delayed.gradient_times
-        # ``with_update_weight`` scales the steps by ``weight / time_unit``, which has no effect if both are 1.
-        return None if self.time_unit == 1 and (times == 1).all() else times
-
-    def with_update_weight(self, weight) -> DADAO:
-        """Return one worker's copy of the algorithm, with its gradient steps scaled to compensate for the worker's speed.
-
-        The step sizes ``gamma``, ``gamma_tilde``, ``delta`` and ``delta_tilde`` are multiplied by ``weight / time_unit``. The
-        hyperparameter ``time_unit`` is the unit of time in DADAO's differential equations.
-
-        Args:
-            weight: The worker's mean time per gradient, which is its entry of :meth:`update_weights`.
-        """
-        weighted = copy.copy(self)  # The constructor would check values that are traced here.
-        for name in ("gamma", "gamma_tilde", "delta", "delta_tilde"):
-            object.__setattr__(weighted, name, weight / self.time_unit * getattr(self, name))
-        return weighted
 
     def requirements(self, environment: Environment) -> Requirements:
         """Return the communication that DADAO needs, which is pairwise exchanges at the rate that its theory prescribes.
@@ -225,8 +195,10 @@ class DADAO(Accelerated):
                 environment.gradients_per_s,
             )
         unit = 1.0
+        gradient_time = None
         if environment is not None and self._adapts_to(environment):
             delayed = environment.delayed
+            gradient_time = PerWorker(delayed.gradient_times)
             unit = max(float(delayed.gradient_times.max()), math.sqrt(2 * delayed.chi_1 * delayed.chi_2))
             if self.time_unit is not None and self.time_unit < 0.8 * unit:
                 warn(
@@ -234,7 +206,8 @@ class DADAO(Accelerated):
                     "may diverge. Leave time_unit unset, and do not reuse the resolved algorithm of another run."
                 )
         # Rounding must not change the paper's constants where they apply.
-        return fill(self, time_unit=1.0 if math.isclose(unit, 1.0) else unit)._filled(problem, environment)
+        unit = 1.0 if math.isclose(unit, 1.0) else unit
+        return fill(self, time_unit=unit, gradient_time=gradient_time)._filled(problem, environment)
 
     def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
         # The resolved algorithm stores mu and L without the factors, so resolving it again does not apply them twice.
@@ -332,12 +305,14 @@ class DADAO(Accelerated):
         return DADAOState(*leafwise(leaf, *state))
 
     def update(self, state, gradient, key) -> DADAOState:
+        scale = 1 if self.gradient_time is None else self.gradient_time / self.time_unit
+
         def leaf(gradient, x, x_tilde, y_tilde):
             g = gradient - self.nu * x - y_tilde
             return (
-                x - self.gamma * g,
-                x_tilde - self.gamma_tilde * g,
-                y_tilde + (self.delta + self.delta_tilde) * g,
+                x - scale * self.gamma * g,
+                x_tilde - scale * self.gamma_tilde * g,
+                y_tilde + (scale * self.delta + scale * self.delta_tilde) * g,
             )
 
         x, x_tilde, y_tilde = leafwise(leaf, gradient, state.x, state.x_tilde, state.y_tilde)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import leafwise, pytree
-from decentral.algorithm.corrected import Corrected
+from decentral.algorithm.base import WithOptimizer, pytree
+from decentral.errors import check_integer, warn
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -20,17 +21,19 @@ class GradientTrackingState(NamedTuple):
         x: The worker's parameters.
         tracker: The worker's estimate of the mean gradient over all workers.
         gradient: The most recent gradient.
-        half: The parameters after the gradient step and before mixing.
+        half: The parameters after the gradient steps and before mixing.
+        optimizer: The state of the worker's optimizer.
     """
 
     x: PyTree
     tracker: PyTree
     gradient: PyTree
     half: PyTree
+    optimizer: PyTree
 
 
 @pytree
-class GradientTracking(Corrected):
+class GradientTracking(WithOptimizer):
     r"""Gradient tracking, in which each worker descends along its own estimate y of the mean gradient over all workers.
 
     Let :math:`x^k` stack the workers' models in round k, and let :math:`\nabla F(x^k)` stack their gradients. With the mixing
@@ -39,7 +42,12 @@ class GradientTracking(Corrected):
     .. math:: y^k = W y^{k-1} + \nabla F(x^k) - \nabla F(x^{k-1}), \qquad x^{k+1} = W (x^k - \alpha y^k)
 
     The mean of y over the workers always equals the mean gradient. Each message holds two vectors, the parameters and y. W may
-    change from round to round.
+    change from round to round. With an optimizer other than SGD, its step along y replaces :math:`-\alpha y`. With local steps,
+    each of them updates y and x, and only the last is followed by mixing.
+
+    On a directed graph, the method is Push-Pull. The trackers are mixed with a matrix C whose columns sum to one, and the models
+    with C scaled so that its rows do. A message then holds one more number, and the sender keeps the tracker of a lost one.
+    On an undirected graph, lost messages change the mean of y for good, and a warning says so.
 
     Our version differs from two published algorithms:
 
@@ -49,8 +57,11 @@ class GradientTracking(Corrected):
       :math:`y^k = W (y^{k-1} + \nabla F(x^k) - \nabla F(x^{k-1}))`.
 
     Args:
-        learning_rate: The step size :math:`\alpha`. It must be given, because the step sizes from theory are far too conservative
-            to serve as a default.
+        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments, an optax
+            transformation or the step size :math:`\alpha`. Its learning rate must be given, as a number or a schedule, because
+            the step sizes from theory are far too conservative to serve as a default.
+        local_steps: The number of gradients per round.
+        is_directed: Whether the method is Push-Pull. By default, this follows from the mixing matrix.
 
     References:
         Nedić, Olshevsky, Shi: Achieving geometric convergence for distributed optimization over time-varying graphs, SIAM J.
@@ -58,29 +69,61 @@ class GradientTracking(Corrected):
         https://github.com/mingyan08/NIDS (``fcns/NIDS.m``).
 
         Qu, Li: Harnessing smoothness to accelerate distributed optimization, IEEE TCNS 2018.
+
+        Pu, Shi, Xu, Nedić: Push-Pull gradient methods for distributed optimization in networks, IEEE TAC 2021 (not checked
+        against the paper).
     """
 
+    local_steps: int = 1
+    is_directed: bool | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_integer("algorithm.local_steps", self.local_steps)
+
     def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(patterns=("mix",), exact_rounds=True)
+        return Requirements(patterns=("mix", "push_sum"), local_steps=self.local_steps)
+
+    def resolve(self, problem: Any, environment: Environment | None) -> GradientTracking:
+        resolved = super().resolve(problem, environment)
+        if environment is None:
+            return resolved
+        is_directed = environment.requirements.patterns == ("push_sum",)
+        faults = environment.cluster_or_default.faults
+        if faults.mean_loss and not is_directed:
+            warn(
+                "GradientTracking loses a part of its trackers with each lost message, so it converges to a biased point. "
+                "Rounds(mixing='push_sum') returns that part to the sender."
+            )
+        if faults.outage and environment.on_return != "keep":
+            warn(
+                "GradientTracking replaces a tracker after each crash, so it converges to a biased point. "
+                "Set faults.on_return to 'keep'."
+            )
+        return replace(resolved, is_directed=True) if is_directed else resolved
 
     def init(self, params, key) -> GradientTrackingState:
         zero = jax.tree.map(jnp.zeros_like, params)
-        return GradientTrackingState(params, zero, zero, params)
+        return GradientTrackingState(params, zero, zero, params, self.optimizer.transformation().init(params))
+
+    def query_point(self, state):
+        return state.half
 
     def update(self, state, gradient, key) -> GradientTrackingState:
-        def leaf(x, tracker, old, new):
-            tracker = tracker + new - old
-            return tracker, x - self.learning_rate * tracker
-
-        tracker, half = leafwise(leaf, state.x, state.tracker, state.gradient, gradient)
-        return GradientTrackingState(state.x, tracker, gradient, half)
+        tracker = jax.tree.map(lambda y, new, old: y + new - old, state.tracker, gradient, state.gradient)
+        half, optimizer = self.optimizer.descend(state.half, tracker, state.optimizer)
+        return GradientTrackingState(state.x, tracker, gradient, half, optimizer)
 
     def message(self, state, local, key):
-        return (state.half, state.tracker), state
+        # The weighted sum of these ones is the sum of the receiver's row of the matrix.
+        one = jnp.ones((), jax.tree.leaves(state.x)[0].dtype) if self.is_directed else None
+        return (state.half, state.tracker, one), state
 
     def receive(self, state, message, mine, weight) -> GradientTrackingState:
-        x, tracker = jax.tree.map(lambda ours, mean: ours + weight * (mean - ours), mine, message)
-        return GradientTrackingState(x, tracker, state.gradient, x)
+        x, tracker, row_sum = message
+        if self.is_directed:
+            x = jax.tree.map(lambda leaf: leaf / row_sum, x)
+        return state._replace(x=x, tracker=tracker, half=x)
 
     def conserved(self, state):
-        return state.half, state.tracker
+        return state.tracker if self.is_directed else (state.half, state.tracker)

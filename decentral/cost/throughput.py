@@ -196,7 +196,8 @@ def _target_rounds(protocol: Protocol, environment: Environment, seed: int) -> f
         rounds = FEWEST_ROUNDS
     # The rounds before the first delayed average is due never wait, so they must be a small part of the trace.
     rounds_in_flight = environment.requirements.delay_steps // _local_steps(protocol, environment)
-    return max(rounds, 3 * FEWEST_ROUNDS * rounds_in_flight)
+    cycle = len(environment.costs.message_shares)
+    return max(rounds, 3 * FEWEST_ROUNDS * rounds_in_flight, FEWEST_ROUNDS * cycle)
 
 
 def _with_rescaled_faults(
@@ -469,7 +470,7 @@ def _message_bytes(op: Op, costs: StepCosts) -> float:
         costs.reply_bytes if sent.sender == SERVER and costs.reply_bytes else costs.message_bytes
         for sent in op.sends
     ]
-    return float(np.mean(sizes or [costs.message_bytes]))
+    return float(np.mean(sizes or [costs.message_bytes]) * np.mean(costs.message_shares))
 
 
 def _overload(protocol: Protocol, environment: Environment, seed: int, horizon_s: float) -> float:

@@ -118,11 +118,10 @@ def state_recorder(program: Program, holder: str, state_bank: str | None, per_pr
         states = held(program, context, banks, holder, n_models)
         n_seeds = context.seed_of.shape[0] // program.n_workers
 
-        def estimates(state, elapsed, seed_index):
-            return model_view(program.algorithm_of(context, seed_index), state, elapsed)
+        def estimates(state, elapsed, seed_index, model):
+            return model_view(program.algorithm_of(context, seed_index, model), state, elapsed)
 
-        seed_index = jnp.repeat(jnp.arange(n_seeds), n_models // n_seeds)
-        views = jax.vmap(estimates)(states, elapsed, seed_index)
+        views = jax.vmap(estimates)(states, elapsed, *jnp.divmod(jnp.arange(n_models), n_models // n_seeds))
         model_states = None
         if program.model_state is not None:
             model_states = (states if state_bank is None else banks[state_bank]).model_state

@@ -8,6 +8,7 @@ methods.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -16,8 +17,11 @@ import jax.numpy as jnp
 from decentral._internal.arrays import as_inexact
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import Draw
+from decentral.algorithm.base import choose
+from decentral.errors import Conflict
 from decentral.problem.model_state import (
     ModelTensors,
+    StateSum,
     as_summand,
     rebased_on_server,
     rebased_on_worker,
@@ -27,6 +31,12 @@ from decentral.problem.model_state import (
 )
 
 __all__ = ["INSTRUCTIONS"]
+
+FREE_GRADIENT = (
+    "A gradient from local.gradient would take no simulated time. Only the pattern 'dual_exchange' has one per message. "
+    "Return each point from query_point instead, and use the gradient in update. For several gradients of one batch, set "
+    "Requirements(gradients_per_batch=2, local_steps=2, exact_rounds=True)."
+)
 
 
 class Actor(NamedTuple):
@@ -47,6 +57,9 @@ class Actor(NamedTuple):
         number: The index of the worker within its seed.
         stage: In a pipeline, the ``StagePass`` that computes this stage's part of the model on the event's batch.
         weight_to: A function that returns the weight of an exchange with a given worker, or None if all weights are 1.
+        neighbors: The worker's row of ``Environment.neighbors`` if messages are per neighbor, and otherwise None.
+        seed_key: A random key that all workers of the seed have, or None to use ``key``.
+        periods: The periods of the parts of a message, as in ``Requirements``.
     """
 
     state: PyTree
@@ -59,6 +72,13 @@ class Actor(NamedTuple):
     number: Any = 0
     stage: Any = None
     weight_to: Callable | None = None
+    neighbors: Any = None
+    seed_key: jax.Array | None = None
+    periods: tuple[int, ...] = ()
+
+    def port_to(self, neighbor: Any) -> jax.Array | None:
+        """Return the port of a neighbor, or None if messages are not per neighbor."""
+        return None if self.neighbors is None else jnp.argmax(self.neighbors == neighbor)
 
     def stream(self, purpose: Draw) -> jax.Array:
         """Return the worker's key for one purpose, which is the same in all events."""
@@ -89,31 +109,80 @@ class Pair(NamedTuple):
 class FromWorker(NamedTuple):
     """A message of a pairwise exchange, together with the index of its sender.
 
-    It is used when the edges have different weights, so that the receiver can look up the weight of the edge to the sender.
+    The receiver uses it to look up the weight of the edge, or the port of the sender.
     """
 
     message: PyTree
     sender: Any
 
 
-class Local:
-    """The ``local`` argument of ``Algorithm.message``, which gives the algorithm the worker's index and its gradient oracle.
+class Inbox(NamedTuple):
+    """The messages that have reached a worker and their weights, with one row per port."""
 
-    An algorithm uses it to put a gradient into a message.
+    messages: PyTree
+    weight: jax.Array
+
+    @classmethod
+    def empty(cls, actor: Actor, mine: PyTree) -> Inbox:
+        """Return an inbox in which nothing has arrived, so that it has the worker's own messages."""
+        return cls(mine, jnp.zeros(len(actor.neighbors), actor.elapsed.dtype))
+
+    def at(self, index: Any, message: PyTree, weight: Any) -> Inbox:
+        """Return a copy with a message and its weight at an index. An index out of range is ignored."""
+        return jax.tree.map(
+            lambda rows, row: rows.at[index].set(row, mode="drop"),
+            self,
+            Inbox(message, jnp.asarray(weight, self.weight.dtype)),
+        )
+
+
+class Local:
+    """The argument ``local`` of :meth:`decentral.Algorithm.message`, which describes the sender's situation.
 
     Attributes:
         worker: The index of the worker among the workers of its seed, an int32 scalar.
     """
 
-    def __init__(self, actor: Actor) -> None:
+    def __init__(self, actor: Actor, port: Any = None, *, is_collective: bool = False) -> None:
         self._actor = actor
+        self._port = port
+        self._is_collective = is_collective
         self.worker = jnp.asarray(actor.number, jnp.int32)
+
+    @property
+    def port(self) -> jax.Array:
+        """The receiver's position in the sender's row of ``environment.neighbors``, an integer scalar.
+
+        Raises:
+            InvalidInput: The algorithm's requirements lack ``per_neighbor=True``.
+        """
+        if self._port is None:
+            raise Conflict(
+                "algorithm",
+                "local.port needs Requirements(per_neighbor=True), which gives each neighbor its own message.",
+            )
+        return self._port
+
+    @property
+    def shared_key(self) -> jax.Array:
+        """A JAX random key that is the same for all workers of an average or a mixing step, and differs between steps and seeds.
+
+        Raises:
+            InvalidInput: The event involves only two workers, or the run is live.
+        """
+        actor = self._actor
+        if not self._is_collective:
+            message = "local.shared_key exists only in a simulated 'average' or 'mix'. Otherwise, send a key in the message."
+            raise Conflict("algorithm", message)
+        if actor.seed_key is not None:
+            actor = actor._replace(key=actor.seed_key)
+        return actor.draw(Draw.SHARED)
 
     def gradient(self, params):
         """Return a stochastic gradient of the worker's objective at ``params``, for use inside ``Algorithm.message``.
 
-        All calls for one message use the same mini-batch, as variance reduction requires. The mini-batch and the gradient noise
-        come from their own random stream, so they are independent of anything that ``Algorithm.message`` draws from its ``key``.
+        Only an algorithm with the pattern ``"dual_exchange"`` may call it, once per message. The mini-batch and the gradient
+        noise are independent of anything that ``Algorithm.message`` draws from its ``key``.
         """
         return self._actor.oracle(params, self._actor.stream(Draw.MESSAGE_GRADIENT), self._actor.count)
 
@@ -130,22 +199,23 @@ def gradient(worker: Actor) -> tuple[PyTree]:
     return (algorithm.update(state, grad, worker.draw(Draw.UPDATE)),)
 
 
-def send_message(actor: Actor) -> tuple[PyTree, PyTree]:
+def send_message(actor: Actor, port: Any = None, *, is_collective: bool = False) -> tuple[PyTree, PyTree]:
     """Return the message that a worker sends now, and its state after the flow and the sending."""
     algorithm = actor.algorithm
     state = actor.state
     if not algorithm.reads_before_flow:
         state = algorithm.flow(state, actor.elapsed)
-    message, state = algorithm.message(state, Local(actor), actor.draw(Draw.MESSAGE))
+    local = Local(actor, port, is_collective=is_collective)
+    message, state = algorithm.message(state, local, actor.draw(Draw.MESSAGE))
     if algorithm.reads_before_flow:
         state = algorithm.flow(state, actor.elapsed)
     return message, state
 
 
-def offer_message(actor: Actor) -> tuple[PyTree, PyTree]:
+def offer_message(actor: Actor, partner: Any = None) -> tuple[PyTree, PyTree]:
     """Return one worker's message in a pairwise exchange, and its state after sending."""
-    message, state = send_message(actor)
-    if actor.weight_to is None:
+    message, state = send_message(actor, actor.port_to(partner))
+    if actor.weight_to is None and actor.neighbors is None:
         return message, state
     return FromWorker(message, jnp.asarray(actor.number, jnp.int32)), state
 
@@ -154,17 +224,22 @@ def apply_message(actor: Actor, state, theirs, mine):
     """Decode both messages, and return the state after the algorithm's ``receive``."""
     algorithm = actor.algorithm
     weight = 1.0
-    if isinstance(theirs, FromWorker) and actor.weight_to is not None:
-        weight = actor.weight_to(theirs.sender)
-        theirs = theirs.message
+    if isinstance(theirs, FromWorker):
+        theirs, sender = theirs
         mine = mine.message
+        if actor.weight_to is not None:
+            weight = actor.weight_to(sender)
+        if actor.neighbors is not None:
+            mine = jax.vmap(lambda _: mine)(actor.neighbors)
+            inbox = Inbox.empty(actor, mine).at(actor.port_to(sender), theirs, weight / 2)
+            return merge(actor, state, inbox, mine)
     return algorithm.receive(state, algorithm.decode(theirs), algorithm.decode(mine), weight)
 
 
 def exchange(first: Actor, second: Actor) -> tuple[PyTree, PyTree]:
     """Execute an instantaneous pairwise exchange, in which both workers send and receive a message."""
-    first_message, first_state = offer_message(first)
-    second_message, second_state = offer_message(second)
+    first_message, first_state = offer_message(first, second.number)
+    second_message, second_state = offer_message(second, first.number)
     return apply_message(first, first_state, second_message, first_message), apply_message(
         second, second_state, first_message, second_message
     )
@@ -200,8 +275,8 @@ def apply_gradient(worker: Actor, grad) -> tuple[PyTree, None]:
 
 def exchange_start(first: Actor, second: Actor, a: None, b: None) -> tuple[PyTree, PyTree, PyTree, PyTree]:
     """Compute both messages of an exchange, which :func:`exchange_commit` later applies."""
-    first_message, first_state = offer_message(first)
-    second_message, second_state = offer_message(second)
+    first_message, first_state = offer_message(first, second.number)
+    second_message, second_state = offer_message(second, first.number)
     return first_state, second_state, Pair(second_message, first_message), Pair(first_message, second_message)
 
 
@@ -228,6 +303,12 @@ def send(worker: Actor, slot: None) -> tuple[PyTree, PyTree]:
     return state, message
 
 
+def send_to(worker: Actor, slot: None, receiver: Actor) -> tuple[PyTree, PyTree, None]:
+    """Compute a one-sided message that depends on its receiver."""
+    message, state = offer_message(worker, receiver.number)
+    return state, message, None
+
+
 def receive(worker: Actor, message) -> tuple[PyTree, None]:
     """Apply a one-sided message, which gets no reply, to the current state of the worker that receives it.
 
@@ -237,7 +318,10 @@ def receive(worker: Actor, message) -> tuple[PyTree, None]:
     algorithm = worker.algorithm
     state = algorithm.flow(worker.state, worker.elapsed)
     unsent = worker.forked(Draw.UNSENT_MESSAGE)
-    mine, _ = algorithm.message(state, Local(unsent), unsent.draw(Draw.MESSAGE))
+    port = None if worker.neighbors is None else worker.port_to(message.sender)
+    mine, _ = algorithm.message(state, Local(unsent, port), unsent.draw(Draw.MESSAGE))
+    if port is not None:
+        mine = FromWorker(mine, worker.number)
     return apply_message(worker, state, message, mine), None
 
 
@@ -427,6 +511,7 @@ INSTRUCTIONS: dict[str, Callable] = {
     "match": match,
     "exchange_commit": exchange_commit,
     "send": send,
+    "send_to": send_to,
     "receive": receive,
     "pull": pull,
     "evaluate": evaluate,
@@ -478,17 +563,46 @@ def summand(actor: Actor, message):
 
 
 def contribute(actor: Actor) -> tuple[PyTree, PyTree]:
-    """Return a worker's decoded message for a weighted sum, and its state after sending."""
-    message, state = send_message(actor)
-    return summand(actor, message), state
+    """Return a worker's decoded message for a weighted sum, or its messages by port, and its state after sending."""
+    send = partial(send_message, actor, is_collective=True)
+    if actor.neighbors is None:
+        message, state = send()
+        return summand(actor, message), state
+    try:
+        return jax.vmap(send, out_axes=(0, None))(jnp.arange(len(actor.neighbors)))
+    except ValueError as error:
+        if "out_axes" not in str(error):
+            raise
+        message = (
+            "In a mixing step, the state that message returns must not depend on local.port. "
+            "Record what was sent in receive instead, from its argument mine."
+        )
+        raise Conflict("algorithm", message) from None
 
 
-def merge(actor: Actor, state, total, mine):
-    """Return a worker's state after an all-reduce or a mixing step.
+def merge(actor: Actor, state, received, mine):
+    """Return a worker's state after it has received an :class:`Inbox`, or the weighted sum of an all-reduce or a mixing step.
 
-    ``total`` is the weighted sum of messages that the worker receives, and ``mine`` is the message that it contributed.
+    ``mine`` is the worker's own result of :func:`contribute`.
     """
-    return actor.algorithm.receive(state, total, mine, 1.0)
+    algorithm = actor.algorithm
+    if isinstance(received, Inbox):
+        decode = jax.vmap(algorithm.decode)
+        return algorithm.receive(state, decode(received.messages), decode(mine), received.weight)
+    if actor.periods:
+        received = _due_parts(actor, received, mine)
+    return algorithm.receive(state, received, mine, 1.0)
+
+
+def _due_parts(actor: Actor, mean, mine):
+    """Replace the parts of a mean that were not sent in this average by the worker's own."""
+    if isinstance(mean, StateSum):
+        return mean._replace(payload=_due_parts(actor, mean.payload, mine.payload))
+    parts = [
+        choose((actor.count + 1) % period == 0, part, own_part)
+        for period, part, own_part in zip(actor.periods, mean, mine, strict=True)
+    ]
+    return jax.tree.structure(mean).unflatten(jax.tree.leaves(parts))
 
 
 def idle(actor: Actor):
@@ -500,18 +614,17 @@ def communicate(workers: Callable, combine: Callable, receives: jax.Array):
     """Execute an all-reduce or a mixing step, and return the new states of all workers.
 
     ``workers(f, *arrays)`` maps ``f(actor, *values)`` over the workers. ``combine`` turns their stacked messages into the
-    sums that they receive. Workers outside the mask ``receives`` only flow.
+    sums or inboxes that they receive. Workers outside the mask ``receives`` only flow.
     """
 
     def take(actor, receives):
         message, state = contribute(actor)
-        return message, jax.tree.map(lambda new, old: jnp.where(receives, new, old), state, idle(actor))
+        return message, choose(receives, state, idle(actor))
 
     messages, states = workers(take, receives)
     sums = combine(messages)
 
     def put(actor, receives, state, message, mine):
-        after = merge(actor, state, message, mine)
-        return jax.tree.map(lambda new, old: jnp.where(receives, new, old), after, state)
+        return choose(receives, merge(actor, state, message, mine), state)
 
     return workers(put, receives, states, sums, messages)

@@ -12,9 +12,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral._internal.arrays import as_stored
-from decentral._internal.pytrees import PyTree
+from decentral._internal.pytrees import PyTree, of_worker
 from decentral._internal.random_keys import Draw
 from decentral.algorithm import Algorithm
+from decentral.algorithm.base import with_step_scale
 from decentral.errors import Conflict
 from decentral.executor.edge_weights import EdgeWeights
 from decentral.executor.instructions import INSTRUCTIONS, STAGE_INSTRUCTIONS, Actor
@@ -40,8 +41,8 @@ class ExecutionContext(NamedTuple):
         feedback_keys: For direct feedback alignment, the JAX key of each worker's random projection of the output error, shape
             ``(total_workers,)``, or None if the algorithm uses no such projection.
         exchange_weights: The edge weights that ``Algorithm.receive`` gets in pairwise exchanges, or None if they are all 1.
-        update_weights: The weight of each worker's updates, which is passed to ``Algorithm.with_update_weight``, shape
-            ``(total_workers,)``, or None.
+        step_scale: The factor by which the steps of each worker's optimizer are multiplied, shape ``(total_workers,)``, or None.
+        neighbors: The rows of ``Environment.neighbors``, shape ``(total_workers, ports)``, or None without ports.
         model_state: The initial non-trainable state of a model, with a leading seed axis, or None.
         gradient: A function that replaces the problem's gradient oracle, or None. The sequential executor sets it while JAX
             traces the computation of an event.
@@ -56,7 +57,8 @@ class ExecutionContext(NamedTuple):
     start: PyTree = None
     feedback_keys: jax.Array | None = None
     exchange_weights: EdgeWeights | None = None
-    update_weights: jax.Array | None = None
+    step_scale: jax.Array | None = None
+    neighbors: jax.Array | None = None
     model_state: PyTree = None
     gradient: Callable | None = None
 
@@ -80,6 +82,8 @@ class Program:
         model_state: The rule for averaging a model's non-trainable state, such as BatchNorm statistics, or None if the problem is
             not a ``ModelProblem``.
         readers: The problems of all seeds, if they differ and the stages of a model read their data from Python.
+        periods: The periods of the parts of a message, as in ``Requirements``.
+        gradients_per_batch: The number of consecutive gradients that use the same mini-batch.
     """
 
     problem: Any
@@ -90,12 +94,17 @@ class Program:
     persistent: tuple[str, ...] = ("worker", "server")
     model_state: StateRule | None = None
     readers: tuple[Any, ...] = ()
+    periods: tuple[int, ...] = ()
+    gradients_per_batch: int = 1
 
-    def algorithm_of(self, context: ExecutionContext, seed_index, kind: str = "") -> Any:
-        """Return a seed's algorithm for whole models or one ``kind`` of stage, with any model state."""
+    def algorithm_of(self, context: ExecutionContext, seed_index, worker, kind: str = "") -> Any:
+        """Return the algorithm of a seed's worker, for whole models or one ``kind`` of stage, with any model state."""
         algorithm = context.algorithm
         if self.per_seed:
             algorithm = jax.tree.map(lambda leaf: leaf[seed_index], algorithm)
+        algorithm = of_worker(algorithm, worker)
+        if context.step_scale is not None:
+            algorithm = with_step_scale(algorithm, context.step_scale[seed_index * self.n_workers + worker])
         if self.model_state is None:
             return algorithm
         algorithm = for_problem(algorithm, self.problem, kind)
@@ -113,17 +122,18 @@ class Program:
         """
         if seed_index is None:
             seed_index = context.seed_of[worker]
-        algorithm = self.algorithm_of(context, seed_index, kind)
-        if context.update_weights is not None:
-            algorithm = algorithm.with_update_weight(context.update_weights[worker])
-        oracle = self._oracle(context, algorithm, worker)
         worker_in_seed = worker - context.seed_of[worker] * self.n_workers
+        algorithm = self.algorithm_of(context, seed_index, worker_in_seed, kind)
+        oracle = self._oracle(context, algorithm, worker)
         reset_state = None
         if context.start is not None:
             reset_state = jax.tree.map(lambda leaf: leaf[worker], context.start)
         actor = Actor(
             state, elapsed, count, algorithm, oracle, context.keys[worker], reset_state, worker_in_seed
         )
+        actor = actor._replace(seed_key=context.keys[seed_index * self.n_workers], periods=self.periods)
+        if context.neighbors is not None:
+            actor = actor._replace(neighbors=context.neighbors[worker])
         if context.exchange_weights is not None:
             actor = actor._replace(weight_to=partial(context.exchange_weights.between, worker))
         if not kind or state is None:
@@ -151,6 +161,8 @@ class Program:
             gradient = algorithm.feedback.oracle(self.problem, self.readers)
 
         def unscaled(params, key, count):
+            if self.gradients_per_batch > 1:
+                count //= self.gradients_per_batch
             arguments = (params, context.shards, context.shard_of[worker], key, count)
             if context.feedback_keys is None:
                 return gradient(*arguments)
@@ -217,8 +229,23 @@ def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm,
     # A scalar is broadcast if another seed has an array in its place, such as one step size per edge.
     stacked_leaves = []
     for values in zip(*map(jax.tree.leaves, algorithms), strict=True):
-        arrays = [np.asarray(value, dtype) for value in values]
+        arrays = [as_hyperparameter(value, dtype) for value in values]
         stacked_leaves.append(np.stack(np.broadcast_arrays(*arrays)))
     varies = any((by_seed != by_seed[:1]).any() for by_seed in stacked_leaves)
     leaves = [jnp.asarray(by_seed if varies else by_seed[0]) for by_seed in stacked_leaves]
     return jax.tree.unflatten(structure, leaves), varies
+
+
+def as_hyperparameter(value: Any, dtype: Any) -> np.ndarray:
+    """Convert a leaf of an algorithm to the run's dtype, unless it is an array of indices or a mask."""
+    array = np.asarray(value)
+    return array if array.ndim and array.dtype.kind in "biu" else array.astype(dtype)
+
+
+def of_first_worker(algorithm: Any, dtype: Any) -> Any:
+    """Return an algorithm with which shapes can be traced outside of a run. Its arrays have the dtypes of a run."""
+    converted = jax.tree.map(
+        lambda leaf: jnp.asarray(as_hyperparameter(leaf, dtype)) if isinstance(leaf, np.ndarray) else leaf,
+        algorithm,
+    )
+    return of_worker(converted, 0)

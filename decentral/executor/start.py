@@ -191,11 +191,12 @@ def _starter(program: Program, models: int, servers: int) -> Callable:
         def initialized(init_method: str, workers: slice | np.ndarray, keys: jax.Array) -> PyTree:
             """Return one stacked state for each of ``workers``, created from that worker's parameters."""
 
-            def start(params, key, seed_index):
-                return initial_state(program.algorithm_of(context, seed_index), init_method, params, key)
+            def start(params, key, worker):
+                algorithm = program.algorithm_of(context, *divmod(worker, n_workers))
+                return initial_state(algorithm, init_method, params, key)
 
             worker_params = jax.tree.map(lambda leaf: leaf[workers], params)
-            return jax.vmap(start)(worker_params, keys, context.seed_of[workers])
+            return jax.vmap(start)(worker_params, keys, np.arange(len(context.keys), dtype=np.int32)[workers])
 
         # A model that several workers share starts from the first of them.
         workers = slice(None) if servers else slice(None, None, n_workers // models)

@@ -79,7 +79,7 @@ def export(program: Program, context: ExecutionContext, elements: Mapping[str, P
     ops = {EVALUATE, *itertools.chain(*map(parts_of, program.ops))}
     if DECODE in ops:
         # Live collectives store decoded messages, so they need the shapes of one more bank.
-        decode = program.algorithm_of(context._replace(gradient=None), 0).decode
+        decode = program.algorithm_of(context._replace(gradient=None), 0, 0).decode
         dtype = program.problem.dtype
         decoded_shapes = jax.eval_shape(
             lambda message: as_inexact(as_summand(decode(message), dtype), dtype), elements["message"]

@@ -19,6 +19,9 @@ from decentral.trace.trace import Trace
 
 def check_setup(run: Setup) -> None:
     """Reject a run that cannot be live, and warn if it would differ from its simulation."""
+    if run.environments[0].requirements.needs_environment:
+        message = "Live runs do not support per_neighbor, periods or gradients_per_batch in an algorithm's requirements."
+        raise Conflict("algorithm", f"{message} Use the simulator.")
     _check_outages(run)
     _check_settings(run)
     _check_environment(run)

@@ -17,7 +17,7 @@ from decentral.model.evaluation import PASSES_PER_GRADIENT
 from decentral.model.state import ModelStateRule
 from decentral.optimizer.iterates import nodes_of
 from decentral.optimizer.torch_groups import TorchGroups
-from decentral.trace.ops import RECEIVE, SEND
+from decentral.trace.ops import RECEIVE, SEND, SEND_TO
 from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
 
@@ -142,7 +142,7 @@ def _pace_of_statistics(events: Trace | Stream) -> float:
         op = trace.ops[code]
         worker = operands[0]
         message_key = (worker // trace.n_workers, operands[1])  # Each seed numbers its own messages.
-        if op.name == SEND.name:
+        if op.name in (SEND.name, SEND_TO.name):
             in_flight[message_key] = (worker, stale[worker])
         elif op.name == RECEIVE.name and message_key in in_flight:
             sender, sent_count = in_flight.pop(message_key)

@@ -12,10 +12,8 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import get_opaque_trace_state
 
 from decentral._internal.pytrees import PyTree
-from decentral.errors import warn
 from decentral.problem.model_state import (
     MODEL_ORACLE,
     BatchLog,
@@ -143,9 +141,6 @@ class WithModelState:
             leaves[index] = value
         return structure.unflatten(leaves)
 
-    def with_update_weight(self, weight):  # noqa: D102
-        return dataclasses.replace(self, algorithm=self.algorithm.with_update_weight(weight))
-
     def init(self, params, key):  # noqa: D102
         zero = jnp.zeros((), jax.tree.leaves(params)[0].dtype)
         algorithm_state = self.algorithm.init(params, key)
@@ -181,9 +176,8 @@ class WithModelState:
         return _trained(state, self.algorithm.reduce(state.algorithm, gradient.tensors, count, key), gradient)
 
     def message(self, state, local, key):  # noqa: D102
-        oracle = _ParameterOracle(self, local, state)
-        payload, algorithm = self.algorithm.message(state.algorithm, oracle, key)
-        state = oracle.state._replace(algorithm=algorithm)
+        payload, algorithm = self.algorithm.message(state.algorithm, local, key)
+        state = state._replace(algorithm=algorithm)
         sent = self.sent_state(state.model_state)
         if state.synchronized is None:
             return StateMessage(payload, sent), state
@@ -198,6 +192,11 @@ class WithModelState:
         def merged(current, theirs, sent):
             if isinstance(message, StateSum):
                 return theirs / jnp.where(message.weight == 0, 1, message.weight)
+            if jnp.ndim(weight):  # The messages have one row per port.
+                mixed = current + jnp.tensordot(
+                    weight.astype(current.dtype), theirs - sent, 1, precision="highest"
+                )
+                return within(mixed, current, theirs.min(0), theirs.max(0), sent[0])
             rate = weight / 2 if isinstance(message, StateMessage) else 1
             mixed = (1 - rate) * sent + rate * theirs
             return within(mixed + (current - sent), current, theirs, sent)
@@ -263,28 +262,6 @@ class WithModelState:
 
 
 jax.tree_util.register_dataclass(WithModelState, ["algorithm", "initial"], ["rule"])
-
-
-class _ParameterOracle:
-    """The gradient oracle of ``Algorithm.message``, which takes plain parameters and advances the statistics in ``state``."""
-
-    def __init__(self, algorithm: WithModelState, local: Any, state: TrainingState) -> None:
-        self.worker = local.worker
-        self.state = state
-        self._algorithm = algorithm
-        self._local = local
-        self._trace = get_opaque_trace_state()
-
-    def gradient(self, params):
-        gradient = self._local.gradient(self._algorithm.point_at(params, self.state))
-        if get_opaque_trace_state() == self._trace:
-            self.state = self.state._replace(model_state=gradient.model_state)
-        elif jax.tree.leaves(gradient.model_state):
-            warn(
-                "local.gradient is called inside lax.cond, lax.scan, vmap or jit, so its forward pass does not advance the "
-                "model's running statistics. Move the call to the top level of the method message."
-            )
-        return gradient.tensors
 
 
 def _emptied(server: AggregatorState) -> AggregatorState:

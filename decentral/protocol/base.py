@@ -21,7 +21,7 @@ from decentral.cluster.cluster import Cluster
 from decentral.cluster.communicator import Communicator
 from decentral.cluster.faults import Faults
 from decentral.cluster.optical_units import OpticalUnitNode
-from decentral.errors import Conflict, check_choice
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.protocol.delays import DelayedGossip
 from decentral.protocol.service import Service
 from decentral.protocol.stop import Stop
@@ -86,6 +86,27 @@ def _as_spec_setting(call: str) -> str:
     return f"{kind} with {arguments.replace('=', ' = ')}"
 
 
+_AFFECTED_PATTERNS = {
+    "per_neighbor": {"mix", "exchange", "push"},
+    "periods": {"average"},
+    "gradients_per_batch": {"mix", "push_sum", "average", "pairs"},
+    "gathered": {"average"},
+    "delay_steps": {"average"},
+    "common_state": {"average"},
+    "fixed_weights": {"mix"},
+    "mixing": {"mix", "push_sum", "exchange"},
+    "mixings": {"mix", "push_sum", "exchange", "pairs"},
+    "returns_lost": {"push"},
+    "reply": {"push"},
+    "restarts": {"sync", "quorum"},
+    "steps_rounding": {"sync", "quorum"},
+    "one_server": {"sync", "quorum"},
+}
+"""The communication patterns on which a requirement has an effect."""
+_MESSAGE_FORMATS = ("per_neighbor", "periods", "gradients_per_batch")
+_LONGEST_CYCLE = 10_000
+
+
 @dataclass(frozen=True)
 class Requirements:
     """The communication that an algorithm needs from a protocol.
@@ -128,6 +149,12 @@ class Requirements:
         on_return: What a worker does after an outage, unless ``Faults.on_return`` overrides it. With ``"keep"``, it continues
             from its own state. With ``"copy"``, it downloads the state of another worker, or the model of a server that supports
             the pattern ``quorum``.
+        per_neighbor: Whether ``message`` is computed for each neighbor (``local.port``), and ``receive`` gets the neighbors'
+            messages separately. It supports the patterns ``mix``, ``exchange`` and ``push``.
+        periods: For a message that is a tuple, the number of averages after which each part is sent, such as ``(1, 3, 6)``.
+            The shortest period must be 1. In the other averages, ``receive`` gets the worker's own part.
+        gradients_per_batch: The number of consecutive gradients that use the same mini-batch and noise, as variance reduction
+            needs. Each takes its own time. It needs ``exact_rounds``, and must divide ``local_steps``.
         algorithm_name: The name of the algorithm, with which error messages begin. It is ignored in comparisons.
     """
 
@@ -149,10 +176,72 @@ class Requirements:
     mixings: int = 1
     reply: bool = False
     on_return: str = "keep"
+    per_neighbor: bool = False
+    periods: tuple[int, ...] = ()
+    gradients_per_batch: int = 1
     algorithm_name: str = dataclasses.field(default="The algorithm", compare=False, repr=False)
 
     def __post_init__(self) -> None:
         check_choice("requirements.on_return", self.on_return, ("keep", "copy"))
+        periods = tuple(check_integer("requirements.periods", period) for period in self.periods)
+        object.__setattr__(self, "periods", periods)
+        if periods and (min(periods) > 1 or math.lcm(*periods) > _LONGEST_CYCLE):
+            allowed = f"periods that include 1 and repeat within {_LONGEST_CYCLE:,} averages"
+            raise InvalidInput(
+                "requirements.periods", periods, allowed, "Set local_steps to the shortest period."
+            )
+        per_batch = check_integer("requirements.gradients_per_batch", self.gradients_per_batch)
+        if per_batch > 1 and (not self.exact_rounds or self.local_steps % per_batch):
+            message = f"Set exact_rounds=True, and make local_steps a multiple of {per_batch}, so that no round divides a batch."
+            raise Conflict("requirements.gradients_per_batch", message, per_batch)
+
+    @property
+    def needs_environment(self) -> bool:
+        """Whether the requirements change how events are computed, so that a trace alone does not determine a run."""
+        return self.per_neighbor or bool(self.periods) or self.gradients_per_batch > 1
+
+    def check_effects(self) -> None:
+        """Check that every requirement applies to the algorithm's communication patterns.
+
+        Raises:
+            InvalidInput: A pattern is unknown, or a requirement would be ignored.
+        """
+        patterns = {
+            check_choice("requirements.patterns", name, COMMUNICATION_PATTERNS) for name in self.patterns
+        }
+        for name, affected in _AFFECTED_PATTERNS.items():
+            value = getattr(self, name)
+            # Some requirements change the arguments of the algorithm's methods, so every pattern has to support them.
+            applies = patterns <= affected if name in _MESSAGE_FORMATS else patterns & affected
+            if value != getattr(Requirements, name) and not applies:
+                allowed = f"the patterns {', '.join(sorted(affected))}"
+                message = f"It applies only to {allowed}, but {self.algorithm_name} declares {self.patterns}."
+                raise Conflict(f"requirements.{name}", f"{message} Remove it, or change the patterns.", value)
+        if self.per_neighbor and self.returns_lost:
+            raise Conflict(
+                "requirements.returns_lost", "Messages per neighbor cannot be returned. Remove it."
+            )
+        if self.periods and self.delay_steps:
+            raise Conflict("requirements.delay_steps", "Parts with periods cannot be delayed. Remove it.")
+
+    def check_returns(self, environment: Environment) -> None:
+        """Check that the algorithm can continue on a worker that returns from an outage.
+
+        Raises:
+            InvalidInput: The worker would copy state that belongs to other edges, or would miss a part of the messages.
+        """
+        if not environment.cluster_or_default.faults.outage:
+            return
+        if self.per_neighbor and environment.on_return == "copy":
+            message = (
+                f"{self.algorithm_name} works per neighbor, so it cannot copy a state. Use 'keep' or 'reset'."
+            )
+            raise Conflict("cluster.faults.on_return", message, "copy")
+        if self.periods:
+            message = (
+                f"{self.algorithm_name} sends parts with different periods, which does not support crashes."
+            )
+            raise Conflict("cluster.faults", f"{message} Remove the crashes.")
 
     def choose(self, protocol: str, offered: tuple[str, ...], detail: str = "") -> str:
         """Return the algorithm's preferred communication pattern among those that a protocol provides.
@@ -250,6 +339,7 @@ class StepCosts:
 
     Attributes:
         message_bytes: The size of one message in bytes.
+        message_shares: The share of ``message_bytes`` that each average sends, in a cycle (``Requirements.periods``).
         reply_bytes: The size of a server's reply in bytes.
         model_bytes: The size of the parameters in bytes, which is also the size of a gradient.
         stages: The stages of a pipelined model. Each worker holds one of them.
@@ -282,6 +372,7 @@ class StepCosts:
     worker_step: Any = dataclasses.field(default=None, compare=False, repr=False)
     replicas: Communicator | None = None
     stage_scales: tuple[float, ...] = ()
+    message_shares: tuple[float, ...] = (1.0,)
 
 
 @dataclass(frozen=True)
@@ -315,6 +406,7 @@ class Environment:
         has_server: Whether the protocol has a server besides the workers.
         gradient_budget: The number of gradients at which the run stops, for protocols that complete the communication after the
             last gradient. It is set only while such a protocol generates its events, and is infinite otherwise.
+        fewest_ports: The smallest width of :attr:`neighbors`, which all seeds of a run share.
     """
 
     topology: Topology | DirectedTopology
@@ -331,6 +423,26 @@ class Environment:
     seed: int = 0
     has_server: bool = False
     gradient_budget: float = dataclasses.field(default=math.inf, compare=False, repr=False)
+    fewest_ports: int = 1
+
+    @cached_property
+    def neighbors(self) -> np.ndarray:
+        """Each worker's neighbors in either direction, int32 of shape ``(workers, ports)``.
+
+        A row is sorted and padded with -1. A neighbor's position in it is its *port*. The neighbors are those of the graph and of
+        all mixing matrices.
+        """
+        topology = self.topology
+        links = [topology.edges if isinstance(topology, Topology) else topology.arcs]
+        if self.schedule is not None:
+            links += [np.transpose(matrix.nonzero()) for matrix in self.schedule.rounds]
+        pairs = np.concatenate(links)
+        pairs = pairs[pairs[:, 0] != pairs[:, 1]]
+        worker, neighbor = np.unique(np.concatenate([pairs, pairs[:, ::-1]]), axis=0).T
+        port = np.arange(len(worker)) - np.searchsorted(worker, worker)
+        table = np.full((topology.n, port.max(initial=self.fewest_ports - 1) + 1), -1, np.int32)
+        table[worker, port] = neighbor
+        return table
 
     @cached_property
     def delayed(self) -> DelayedGossip:

@@ -22,7 +22,7 @@ from decentral.cluster.transport import Link, LinkTable, Transport
 from decentral.errors import ProtocolError
 from decentral.protocol.base import Environment
 from decentral.topology import neighbors
-from decentral.trace.ops import DROP, RECEIVE, SEND, Op
+from decentral.trace.ops import DROP, RECEIVE, SEND, SEND_TO, Op
 
 Slot = int | str
 """The name of a buffer slot, which holds a gradient or a message in flight. It is an integer, or a string in a live run."""
@@ -380,7 +380,10 @@ class Context(ABC):
         Returns:
             The message.
         """
-        self.execute(SEND, self.rank, slot)
+        if self.environment.requirements.per_neighbor:
+            self.execute(SEND_TO, self.rank, slot, link.target)
+        else:
+            self.execute(SEND, self.rank, slot)
         return self.transmit(link, slot, tag)
 
     @abstractmethod

@@ -16,7 +16,7 @@ from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.stop import Stop, StopAtTime
 from decentral.topology import Topology
 from decentral.trace.import_trace import read_log
-from decentral.trace.ops import COPY, GRADIENT_START, PULL, RESET, SEND
+from decentral.trace.ops import COPY, GRADIENT_START, PULL, RESET, SEND, SEND_TO
 from decentral.trace.trace import Trace
 
 
@@ -91,7 +91,7 @@ class Recorded:
         has_local_updates = any(op.gradients and op.changes("worker") for op in used_ops)
         if has_local_updates and PULL.pattern in requirements.patterns:
             requirements.choose("recorded", (), "with a file in which workers update their own models")
-        if {SEND, RESET, COPY} & set(used_ops):
+        if {SEND, SEND_TO, RESET, COPY} & set(used_ops):
             requirements.check_sum(Cluster(), "recorded, whose file has 'send', 'reset' or 'copy' events,")
         if topology.n != trace.n_workers:
             raise InvalidInput(

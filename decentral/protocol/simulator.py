@@ -52,6 +52,8 @@ from decentral.trace.ops import (
     LEAVE,
     REQUEST,
     RESET,
+    SEND,
+    SEND_TO,
     SERVE,
     STEP,
     Op,
@@ -151,6 +153,8 @@ class Simulator(SharedContext):
     def _choose_ops(self, protocol: ProtocolRules, environment: Environment) -> None:
         """Decide how outages are recorded, and number the protocol's ops and those that OPUs and outages add."""
         self.ops = tuple(protocol.ops(environment))
+        if environment.requirements.per_neighbor:
+            self.ops = tuple(SEND_TO if op == SEND else op for op in self.ops)
         if environment.costs.service:  # Gradients use an OPU.
             self.ops += (REQUEST, SERVE)
         # After an outage, the simulator can reset or copy a worker's state only if the protocol declares the

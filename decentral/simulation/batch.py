@@ -13,7 +13,7 @@ from decentral.executor.batched.schedule import BatchShapes
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
-from decentral.simulation.weights import step_weights
+from decentral.simulation.weights import exchange_weights
 from decentral.trace.merging import merge
 
 Key = TypeVar("Key", bound=Hashable)
@@ -39,10 +39,12 @@ def kind_of(setup: Setup) -> tuple:
         environment.costs.activation_bytes,
         environment.costs.message_bytes,
         environment.costs.reply_bytes,
+        environment.costs.message_shares,
+        environment.neighbors.shape if environment.requirements.per_neighbor else None,
     )
-    exchange_weights, _ = step_weights(algorithms, environments, np.float32)
+    weights = exchange_weights(algorithms, environments, np.float32)
     # One environment that does not specify whether its exchanges overlap would switch off the step weights of all seeds.
-    missing_weights = environment.exchanges_overlap is None, exchange_weights is None
+    missing_weights = environment.exchanges_overlap is None, weights is None
     # The communication patterns that occur decide where the model is stored and how gradients are scaled.
     patterns = {op.pattern for op in trace.ops if trace.counts[op.name]}
     return trace.ops, trace.banks, timing, sizes, missing_weights, patterns, jax.tree.structure(algorithms[0])

@@ -7,6 +7,7 @@ import math
 from collections.abc import Sequence
 
 from decentral.algorithm import Algorithm
+from decentral.algorithm.base import declared_requirements
 from decentral.cluster.limits import MOST_EVENTS
 from decentral.errors import Conflict, InvalidInput
 from decentral.problem import Problem
@@ -23,7 +24,8 @@ def resolved_stop(stop: AnyStop, problems: Sequence[Problem], algorithm: Algorit
     # A budget has a single field, which is named after its unit.
     ((unit, amount),) = dataclasses.asdict(stop).items()
     name = f"stop.{unit}"
-    if algorithm.gradients_per_message:
+    requirements = declared_requirements(algorithm)
+    if "dual_exchange" in requirements.patterns:
         reason = f"{type(algorithm).__name__} also computes gradients for its messages, which a budget of {unit} cannot count."
         raise Conflict(name, f"{reason} {_OTHER_STOP}", amount)
     counts = {_gradients(stop, name, amount, problem) for problem in problems}
@@ -36,7 +38,7 @@ def resolved_stop(stop: AnyStop, problems: Sequence[Problem], algorithm: Algorit
             f"{reason}, but all seeds must stop after the same number of gradients. {_OTHER_STOP}",
             amount,
         )
-    return StopAtGradients(counts.pop())
+    return StopAtGradients(counts.pop() * requirements.gradients_per_batch)
 
 
 def _gradients(stop: Budget, name: str, amount: float, problem: Problem) -> int:

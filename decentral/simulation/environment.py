@@ -18,7 +18,9 @@ from decentral.protocol import Environment, Protocol, Recorded, Requirements, St
 from decentral.simulation.pipelines import arranged_for
 from decentral.simulation.shapes import (
     activation_bytes,
+    check_hyperparameter_shapes,
     check_trains_model,
+    message_shares,
     shapes_of,
     slot_shapes,
     wire_bytes,
@@ -104,6 +106,13 @@ class Steps:
                 self.requirements = revised_requirements
                 environment = self.built()
         self.add_sizes(environment)
+        if self.requirements.periods:
+            resolved = self.algorithm.resolve(self.problem, environment)
+            job = environment.cluster_or_default.workload
+            problem = None if job and job.model else self.problem
+            shares = message_shares(problem, resolved, self.requirements.periods)
+            self.costs = dataclasses.replace(self.costs, message_shares=shares)
+        self.requirements.check_returns(environment)
         environment = self.revised(dataclasses.replace(environment, costs=self.costs))
         return dataclasses.replace(_with_labels_of(self.topology, environment), costs=self.costs)
 
@@ -133,6 +142,7 @@ class Steps:
     def add_sizes(self, environment: Environment) -> None:
         """Set the sizes of the messages, for which JAX traces the algorithm with the step sizes that the rates determine."""
         resolved = self.algorithm.resolve(self.problem, environment)
+        check_hyperparameter_shapes(resolved, self.problem.n_workers)
         self.costs = dataclasses.replace(
             environment.costs, **wire_bytes(shapes_of(self.problem, resolved), size_of)
         )
@@ -153,4 +163,16 @@ def _with_labels_of(topology: Topology | DirectedTopology, environment: Environm
 
 
 def _requirements(algorithm: Algorithm, environment: Environment) -> Requirements:
-    return dataclasses.replace(algorithm.requirements(environment), algorithm_name=type(algorithm).__name__)
+    requirements = dataclasses.replace(
+        algorithm.requirements(environment), algorithm_name=type(algorithm).__name__
+    )
+    requirements.check_effects()
+    return requirements
+
+
+def with_common_ports(environments: list[Environment]) -> list[Environment]:
+    """Give the workers of all seeds the same number of ports, so that their states have the same shapes."""
+    if not environments[0].requirements.per_neighbor:
+        return environments
+    ports = max(environment.neighbors.shape[1] for environment in environments)
+    return [dataclasses.replace(environment, fewest_ports=ports) for environment in environments]

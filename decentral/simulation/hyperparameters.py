@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from decentral._internal.pytrees import PerWorker
 from decentral.algorithm import Algorithm, Compressor, Optimizer
 from decentral.algorithm.base import Feedback, settings_of
 from decentral.algorithm.compression import compressor_table, with_layouts
@@ -15,7 +16,7 @@ from decentral.errors import InvalidInput
 from decentral.optimizer.base import bound_to
 from decentral.problem import Problem
 from decentral.protocol import Environment
-from decentral.simulation.shapes import check_trains_model
+from decentral.simulation.shapes import check_hyperparameter_shapes, check_trains_model
 
 
 def resolve_all(
@@ -48,7 +49,7 @@ def _plain_fields(algorithm: Algorithm) -> dict[str, Any]:
     return {
         name: _plain(value)
         for name, value in settings.items()
-        if not isinstance(value, np.ndarray | jax.Array)
+        if not isinstance(value, np.ndarray | jax.Array | PerWorker)
     }
 
 
@@ -71,4 +72,5 @@ def resolved(algorithm: Algorithm, problem: Problem, environment: Environment | 
     if algorithm.feedback is not None:
         algorithm.feedback.check(algorithm.oracle, type(algorithm).__name__, problem)
     algorithm = algorithm.resolve(problem, environment)
+    check_hyperparameter_shapes(algorithm, problem.n_workers)
     return with_layouts(bound_to(algorithm, problem), problem)

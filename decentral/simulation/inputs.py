@@ -37,7 +37,7 @@ from decentral.simulation.budgets import resolved_stop
 from decentral.simulation.diagnostics import before_events
 from decentral.simulation.diagnostics.findings import findings_of, issue, named
 from decentral.simulation.diagnostics.unused_settings import unused_settings
-from decentral.simulation.environment import environment_of
+from decentral.simulation.environment import environment_of, with_common_ports
 from decentral.simulation.hyperparameters import resolve_all
 from decentral.simulation.pipelines import arranged_for
 from decentral.simulation.setup import Setup, checked_executor, one_per_seed
@@ -348,6 +348,7 @@ def _setup(
         if key not in environment_cache:
             environment_cache[key] = environment_of(method.protocol, topology, algorithm, problem, cluster)
         environments.append(environment_cache[key].for_seed(seed))
+    environments = with_common_ports(environments)
     setup = Setup(
         name=method.name,
         seeds=tuple(inputs.seeds),

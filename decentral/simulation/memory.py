@@ -11,6 +11,7 @@ from decentral.algorithm import Algorithm
 from decentral.cluster.limits import MOST_EVENTS
 from decentral.errors import Conflict, check_integer
 from decentral.executor.memory import COPIES, require_device_memory, size_of
+from decentral.executor.program import of_first_worker
 from decentral.problem import Problem
 from decentral.protocol import Environment, Protocol, Recorded, Stop, StopAtTime
 from decentral.protocol.cluster_protocol import ClusterProtocol
@@ -86,8 +87,13 @@ def check_memory(
     device_bytes = 0.0
     if problem is not None and algorithm is not None:
         params = jax.eval_shape(problem.initial, jax.random.key(0))
-        state = jax.eval_shape(algorithm.init, params, jax.random.key(0))
+        state = jax.eval_shape(of_first_worker(algorithm, problem.dtype).init, params, jax.random.key(0))
         state_bytes = workers * size_of(state) / problem.workers_per_model
+        if is_batched and environment.requirements.per_neighbor:
+            ports = environment.neighbors.shape[1]
+            bytes_by_purpose[f"messages on {ports:,} ports per worker"] = (
+                COPIES * workers * ports * size_of(params)
+            )
         # COPIES allows for an array itself, a temporary and a checkpoint.
         if is_batched:
             device_bytes = COPIES * state_bytes

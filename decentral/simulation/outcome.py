@@ -14,6 +14,7 @@ import numpy as np
 from decentral._internal.files import LazyArrays
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
+from decentral.algorithm.base import declared_requirements
 from decentral.analysis.link_load import link_load, traffic_routes
 from decentral.analysis.optical_units import accounts_of
 from decentral.analysis.pipeline import in_flight, stage_bytes
@@ -35,7 +36,7 @@ from decentral.simulation.hyperparameters import hyperparameters
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.weights import unequal_samples
-from decentral.trace.ops import EXCHANGE, FETCH
+from decentral.trace.ops import AVERAGE, EXCHANGE, FETCH
 from decentral.trace.slots import assign_slots
 from decentral.trace.stream import Stream, count_events
 from decentral.trace.trace import Trace
@@ -87,7 +88,7 @@ class RunOutcome:
         if not self._has_exchanges:
             del metrics["exchanges"]  # A count of zero would wrongly suggest that nothing was sent.
         # Some algorithms compute further gradients for their messages, which are not events of the trace.
-        gradients_per_message = self.algorithms[0].gradients_per_message
+        gradients_per_message = int("dual_exchange" in declared_requirements(self.algorithms[0]).patterns)
         if gradients_per_message:
             metrics["gradients"] = metrics["gradients"] + gradients_per_message * metrics["messages"]
         if "samples" in metrics:  # Samples are counted per event only if the workers' batch sizes differ.
@@ -95,6 +96,7 @@ class RunOutcome:
         else:
             samples_per_gradient = np.array([problem.samples_per_gradient for problem in self.problems])
             metrics["samples"] = metrics["gradients"] * samples_per_gradient[:, None]
+        metrics["samples"] /= self.run.program.gradients_per_batch
         if all(problem.model is not None for problem in self.problems):
             samples_per_epoch = [[problem.samples_per_epoch] for problem in self.problems]
             metrics["epochs"] = metrics["samples"] / samples_per_epoch
@@ -233,6 +235,13 @@ class RunOutcome:
             # Here the size of a message depends on its event type. Despite its name, this counter also covers
             # the messages of servers.
             counts["activation_bytes"] = np.tensordot(np.array(self.run.op_bytes, float), counts_by_op, 1)
+        if self.run.program.periods:
+            shares = np.array(self.environments[0].costs.message_shares)
+            averages = counts_by_op[[op.pattern for op in trace.ops].index(AVERAGE.pattern)].astype(int)
+            cycles, rest = np.divmod(averages, len(shares))
+            whole_messages = cycles * shares.sum() + np.append(0, shares.cumsum())[rest]
+            bytes_per_average = counts["messages"] / np.maximum(averages, 1) * self.run.message_bytes
+            counts["activation_bytes"] = np.rint(whole_messages * bytes_per_average)
         return counts
 
     def _money(self) -> dict[str, float | None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import jax
@@ -12,7 +12,7 @@ import jax
 from decentral._internal.jaxpr.kernel import shapes_like
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
-from decentral.algorithm.base import as_algorithm
+from decentral.algorithm.base import as_algorithm, declared_requirements
 from decentral.algorithm.choco import for_unequal_starts
 from decentral.cluster import Cluster
 from decentral.errors import Conflict
@@ -23,6 +23,7 @@ from decentral.executor.start import starts_differ
 from decentral.problem import Problem
 from decentral.protocol import Environment
 from decentral.results.record import Record
+from decentral.simulation.environment import with_common_ports
 from decentral.simulation.hyperparameters import resolve_all
 from decentral.simulation.memory import Size, check_memory
 from decentral.simulation.pipelines import arranged_for_trace
@@ -151,6 +152,7 @@ def replay_setup(
     problems = tuple(arranged_for_trace(unresolved[0], problem, trace) for problem in problems)
     if starts_differ(problems, fields.get("initial")):
         unresolved = tuple(map(for_unequal_starts, unresolved))
+    environments = _with_message_format(environments, unresolved[0])
     algorithms = resolve_all(unresolved, problems, environments)
     name = name or type(algorithms[0]).__name__.lower()
     record = as_record(record)
@@ -170,6 +172,21 @@ def replay_setup(
         trace_name=name,
         executor=executor,
         **fields,
+    )
+
+
+def _with_message_format(environments: tuple, algorithm: Algorithm) -> tuple:
+    """Add the requirements that determine how a replay executes its events."""
+    requirements = declared_requirements(algorithm)
+    if not requirements.needs_environment:
+        return environments
+    if environments[0] is None or requirements.periods != environments[0].requirements.periods:
+        message = f"{type(algorithm).__name__} needs the graph and the message sizes of the recorded run."
+        raise Conflict(
+            "environment", f"{message} Pass its environment, or use simulate with the protocol Recorded."
+        )
+    return tuple(
+        with_common_ports([replace(environment, requirements=requirements) for environment in environments])
     )
 
 

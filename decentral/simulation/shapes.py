@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import math
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
@@ -9,16 +11,19 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
-from decentral._internal.pytrees import PyTree
+from decentral._internal.pytrees import PyTree, is_per_worker
 from decentral.algorithm import Algorithm
+from decentral.algorithm.base import declared_requirements
 from decentral.algorithm.server import ServerAlgorithm
-from decentral.errors import Conflict
+from decentral.errors import Conflict, InvalidInput
 from decentral.executor import instructions
-from decentral.executor.instructions import Actor, Local, Pair
+from decentral.executor.instructions import FREE_GRADIENT, Actor, Local, Pair
 from decentral.executor.memory import size_of
+from decentral.executor.program import of_first_worker
 from decentral.problem import Problem
-from decentral.problem.model_state import with_start
+from decentral.problem.model_state import StateMessage, with_start
 from decentral.problem.stage_pass import StagePass, for_problem, read_batches, stage_banks
 
 
@@ -61,6 +66,21 @@ def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
         raise Conflict("algorithm", message, name)
 
 
+def check_hyperparameter_shapes(algorithm: Any, n_workers: int) -> None:
+    """Reject an array in place of a number, which would act per coordinate, and a wrong number of values per worker."""
+    for field in dataclasses.fields(algorithm):
+        name = f"algorithm.{field.name}"
+        value = getattr(algorithm, field.name)
+        shape = value.shape if isinstance(value, np.ndarray | jax.Array) else ()
+        if is_per_worker(value):
+            n_values, *shape = value.values.shape
+            if n_values != n_workers:
+                raise InvalidInput(name, value, f"one value for each of the {n_workers} workers")
+        if shape and field.type in (float, float | None, "float", "float | None"):
+            advice = "For one number per worker, pass decentral.PerWorker(values) with a vector of values."
+            raise InvalidInput(name, value, "a number", advice)
+
+
 def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     """Return the shapes of a resolved algorithm's states and messages on a problem.
 
@@ -69,6 +89,7 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     worker downloads after an outage.
     """
     key = jax.eval_shape(lambda: jax.random.key(0))
+    algorithm = of_first_worker(algorithm, problem.dtype)
     state_rule = problem.state_rule()
     params = jax.eval_shape(problem.initial, key)
     executed_algorithm: Any = algorithm
@@ -118,14 +139,32 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
 
 
 def _first_message(problem: Problem, algorithm: Any, state: PyTree, key: jax.Array, shards: PyTree) -> PyTree:
+    points = []
+
     def oracle(params, key, count):
-        # A model's gradient has the shapes of the query point, and JAX may be unable to trace it.
-        if problem.model is not None:
-            return params
+        points.append(params)
+        is_counted = len(points) == 1 and "dual_exchange" in declared_requirements(algorithm).patterns
+        if not is_counted or problem.model is not None:
+            raise Conflict("algorithm", FREE_GRADIENT)
         return problem.oracle(algorithm.oracle)(params, shards, jnp.zeros((), jnp.int32), key, count)
 
     actor = Actor(state, jnp.zeros((), problem.dtype), jnp.zeros((), jnp.uint32), algorithm, oracle, key)
-    return algorithm.message(state, Local(actor), key)[0]
+    return algorithm.message(state, Local(actor, jnp.int32(0), is_collective=True), key)[0]
+
+
+def message_shares(
+    problem: Problem | None, algorithm: Algorithm, periods: tuple[int, ...]
+) -> tuple[float, ...]:
+    """Return the share of a message's bytes that each average of a cycle sends. No problem stands for a large model."""
+    message = shapes_of(problem or _LARGE, algorithm).message
+    parts = message.payload if isinstance(message, StateMessage) else message
+    if not isinstance(parts, tuple) or len(parts) != len(periods):
+        advice = f"The method message must return a tuple of {len(periods)} parts as its message."
+        raise InvalidInput("requirements.periods", periods, "one period per part of the message", advice)
+    averages = np.arange(1, math.lcm(*periods) + 1)
+    is_skipped = averages[:, None] % periods != 0
+    skipped_bytes = is_skipped @ [size_of(part) for part in parts]
+    return tuple(1 - skipped_bytes / size_of(message))
 
 
 def _first_reply(algorithm: Any, server: PyTree, message: PyTree, key: jax.Array) -> PyTree:
@@ -149,6 +188,7 @@ _LARGE: Any = SimpleNamespace(
     oracle=lambda kind: lambda params, *_: params,
     dtype=jnp.float32,
     shards=None,
+    model=None,
     state_rule=lambda: None,
 )
 """A stand-in for a problem with a large model. Only its shapes are ever evaluated."""
@@ -177,7 +217,7 @@ def flows(problem: Problem, algorithm: Algorithm) -> bool:
     dt = jax.ShapeDtypeStruct((), problem.dtype)
     if problem.model is not None:
         state = state.algorithm
-    return bool(jax.make_jaxpr(algorithm.flow)(state, dt).eqns)
+    return bool(jax.make_jaxpr(of_first_worker(algorithm, problem.dtype).flow)(state, dt).eqns)
 
 
 def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[str, Any]:

@@ -29,13 +29,19 @@ from decentral.executor.start import Start, initial_model_states
 from decentral.executor.targets import Targets, targets_of
 from decentral.problem import stack_shards
 from decentral.problem.pipelining import check_same_stages
+from decentral.protocol import Requirements
 from decentral.simulation.agreement import require_same_on_ranks
 from decentral.simulation.feedback import feedback_keys
 from decentral.simulation.fingerprint import Fingerprint
 from decentral.simulation.setup import Setup, check_workers
 from decentral.simulation.shapes import Shapes, slot_shapes
-from decentral.simulation.trace_checks import checked_shapes
-from decentral.simulation.weights import relative_rates, step_weights, with_objective_weights, worker_weights
+from decentral.simulation.trace_checks import check_neighbors, checked_shapes
+from decentral.simulation.weights import (
+    exchange_weights,
+    relative_rates,
+    with_objective_weights,
+    worker_weights,
+)
 from decentral.simulation.worker_scales import worker_scales
 from decentral.trace.membership import Membership
 from decentral.trace.ops import LEAVE, SERVER, SYNC, Op
@@ -82,7 +88,9 @@ class Simulation:
         self.dtype = np.dtype(self.problems[0].dtype)
         if self.environments[0] is None:
             self.unit_s = trace.seed_runs[0].unit_s or 1.0
+            self.requirements = Requirements()
         else:
+            self.requirements = self.environments[0].requirements
             self.unit_s = self.environments[0].time_unit_s
         self.wall_s: dict[str, float] = dict.fromkeys(("timeline", "plan", "compile", "run", "record"), 0.0)
         self.wall_s["timeline"] = setup.events_wall_s
@@ -116,17 +124,22 @@ class Simulation:
 
         shapes = checked_shapes(self.program, trace, self.algorithms[0], self.holder, self.served)
         self.elements = slot_shapes(self.problems[0], self.algorithms[0], shapes)
-        exchange_weights, update_weights = step_weights(self.algorithms, self.environments, self.dtype)
-        if exchange_weights is not None:
-            # An exchange's weight depends on the partner, so each message carries its sender's index.
-            message = FromWorker(shapes.message, jax.ShapeDtypeStruct((), jnp.int32))
+        weights = exchange_weights(self.algorithms, self.environments, self.dtype)
+        # If the weight or the port depends on the partner, each message carries its sender's index.
+        message = FromWorker(shapes.message, jax.ShapeDtypeStruct((), jnp.int32))
+        if weights is not None or self.requirements.per_neighbor:
             self.elements["pair"] = Pair(message, message)
+        neighbors = None
+        if self.requirements.per_neighbor:
+            self.elements["message"] = message
+            neighbors = np.concatenate([environment.neighbors for environment in self.environments])
+            check_neighbors(self.trace, neighbors)
         self.element_bytes = {bank: size_of(element) for bank, element in self.elements.items()}
         self._set_sent_bytes(shapes)
 
         # `start` creates the initial states, and `targets` has the held-out data and the optima for metrics.
         self.start = Start(trace, self.problems, self.program, self.models, self.served, self.setup.initial)
-        self.context = self._context(algorithm, self._shards(is_batched), exchange_weights, update_weights)
+        self.context = self._context(algorithm, self._shards(is_batched), weights, neighbors)
         self.rates = relative_rates(trace, self.models)
         self.targets = self._targets()
         return RunLayout(
@@ -175,6 +188,8 @@ class Simulation:
             state_banks,
             state_rule,
             seed_problems,
+            self.requirements.periods,
+            self.requirements.gradients_per_batch,
         )
 
     def _model_holders(self, used_banks: Collection[str]) -> tuple[str, int]:
@@ -224,8 +239,8 @@ class Simulation:
         self,
         algorithm: Algorithm,
         shards: PyTree,
-        exchange_weights: EdgeWeights | None,
-        update_weights: jax.Array | None,
+        weights: EdgeWeights | None,
+        neighbors: np.ndarray | None,
     ) -> ExecutionContext:
         """Return the arrays that events read: hyperparameters, data, random keys and weights."""
         trace = self.trace
@@ -244,8 +259,6 @@ class Simulation:
         scales = worker_scales(
             self.program, trace, self.problems, self.algorithms[0], has_one_optimizer=has_one_optimizer
         )
-        if scales.steps is not None:
-            update_weights = scales.steps if update_weights is None else update_weights * scales.steps
         context = ExecutionContext(
             algorithm=algorithm,
             shards=shards,
@@ -254,8 +267,9 @@ class Simulation:
             keys=keys,
             gradient_scale=scales.gradients,
             feedback_keys=feedback_keys(trace, self.algorithms[0], keys),
-            exchange_weights=exchange_weights,
-            update_weights=update_weights,
+            exchange_weights=weights,
+            step_scale=scales.steps,
+            neighbors=neighbors,
             model_state=initial_model_states(self.problems),
         )
         return jax.tree.map(jnp.asarray, context)

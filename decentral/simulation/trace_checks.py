@@ -4,15 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import jax
+import numpy as np
+
+from decentral._internal.pytrees import is_per_worker
 from decentral.algorithm import Algorithm
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.analysis.pipeline import broadcasts_errors
+from decentral.analysis.traffic import bytes_per_link
 from decentral.errors import Conflict
 from decentral.executor.program import Program
 from decentral.problem import Problem
 from decentral.simulation.shapes import Shapes, shapes_of
-from decentral.trace.ops import COLLECT, SYNC, Op, feedback_ops, pipeline_ops
+from decentral.trace.ops import COLLECT, COPY, SEND, SYNC, Op, feedback_ops, pipeline_ops
+from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
 
 ONE_MODEL = {"server": "a single global model at a server", "stage": "the stages of a pipeline"}
@@ -38,6 +44,11 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
 
     if worker_ops and holder != "worker" and not served:
         reject(worker_ops, f"that need one model per worker, but its other events need {ONE_MODEL[holder]}")
+    has_values_per_worker = any(map(is_per_worker, jax.tree.leaves(algorithm, is_leaf=is_per_worker)))
+    if has_values_per_worker and holder != "worker" and not served:
+        raise Conflict(
+            "algorithm", f"{name} trains {ONE_MODEL[holder]} here, so it cannot have values per worker."
+        )
     if holder == "stage":
         _check_pipeline(trace, program.problem, algorithm)
     if trace.persistent["server"] > 1 and program.active_groups():
@@ -57,6 +68,20 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
     if sending_ops and shapes.message is None:
         reject(sending_ops, f"in which workers send messages, but {name} defines no message")
     return shapes
+
+
+def check_neighbors(trace: Trace | Stream, neighbors: np.ndarray) -> None:
+    """Check that messages per neighbor follow the graph, given the rows of ``Environment.neighbors`` of all seeds."""
+    advice = "Messages per neighbor need a protocol or a trace whose messages name their receivers and follow the graph."
+    if trace.counts.get(SEND.name) or trace.counts.get(COPY.name):
+        raise Conflict("protocol", f"The run has 'send' or 'copy' events. {advice}")
+    events = trace if isinstance(trace, Trace) else next(trace.windows()).trace
+    for seed_index, table in enumerate(np.split(neighbors, len(events.seed_runs))):
+        traffic = bytes_per_link(events.of_seed(seed_index), 0)
+        if not (table[traffic.sender] == traffic.receiver[:, None]).any(1).all():
+            raise Conflict(
+                "protocol", f"Some messages are sent between workers that are not neighbors. {advice}"
+            )
 
 
 def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> None:

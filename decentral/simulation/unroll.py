@@ -197,15 +197,13 @@ class Unroll:
         context = self._context(algorithm, moment)
         n_seeds = len(simulation.trace.seed_runs)
 
-        def params_of(state, elapsed, seed_index):
-            of_seed = self.program.algorithm_of(context, seed_index)
+        def params_of(state, elapsed, index):
+            of_seed = self.program.algorithm_of(context, *divmod(index, simulation.models))
             return of_seed.eval_params(of_seed.flow(state, elapsed))
 
-        seed_index = jnp.repeat(jnp.arange(n_seeds), simulation.models)
-        states = held(
-            simulation.program, simulation.context, moment.banks, simulation.holder, len(seed_index)
-        )
-        return jax.vmap(params_of)(states, chunk.elapsed, seed_index)
+        indices = jnp.arange(n_seeds * simulation.models)
+        states = held(simulation.program, simulation.context, moment.banks, simulation.holder, len(indices))
+        return jax.vmap(params_of)(states, chunk.elapsed, indices)
 
     def values(self, algorithm: Any, moment: Moment, metric: str = "loss") -> jax.Array:
         """Execute the run from its start, and return a metric of shape ``(evaluations, seeds)``."""

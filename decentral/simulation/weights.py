@@ -5,8 +5,6 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 
-import jax
-import jax.numpy as jnp
 import numpy as np
 
 from decentral.algorithm import Algorithm
@@ -80,32 +78,20 @@ def relative_rates(trace: Trace, models: int) -> np.ndarray:
     return np.where(mean > 0, applied / np.maximum(mean, 1e-300), 1.0)
 
 
-def step_weights(
+def exchange_weights(
     algorithms: Sequence[Algorithm], environments: Sequence[Environment | None], dtype
-) -> tuple[EdgeWeights | None, jax.Array | None]:
-    """Return the factors of each edge's exchanges and each worker's updates, or None for ones."""
+) -> EdgeWeights | None:
+    """Return the factors that keep the exchanges on edges with delays stable, or None for ones."""
     # Only asynchronous exchanges on a cluster have weights, and only they set exchanges_overlap.
     asynchronous = [
         environment
         for environment in environments
         if environment is not None and environment.exchanges_overlap is not None
     ]
-    if len(asynchronous) < len(environments):
-        return None, None
-    pairs = list(zip(algorithms, asynchronous, strict=True))
-    exchange_weights_per_seed = [algorithm.exchange_weights(environment) for algorithm, environment in pairs]
-    update_weights_per_seed = [algorithm.update_weights(environment) for algorithm, environment in pairs]
-    n = asynchronous[0].topology.n
-    exchange_weights = None
-    update_weights = None
-    if any(weights is not None for weights in exchange_weights_per_seed):
-        exchange_weights = EdgeWeights.of(
-            n,
-            [environment.undirected.edges for environment in asynchronous],
-            exchange_weights_per_seed,
-            dtype,
-        )
-    if any(weights is not None for weights in update_weights_per_seed):
-        filled = [np.ones(n) if weights is None else weights for weights in update_weights_per_seed]
-        update_weights = jnp.asarray(np.concatenate(filled), dtype)
-    return exchange_weights, update_weights
+    if len(asynchronous) < len(environments) or algorithms[0].step_sizes != "cluster":
+        return None
+    weights = [environment.delayed.weights for environment in asynchronous]
+    if all(of_seed is None for of_seed in weights):
+        return None
+    edges = [environment.undirected.edges for environment in asynchronous]
+    return EdgeWeights.of(asynchronous[0].topology.n, edges, weights, dtype)

@@ -19,9 +19,9 @@ from decentral._internal.jaxpr.kernel import Kernel
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
 from decentral.algorithm.averaging import accumulators_of
-from decentral.algorithm.base import WithOptimizer, optimizers_of, settings_of
+from decentral.algorithm.base import WithOptimizer, optimizers_of, settings_of, with_step_scale
 from decentral.errors import Conflict
-from decentral.executor.program import Program
+from decentral.executor.program import Program, of_first_worker
 from decentral.problem import Problem
 from decentral.simulation.weights import worker_weights
 from decentral.trace.ops import AVERAGE, PUSH
@@ -75,7 +75,9 @@ def worker_scales(
     if algorithm.rescale == "realized_rate":
         gradient_counts = trace.gradients_of_workers.reshape(len(trace.seed_runs), -1)
         inverse_rates = (gradient_counts.mean(1, keepdims=True) / np.maximum(gradient_counts, 1)).ravel()
-        if _steps_with_optimizer(algorithm, problem) and not _averages_accumulators(algorithm, problem):
+        if _steps_with_optimizer(
+            of_first_worker(algorithm, problem.dtype), problem
+        ) and not _averages_accumulators(algorithm, problem):
             step_scales = inverse_rates
         else:
             # Fast workers would dominate a shared momentum, so the correction has to precede the optimizer.
@@ -92,7 +94,7 @@ def _steps_with_optimizer(algorithm: Algorithm, problem: Problem) -> bool:
 
     def updated(weight, key):
         params = problem.initial(key)
-        state = algorithm.with_update_weight(weight).update(algorithm.init(params, key), params, key)
+        state = with_step_scale(algorithm, weight).update(algorithm.init(params, key), params, key)
         return (state,)
 
     return Kernel(updated, jax.ShapeDtypeStruct((), problem.dtype), jax.random.key(0)).reads(0)

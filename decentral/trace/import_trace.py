@@ -94,6 +94,7 @@ from decentral.trace.ops import (
     RELAY,
     RESPOND,
     SEND,
+    SEND_TO,
     UPLOAD,
     UPLOAD_AGAIN,
     Op,
@@ -106,7 +107,7 @@ __all__ = ["import_trace"]
 _ROW_OPS = {
     name: op
     for name, op in OPS.items()
-    if not op.is_group and op not in (LOAD, RELAY, ADOPT, OFFER, MATCH, DELIVER)
+    if not op.is_group and op not in (LOAD, RELAY, ADOPT, OFFER, MATCH, DELIVER, SEND_TO)
 }
 _REPLIES = (ANSWER, RESPOND, DOWNLOAD)
 _OPENERS = {

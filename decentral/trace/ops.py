@@ -329,6 +329,8 @@ MATCH = Op(
 EXCHANGE_COMMIT = Op("exchange_commit", (_WORKER, _closes("pair")))
 CANCEL = Op("cancel", (_OWNER, _closes("pair", reads=False)))
 SEND = Op("send", (_WORKER, _opens("message")), messages=1, pattern="push")
+SEND_TO = Op("send_to", (*SEND.operands, _OWNER), messages=1, pattern="push")
+"""The op that replaces ``send`` if a message depends on its receiver, which is the last operand."""
 RECEIVE = Op("receive", (_WORKER, _closes("message")))
 DROP = Op("drop", (_OWNER, _closes("message", reads=False)))
 PULL = Op(
@@ -453,6 +455,7 @@ OPS = {
         EXCHANGE_COMMIT,
         CANCEL,
         SEND,
+        SEND_TO,
         RECEIVE,
         DROP,
         PULL,

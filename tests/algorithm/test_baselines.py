@@ -88,7 +88,7 @@ def test_d2_is_the_papers_recursion(objective):
 @pytest.mark.slow
 def test_gradient_tracking_is_its_recursion_and_tracks_the_mean(objective):
     """x <- W (x - a y), y <- W y + g(x^+) - g(x); the mean of y is that of the gradients, always."""
-    result = rounds(objective, GradientTracking(learning_rate=0.05))
+    result = rounds(objective, GradientTracking(0.05))
     mixing, grad = named("path", n=N).metropolis().toarray(), gradient_of(objective)
     x = start_of(result)
     y = old = grad(x)
@@ -104,7 +104,7 @@ def test_gradient_tracking_is_its_recursion_and_tracks_the_mean(objective):
 def test_on_the_complete_graph_tracking_is_gradient_descent():
     """With W = 11^T/n, all workers are at the mean after one round and descend along the mean gradient."""
     objective = quadratic(N, d=D, condition_number=8.0, seed=3, initial="common")
-    result = rounds(objective, GradientTracking(learning_rate=0.05), "complete")
+    result = rounds(objective, GradientTracking(0.05), "complete")
     x = start_of(result)
     for state in result.states[1:]:
         x = x - 0.05 * gradient_of(objective)(x).mean(0)
@@ -142,7 +142,7 @@ METHODS = {
     "adom_mc": (ADOM(multi_consensus=True), 1000),
     "extra": (EXTRA(), 600),
     "d2": (D2(), 300),
-    "gradient_tracking": (GradientTracking(learning_rate=0.2), 1000),
+    "gradient_tracking": (GradientTracking(0.2), 1000),
 }
 
 
@@ -300,7 +300,7 @@ def test_the_dual_gradient_inverts_the_gradient(objective):
     np.testing.assert_allclose(jax.vmap(objective.full_gradient)(primal, objective.shards), y, atol=1e-10)
 
 
-@pytest.mark.parametrize("algorithm", [EXTRA(), ADOM(), GradientTracking(learning_rate=0.05)])
+@pytest.mark.parametrize("algorithm", [EXTRA(), ADOM(), GradientTracking(0.05)])
 def test_lost_messages_are_rejected(algorithm):
     """With lost messages, these recursions would silently converge to a wrong point."""
     objective, cluster = quadratic(N, d=2), Cluster(faults=decentral.Faults(loss=0.1))

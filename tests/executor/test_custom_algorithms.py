@@ -112,6 +112,9 @@ def appended(log, number):
 def test_a_message_key_is_independent_of_the_gradient_noise():
     @decentral.pytree
     class Compares(Probe):
+        def requirements(self, environment):
+            return decentral.protocol.Requirements(patterns=("dual_exchange",))
+
         def message(self, state, local, key):
             noise = local.gradient(jnp.zeros(1))[0]
             return state["x"], state | {"seen": jnp.stack([noise, jax.random.normal(key, (1,))[0]])}

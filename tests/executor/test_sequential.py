@@ -122,21 +122,6 @@ def test_overwriting_every_array_changes_no_result_and_leaks_nothing(
     assert sum(store.resident_bytes) == sum(buffer.nbytes for buffer in held)
 
 
-@decentral.pytree
-class SendsGradient(decentral.Gossip):
-    """Sends the model after one more step, so that its messages need a gradient."""
-
-    def message(self, state, local, key):
-        sent, state = super().message(state, local, key)
-        return sent._replace(x=jax.tree.map(lambda x, g: x - 0.01 * g, sent.x, local.gradient(sent.x))), state
-
-
-@pytest.mark.slow
-def test_gradients_in_messages_agree():
-    arguments = network(), named("ring", n=golden.N), SendsGradient(ADAM)
-    assert_same(*(simulate(*arguments, stop=4.0, executor=name) for name in ("batched", "sequential")), 1e-9)
-
-
 @pytest.mark.slow
 def test_the_executor_follows_from_the_size_of_the_model():
     def chosen(problem):

@@ -32,7 +32,18 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral import InvalidInput, Record, Result, Trace, replay
+from decentral import (
+    LTADMM,
+    SPARTA,
+    ClippedGossip,
+    InvalidInput,
+    QuasiGlobalMomentum,
+    Record,
+    RelaySGD,
+    Result,
+    Trace,
+    replay,
+)
 from decentral.algorithm import (
     ACCO,
     ADOM,
@@ -465,7 +476,12 @@ ALGORITHMS: dict[str, Any] = {
     ),
     "extra": EXTRA(learning_rate=0.15),
     "d2": D2(learning_rate=0.3),
-    "gradient_tracking": GradientTracking(learning_rate=0.05),
+    "gradient_tracking": GradientTracking(0.05),
+    "quasi_global_momentum": QuasiGlobalMomentum(0.05, beta=0.7, mu=0.8),
+    "relay_sgd": RelaySGD(MOMENTUM, normalization="initial"),
+    "clipped_gossip": ClippedGossip(MOMENTUM, radius=0.7),
+    "lt_admm": LTADMM(0.05, local_steps=2, penalty=0.8, penalty_step=0.07, relaxation=0.4),
+    "sparta": SPARTA(MOMENTUM, fraction=0.6),
     "sgd": SGD(MOMENTUM | {"learning_rate": 0.01, "schedule": {"kind": "cosine", "steps": 30, "final": 0.2}}),
     "acco": ACCO(ADAM),
     "dpu": DPU(MOMENTUM, released=True),
@@ -609,6 +625,8 @@ def prepared(
         cluster = cluster and dataclasses.replace(cluster, links=Links(latency_s=0.07))
     # A grid has unequal degrees, so that mixing weights and effective resistances differ between edges.
     graph = named("pipelines", n=N, stages=3, broadcast=True) if staged else named("grid", n=N)
+    if isinstance(algorithm, RelaySGD):
+        graph = named("path", n=N)
     start = 5 + np.cos(np.arange(3.0 * N)).reshape(N, 3)
     if staged:  # The problem would draw in float32, whose rounding depends on the compiler.
         shapes = jax.eval_shape(problem(staged).initial, jax.random.key(0))

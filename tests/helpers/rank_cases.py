@@ -63,11 +63,11 @@ def pytorch():
 
 @dc.pytree
 class UnusualMessages(dc.Gossip):
-    """Sends a gradient, a random key, a flag and an empty array along with the model."""
+    """Sends a second tensor, a random key, a flag and an empty array along with the model."""
 
     def message(self, state, local, key):
         sent, state = super().message(state, local, key)
-        return (sent, local.gradient(sent.x), key, local.worker > 1, sent.x[:0]), state
+        return (sent, 2 * sent.x, key, local.worker > 1, sent.x[:0]), state
 
     def decode(self, message):
         sent, gradient, key, flag, empty = message
@@ -98,6 +98,8 @@ CASES = {
     "rendezvous": Case(quadratic, dc.Gossip(0.05), dc.Rendezvous(), failing("reset"), seeds=2),
     "mailbox": Case(quadratic, dc.SGP(0.05), dc.Mailbox(), failing(loss=0.1)),
     "mixing": Case(quadratic, dc.DPSGD(0.05), dc.Rounds(), failing()),
+    "relay_sgd": Case(quadratic, dc.RelaySGD(0.05), dc.Rounds(), failing(loss=0.1), "path"),
+    "clipped_gossip": Case(quadratic, dc.ClippedGossip(0.05), dc.Mailbox(), failing(loss=0.1)),
     "diloco": Case(network, DILOCO, dc.Rounds(), failing(), "complete", stop_s=16.0, has_collectives=True),
     "all_reduce": Case(network, dc.SGD(ADAM), dc.AllReduce(accumulate=2), stop_s=16.0, has_collectives=True),
     "overlapped": Case(quadratic, dc.ACCO(ADAM), dc.Overlapped(), seeds=2, stop_s=16.0, has_collectives=True),

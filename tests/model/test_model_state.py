@@ -65,21 +65,6 @@ def test_a_stale_gradient_does_not_turn_back_the_statistics_of_the_server():
     assert result.model_state() == {"passes": 5, "counter": 10}
 
 
-@pytest.mark.slow
-@EXECUTORS
-def test_gradients_inside_a_message_advance_the_statistics(executor):
-    @dc.algorithm.pytree
-    class Probing(dc.LocalSGD):
-        def message(self, state, local, key):
-            local.gradient(local.gradient(state.x))
-            return super().message(state, local, key)
-
-    result = dc.simulate(
-        counting(), GRAPH, Probing(0.1, local_steps=1), stop=4.0, record=ONCE, executor=executor
-    )
-    assert result.model_state() == {"passes": 12, "counter": 12}
-
-
 @pytest.mark.parametrize(
     ("algorithm", "protocol", "executor"),
     [

@@ -391,8 +391,11 @@ def test_without_delays_and_at_equal_speeds_the_constants_are_those_of_the_paper
         return
     environment = protocol.environment(graph, requirements, d.Cluster(LogNormal(0.37, 0.5), speeds=(1.3,)))
     ours = method().resolve(quadratic, environment)
+    if method is d.DADAO:
+        assert ours.gradient_time == d.PerWorker(np.ones(graph.n))
+        ours = dataclasses.replace(ours, gradient_time=None)
     assert ours == method().resolve(quadratic, d.Poisson().environment(graph, requirements))
-    assert (ours.exchange_weights(environment), ours.update_weights(environment)) == (None, None)
+    assert environment.delayed.weights is None
 
 
 @pytest.mark.parametrize("method", [d.Gossip, d.A2CiD2, d.DADAO])
@@ -404,7 +407,6 @@ def test_the_constants_of_the_papers_are_an_option_on_any_cluster(method):
     )
     resolved = paper.resolve(quadratic, environment)
     assert resolved == paper.resolve(quadratic, d.Poisson().environment(graph, requirements))
-    assert (resolved.exchange_weights(environment), resolved.update_weights(environment)) == (None, None)
     assert dataclasses.replace(method().resolve(quadratic, environment), step_sizes="paper") != resolved
     with raises_invalid("algorithm.step_sizes"):
         method(step_sizes="papers")

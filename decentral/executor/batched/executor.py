@@ -18,7 +18,7 @@ import numpy as np
 
 from decentral._internal.arrays import unwrap_keys, wrap_keys
 from decentral._internal.jaxpr.kernel import shapes_like
-from decentral._internal.pytrees import PyTree
+from decentral._internal.pytrees import PyTree, of_worker
 from decentral.algorithm import Algorithm
 from decentral.executor.base import (
     Executor,
@@ -380,7 +380,11 @@ def _final_models(
 
 @jax.jit
 def _parameters(algorithm: Algorithm, states: PyTree, elapsed: jax.Array) -> Any:
-    return jax.vmap(lambda state, rest: algorithm.eval_params(algorithm.flow(state, rest)))(states, elapsed)
+    def parameters(state, elapsed, worker):
+        own = of_worker(algorithm, worker)
+        return own.eval_params(own.flow(state, elapsed))
+
+    return jax.vmap(parameters)(states, elapsed, jnp.arange(len(elapsed)))
 
 
 def _magnitudes(states) -> np.ndarray:

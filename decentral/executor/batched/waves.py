@@ -22,7 +22,7 @@ from jax import lax
 from decentral._internal.arrays import as_stored, element_of, unwrap_keys
 from decentral._internal.cache import KEPT_PROGRAMS
 from decentral._internal.random_keys import Draw
-from decentral.executor.instructions import communicate, reduce, step
+from decentral.executor.instructions import Inbox, communicate, reduce, step
 from decentral.executor.program import ExecutionContext, Program
 from decentral.problem.model_state import accumulated_gradients, largest
 from decentral.trace.ops import AVERAGE, Op
@@ -236,7 +236,18 @@ def _communicate(op: Op, program: Program, states, group: dict, context: Executi
 
         return jax.vmap(on_worker)(states, all_workers, elapsed, count, *columns)
 
-    return communicate(map_workers, lambda messages: jax.tree.map(received_sums, messages), is_receiver)
+    def inboxes(messages):
+        """Move each message from its sender's port to its receiver's."""
+        assert context.neighbors is not None
+        sender_port = jnp.argmax(context.neighbors[sender] == group["receiver"][..., None], -1)
+        receiver_port = jnp.argmax(context.neighbors[receiver] == group["sender"][..., None], -1)
+        arrived = jax.tree.map(lambda leaf: leaf[sender, sender_port], messages)
+        # A worker's own term is no message, and is dropped like the padding.
+        target = jnp.where(receiver == sender, len(all_workers), receiver)
+        return map_workers(Inbox.empty, messages).at((target, receiver_port), arrived, weight)
+
+    combine = partial(jax.tree.map, received_sums) if context.neighbors is None else inboxes
+    return communicate(map_workers, combine, is_receiver)
 
 
 class WaveLoops:

@@ -56,7 +56,9 @@ class TwoSidedEvent:
             messages = [self._run(_offer_stage, operands[side], _scalar(side, np.int32)) for side in (0, 1)]
         else:
             operands = (0, 1)
-            messages = [self._run(instructions.offer_message, operand) for operand in operands]
+            workers = [index % self._workspace.program.n_workers for _, index in self._places[:2]]
+            partners = [_scalar(worker, np.int32) for worker in reversed(workers)]
+            messages = [self._run(instructions.offer_message, side, partners[side]) for side in operands]
         if self._op.opens_slots:  # The messages arrive in later events.
             slots = self._places[2:]
             for side in (0, 1):

@@ -142,12 +142,84 @@ def _mean_gradient(
 
 def communicate(workspace: Workspace, op: Op, group: GroupEvent) -> None:
     """Execute an average or a mixing step, and keep each message only as long as it is needed."""
+    if workspace.has_ports:
+        _mix_by_port(workspace, op, group)
+        _advance_idle_workers(workspace, op, group)
+        return
     step = _CommunicationStep(workspace, op, group)
     if op.pattern == AVERAGE.pattern:
         step.average()
     else:
         step.mix()
-    step.advance_idle_workers()
+    _advance_idle_workers(workspace, op, group)
+
+
+def _advance_idle_workers(workspace: Workspace, op: Op, group: GroupEvent) -> None:
+    """Advance the workers that receive nothing to the current time."""
+
+    def idle(actor):
+        return (as_stored(instructions.idle(actor), workspace.shapes["worker"], op.name, "worker"),)
+
+    elements = workspace.store.elements
+    n_workers = workspace.program.n_workers
+    for worker in sorted(set(range(n_workers)).difference(group.receiver)):
+        routine = workspace.actor_routine("idle", idle, "worker", consumed={2: 0})
+        index = group.seed_index * n_workers + worker
+        arguments = [
+            workspace.actor_scalars(index, group.elapsed[worker], group.count),
+            elements["worker", index],
+        ]
+        device = workspace.placement.of_worker(index)
+        (elements["worker", index],) = workspace.run(routine, arguments, index, device)
+
+
+def _mix_by_port(workspace: Workspace, op: Op, group: GroupEvent) -> None:
+    """Execute a mixing step with messages per neighbor, and hold only the messages of one receiver at a time."""
+    store = workspace.store
+    first = group.seed_index * workspace.program.n_workers
+    actor_scalars = workspace.group_scalars(group)
+    index_shape, weight_shape, _ = workspace.scalar_shapes()
+
+    def send(actor, receiver):
+        message, _ = instructions.send_message(actor, actor.port_to(receiver), is_collective=True)
+        return (message,)
+
+    def merge(actor, senders, weights, *messages):
+        mine, state = instructions.contribute(actor)
+        inbox = instructions.Inbox.empty(actor, mine)
+        for sender, message, weight in zip(senders, messages, weights, strict=True):
+            inbox = inbox.at(actor.port_to(sender), message, weight)
+        state = instructions.merge(actor, state, inbox, mine)
+        return (as_stored(state, workspace.shapes["worker"], op.name, "worker"),)
+
+    def run(routine: Routine, worker: int, *arguments: Element) -> Element:
+        device = workspace.placement.of_worker(first + worker)
+        return workspace.run(routine, [actor_scalars[worker], *arguments], first + worker, device)[0]
+
+    weights_of: dict[int, dict[int, float]] = defaultdict(dict)
+    for sender, receiver, weight in zip(group.sender, group.receiver, group.weight, strict=True):
+        if receiver >= 0:
+            weights_of[receiver][sender] = weight
+    send_routine = workspace.actor_routine("send by port", send, "worker", [index_shape])
+    # All messages come from the states before the step.
+    states = {
+        sender: store.hold(store.elements["worker", first + sender]) for sender in dict.fromkeys(group.sender)
+    }
+    for receiver, weights in weights_of.items():
+        weights.pop(receiver, None)
+        device = workspace.placement.of_worker(first + receiver)
+        messages = [
+            store.move_to(run(send_routine, sender, states[sender], scalars([receiver], np.int32)), device)
+            for sender in weights
+        ]
+        count = len(messages)
+        shapes = [[index_shape] * count, [weight_shape] * count, *send_routine.result_packings * count]
+        routine = workspace.actor_routine(("merge by port", count), merge, "worker", shapes, {2: 0})
+        terms = scalars(weights, np.int32), scalars(weights.values(), workspace.dtype)
+        place = "worker", first + receiver
+        store.elements[place] = run(routine, receiver, store.elements[place], *terms, *messages)
+        store.release(itertools.chain(*messages))
+    store.release(itertools.chain(*states.values()))
 
 
 class _CommunicationStep:
@@ -252,18 +324,6 @@ class _CommunicationStep:
             arguments = self._merge_arguments(receiver, terms.total())
             (state,) = self._workspace.runner.run(self._merge, arguments, device)
             self._store.elements[self._places[receiver]] = state
-
-    def advance_idle_workers(self) -> None:
-        """Advance the workers that receive nothing to the current time."""
-
-        def idle(actor):
-            return (self._as_stored(instructions.idle(actor)),)
-
-        elements = self._store.elements
-        for worker, place in enumerate(self._places):
-            if worker not in self._receivers:
-                routine = self._workspace.actor_routine("idle", idle, "worker", consumed={2: 0})
-                (elements[place],) = self._run(routine, worker, elements[place])
 
     def _run(self, routine: Routine, worker: int, state: Element) -> list[Element]:
         _, index = self._places[worker]

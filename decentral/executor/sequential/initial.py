@@ -116,7 +116,9 @@ def _initial_routine(workspace: Workspace, method: str) -> Routine:
     def compute(context, numbers, params):
         seed_index, worker, server = numbers
         key = context.keys[worker] if method == "init" else server_key(context.keys[worker], server)
-        return (initial_state(workspace.program.algorithm_of(context, seed_index), method, params, key),)
+        program = workspace.program
+        algorithm = program.algorithm_of(context, seed_index, worker % program.n_workers)
+        return (initial_state(algorithm, method, params, key),)
 
     index = workspace.scalar_shapes()[0]
     return workspace.routine(method, compute, [[index] * 3, workspace.parameter_shapes])

@@ -105,7 +105,8 @@ class StateReader:
         banks = [name for name, _ in places]
         is_pipeline = bank is None and layout.holder == "stage"
 
-        def compute(context, seed_index, elapsed, *states):
+        def compute(context, indices, elapsed, *states):
+            seed_index, model = indices
             state = states[0]
             if is_pipeline:
                 # Only the arrays that the function reads leave the devices of the stages.
@@ -113,14 +114,14 @@ class StateReader:
                 state = pipeline_state(
                     program.problem.stages, initial_model_state, _stacked_by_bank(banks, states)
                 )
-            return function(program.algorithm_of(context, seed_index), state, elapsed)
+            return function(program.algorithm_of(context, seed_index, model), state, elapsed)
 
         index_shape, elapsed_shape, _ = interpreter.scalar_shapes()
-        shapes = [index_shape, elapsed_shape, *(layout.elements[name] for name in banks)]
+        shapes = [[index_shape] * 2, elapsed_shape, *(layout.elements[name] for name in banks)]
         routine = interpreter.routine((key, bank or layout.holder), compute, shapes)
         # The states are ordered by seed, and all seeds have the same number of them.
-        seed_index = index * layout.n_seeds // self.count(bank)
-        arguments = [interpreter.context, scalars([seed_index], np.int32), scalars([elapsed], layout.dtype)]
+        indices = divmod(index, self.count(bank) // layout.n_seeds)
+        arguments = [interpreter.context, scalars(indices, np.int32), scalars([elapsed], layout.dtype)]
         arguments += [self.store.elements[place] for place in places]
         device = interpreter.placement.of_state(places[0])
         results = self.runner.run(routine, arguments, device)

@@ -67,6 +67,7 @@ class Workspace:
         self.runner = Runner(store)
         self.dtype = np.dtype(program.problem.dtype)
         self._gradient = gradient
+        self.has_ports = context.neighbors is not None
         self.context = [Buffer(leaf, is_constant=True) for leaf in jax.tree.leaves(context)]
         self.context_packing = Packing.of(context)
         self.parameter_shapes = shapes_like(jax.eval_shape(program.problem.initial, jax.random.key(0)))

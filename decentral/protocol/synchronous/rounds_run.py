@@ -123,7 +123,11 @@ class RoundsRun(SynchronousRun):
 
         if pattern == "average":
             kind = "gather" if requirements.gathered else options.collective
-            self.collective = Collective(environment, kind, environment.costs.message_bytes, seed)
+            costs = environment.costs
+            self.collectives = [
+                Collective(environment, kind, share * costs.message_bytes, seed)
+                for share in costs.message_shares
+            ]
             self.optimizer_ns = round(environment.costs.optimizer_s * 1e9)
             everyone = np.arange(n)
             # The weights of an average of all workers are stored once for all rounds.
@@ -331,7 +335,8 @@ class RoundsRun(SynchronousRun):
         collective_ns = 0
         start_ns = self.queue.push_and_pop_due(sent_ns)
         if start_ns is not None:  # With a long delay, no all-reduce is due in the first rounds.
-            collective_ns = self.collective.ns_among(members)
+            number = self.round_index % len(self.collectives)
+            collective_ns = self.collectives[number].ns_among(members)
             # The all-reduce waits until no partition divides the receivers.
             start_ns = self.connected_ns(receivers, start_ns, waiting_from_ns=barrier_ns)
             self.queue.idle_from_ns = start_ns + collective_ns

@@ -1,0 +1,95 @@
+"""LT-ADMM, which replaces the proximal step of decentralized ADMM by local gradient steps."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from decentral._internal.pytrees import PyTree
+from decentral.algorithm.base import choose, fill, neighbor_mask, pytree
+from decentral.algorithm.corrected import Corrected
+from decentral.errors import check_integer, check_number
+from decentral.protocol.base import Environment, Requirements
+
+
+class LTADMMState(NamedTuple):
+    """The state of a worker of :class:`LTADMM`.
+
+    Attributes:
+        x: The worker's parameters at the start of the round.
+        h: The parameters after the local steps so far.
+        z: The auxiliary variable of each edge, with one row per port. The rows of unused ports are 0.
+    """
+
+    x: PyTree
+    h: PyTree
+    z: PyTree
+
+
+@pytree
+class LTADMM(Corrected):
+    r"""LT-ADMM (local training ADMM), which converges to the optimum on non-IID data despite local steps.
+
+    Worker i has :math:`d_i` neighbors, and a variable :math:`z_{ij}` for each, which starts at the initial model. From
+    :math:`h = x_i`, each local step computes
+
+    .. math:: h \leftarrow h - \gamma \nabla F_i(h) - \beta \Big(\rho d_i x_i - \sum_j z_{ij}\Big)
+
+    The round ends with :math:`x_i' = h` and :math:`z_{ij}' = (1 - r) z_{ij} - r (z_{ji} - 2 \rho x_j')`. If a message is lost,
+    :math:`z_{ij}` stays as it was. The weights of the mixing matrix are not used.
+
+    Args:
+        learning_rate: The constant step size :math:`\gamma`, which must be given.
+        local_steps: The number of gradients per round.
+        penalty: The penalty :math:`\rho`.
+        penalty_step: The step size :math:`\beta` of the penalty. The default is the learning rate.
+        relaxation: The relaxation r, between 0 and 1.
+        is_neighbor: The result of :func:`~decentral.algorithm.neighbor_mask`, which is taken from the graph.
+
+    References:
+        Ren, Bastianello, Johansson, Parisini: Communication-efficient stochastic distributed learning, 2025 (not checked against
+        the paper). The updates are checked against a recorded run of https://github.com/team-decent/decent-bench (0.3.0).
+    """
+
+    local_steps: int = 5
+    penalty: float = 1.0
+    penalty_step: float | None = None
+    relaxation: float = 0.5
+    is_neighbor: Any = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_integer("algorithm.local_steps", self.local_steps)
+        check_number("algorithm.penalty", self.penalty, above=True)
+        check_number("algorithm.relaxation", self.relaxation, 0, 1, above=True)
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("mix",), local_steps=self.local_steps, per_neighbor=True)
+
+    def resolve(self, problem: Any, environment: Environment | None) -> LTADMM:
+        resolved = fill(super().resolve(problem, environment), penalty_step=self.learning_rate)
+        return replace(resolved, is_neighbor=neighbor_mask(self, environment))
+
+    def init(self, params, key) -> LTADMMState:
+        z = jax.tree.map(lambda x: jax.vmap(jnp.multiply, (0, None))(self.is_neighbor, x), params)
+        return LTADMMState(params, params, z)
+
+    def query_point(self, state):
+        return state.h
+
+    def update(self, state, gradient, key) -> LTADMMState:
+        def leaf(x, h, z, gradient):
+            penalty = self.penalty * self.is_neighbor.sum() * x - z.sum(0)
+            return h - self.learning_rate * gradient - self.penalty_step * penalty
+
+        return state._replace(h=jax.tree.map(leaf, *state, gradient))
+
+    def message(self, state, local, key):
+        return jax.tree.map(lambda z, h: z[local.port] - 2 * self.penalty * h, state.z, state.h), state
+
+    def receive(self, state, message, mine, weight) -> LTADMMState:
+        relaxed = jax.tree.map(lambda z, theirs: z - self.relaxation * (z + theirs), state.z, message)
+        return LTADMMState(state.h, state.h, jax.vmap(choose)(weight != 0, relaxed, state.z))

@@ -1,0 +1,90 @@
+"""Quasi-global momentum, which follows the movement of the mixed models instead of the local gradients."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from decentral._internal.pytrees import PyTree
+from decentral.algorithm.base import pytree
+from decentral.algorithm.corrected import Corrected
+from decentral.errors import check_flag, check_number
+from decentral.protocol.base import Environment, Requirements
+
+
+class QuasiGlobalMomentumState(NamedTuple):
+    """The state of a worker of :class:`QuasiGlobalMomentum`.
+
+    Attributes:
+        x: The worker's parameters at the start of the round.
+        half: The parameters after the gradient step and before mixing.
+        momentum: The running mean of the worker's movement per round, divided by the learning rate.
+    """
+
+    x: PyTree
+    half: PyTree
+    momentum: PyTree
+
+
+@pytree
+class QuasiGlobalMomentum(Corrected):
+    r"""D-PSGD with a momentum that averages the movement of the mixed model, which is less biased on non-IID data.
+
+    With the mixing matrix W and the stochastic gradient :math:`g_i` at :math:`x_i`, a round computes
+
+    .. math:: x_i' = \sum_j W_{ij} (x_j - \gamma (\beta m_j + g_j)), \qquad m_i' = \mu m_i + (1 - \mu) (x_i - x_i') / \gamma
+
+    Args:
+        learning_rate: The constant step size :math:`\gamma`, which must be given.
+        beta: The weight :math:`\beta` of the momentum in a step.
+        mu: The decay :math:`\mu` of the momentum.
+        nesterov: Whether the direction of a step is :math:`g + \beta (\beta m + g)`.
+
+    References:
+        Lin, Karimireddy, Stich, Jaggi: Quasi-global momentum: Accelerating decentralized deep learning on heterogeneous data,
+        ICML 2021. The updates are checked against recorded runs of https://github.com/epfml/quasi-global-momentum (commit
+        d1d2f75). Unlike that code, we have no weight decay and no schedule.
+    """
+
+    beta: float = 0.9
+    mu: float = 0.9
+    nesterov: bool = False
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.learning_rate is not None:
+            check_number("algorithm.learning_rate", self.learning_rate, above=True)
+        check_number("algorithm.beta", self.beta, 0, 1)
+        check_number("algorithm.mu", self.mu, 0, 1)
+        check_flag("algorithm.nesterov", self.nesterov)
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("mix",), exact_rounds=True)
+
+    def init(self, params, key) -> QuasiGlobalMomentumState:
+        return QuasiGlobalMomentumState(params, params, jax.tree.map(jnp.zeros_like, params))
+
+    def update(self, state, gradient, key) -> QuasiGlobalMomentumState:
+        def leaf(x, momentum, gradient):
+            direction = self.beta * momentum + gradient
+            if self.nesterov:
+                direction = self.beta * direction + gradient
+            return x - self.learning_rate * direction
+
+        return state._replace(half=jax.tree.map(leaf, state.x, state.momentum, gradient))
+
+    def message(self, state, local, key):
+        return state.half, state
+
+    def receive(self, state, message, mine, weight) -> QuasiGlobalMomentumState:
+        def leaf(momentum, old, new):
+            return self.mu * momentum + (1 - self.mu) * (old - new) / self.learning_rate
+
+        return QuasiGlobalMomentumState(
+            message, message, jax.tree.map(leaf, state.momentum, state.x, message)
+        )
+
+    def conserved(self, state):
+        return state.half
