@@ -17,19 +17,23 @@
 # does, as a few pure functions of its state. The simulator decides when each event happens, which workers take part, and how
 # long it takes.
 #
-# The method is *clipped gossip*: gossip SGD with momentum and gradient clipping, which limits the effect of an outlier
+# The method is *clipped momentum*: gossip SGD with momentum and gradient clipping, which limits the effect of an outlier
 # mini-batch.
 
 # %%
+import dataclasses
 import os
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 import decentral
 from decentral import plotting, problem, topology
+from decentral.algorithm import WithOptimizer, neighbor_mask
 from decentral.cluster import LogNormal
+from decentral.protocol import Requirements
 from decentral.testing import AlgorithmCheckFailed, check_algorithm
 
 smoke = "DECENTRAL_SMOKE" in os.environ  # The tests run this notebook at a smaller size.
@@ -129,7 +133,7 @@ except AlgorithmCheckFailed as error:
 
 # %%
 @decentral.pytree
-class ClippedGossip(SecondAttempt):
+class ClippedMomentum(SecondAttempt):
     """Gossip with momentum and clipped gradients."""
 
     def receive(self, state, message, mine, weight):
@@ -139,7 +143,7 @@ class ClippedGossip(SecondAttempt):
         return state._replace(x=x)
 
 
-check_algorithm(ClippedGossip())
+check_algorithm(ClippedMomentum())
 print("All checks pass.")
 
 # %% [markdown]
@@ -154,7 +158,7 @@ print("All checks pass.")
 # %%
 quadratic = problem.quadratic(n=workers, d=10, heterogeneity=0.3, noise=0.5, dtype="float32")
 ring = topology.named("ring", n=workers)
-mine = ClippedGossip(learning_rate=0.005, momentum=0.9)
+mine = ClippedMomentum(learning_rate=0.005, momentum=0.9)
 plain = decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 0.05})
 ideal = decentral.Comparison(
     [
@@ -217,7 +221,7 @@ for result in race:
 # workers do not wait for them.
 
 # %%
-plotting.gantt_figure(clipped.trace, until_s=min(seconds, 4.0), title="Clipped gossip on the cluster")
+plotting.gantt_figure(clipped.trace, until_s=min(seconds, 4.0), title="Clipped momentum on the cluster")
 
 # %% [markdown]
 # ## Vary the clipping threshold
@@ -228,7 +232,7 @@ plotting.gantt_figure(clipped.trace, until_s=min(seconds, 4.0), title="Clipped g
 levels = (1.0,) if smoke else (0.3, 1.0, 3.0)
 clips = decentral.Comparison(
     [
-        on_cluster(ClippedGossip(learning_rate=0.005, clip=clip), decentral.Rendezvous(), f"clip {clip}")
+        on_cluster(ClippedMomentum(learning_rate=0.005, clip=clip), decentral.Rendezvous(), f"clip {clip}")
         for clip in levels
     ]
 )
@@ -237,7 +241,163 @@ clips.plot("suboptimality", title="Effect of the clipping threshold")
 # %% [markdown]
 # The gradient noise of this problem has no outliers, so clipping only slows convergence, and a lower threshold slows it more. On
 # non-IID data, clipping also adds a bias, because the clipped gradients no longer sum to zero at the optimum.
+
+# %% [markdown]
+# ## A synchronous method with an optimizer
 #
+# `WithOptimizer` supplies `init`, `update` and `eval_params` for any optimizer, with the parameters in `state.x`. The method
+# `requirements` chooses the communication. With `per_neighbor=True`, the neighbors' messages arrive separately, in one row per
+# *port*. A port is a neighbor's position in the worker's row of `environment.neighbors`. If nothing has arrived on a port, its
+# `weight` is 0. This method takes the median of the models that have arrived and its own:
+
+
+# %%
+@decentral.pytree
+class Median(WithOptimizer):
+    def requirements(self, environment):
+        return Requirements(patterns=("mix",), per_neighbor=True)
+
+    def message(self, state, local, key):
+        return state.x, state
+
+    def receive(self, state, message, mine, weight):
+        def median(own, rows):
+            arrived = jax.vmap(jnp.where, (0, 0, None))(weight != 0, rows, jnp.nan)
+            return jnp.nanmedian(jnp.concatenate([own[None], arrived]), axis=0)
+
+        return state._replace(x=jax.tree.map(median, state.x, message))
+
+
+check_algorithm(Median({"kind": "adam", "learning_rate": 0.05}))
+
+# %% [markdown]
+# ## An attacker
+#
+# A `PerWorker` in a traced field gives each worker its own value. Here worker 0 sends a huge model. A callback records a metric
+# of the honest workers alone:
+
+
+# %%
+@decentral.pytree
+class Attacked(Median):
+    is_attacker: object = None
+
+    def message(self, state, local, key):
+        return jax.tree.map(lambda x: jnp.where(self.is_attacker, 1e6, x), state.x), state
+
+
+def honest_size(evaluation):
+    evaluation.metrics["honest_size"] = np.abs(evaluation.states.x[1:]).max()
+
+
+bowls = problem.quadratic(n=6, d=3, heterogeneity=1.0)
+attacked = Attacked(0.05, is_attacker=decentral.PerWorker(np.arange(6) == 0))
+result = decentral.simulate(bowls, "complete", attacked, stop=30.0, callback=honest_size)
+assert result.metrics["honest_size"].max() < 100
+
+# %% [markdown]
+# ## A2CiD2 with a rate per worker
+#
+# Any traced hyperparameter can differ between workers. In this variant, the momentum rate grows with a worker's degree:
+
+
+# %%
+@decentral.pytree
+class ByDegree(decentral.A2CiD2):
+    def resolve(self, problem, environment):
+        resolved = super().resolve(problem, environment)
+        if self.eta is not None:
+            return resolved
+        degrees = (environment.neighbors >= 0).sum(axis=1)
+        return dataclasses.replace(resolved, eta=decentral.PerWorker(resolved.eta * degrees / degrees.mean()))
+
+
+print(decentral.simulate(bowls, "path", ByDegree(0.02), stop=30.0).algorithm.eta)
+
+# %% [markdown]
+# ## An asynchronous method with state per edge
+#
+# State per edge is an array with one row per port, and `local.port` selects the row of a message's receiver. This version of ADMM
+# should reach the exact optimum on non-IID data. It is written for parameters that are one vector, and **it has a bug**:
+
+
+# %%
+@decentral.pytree
+class EdgeADMM(decentral.Algorithm):
+    learning_rate: float = 0.05
+    penalty: float = 1.0
+    is_neighbor: object = None  # Unused ports pad the rows of workers with few neighbors.
+
+    def requirements(self, environment):
+        return Requirements(patterns=("exchange", "push", "mix"), per_neighbor=True)
+
+    def resolve(self, problem, environment):
+        return dataclasses.replace(self, is_neighbor=neighbor_mask(self, environment))
+
+    def init(self, params, key):
+        return params, jnp.zeros((len(self.is_neighbor), *params.shape), params.dtype)
+
+    def update(self, state, gradient, key):
+        x, z = state
+        pull = self.penalty * self.is_neighbor.sum() * x - z.sum(axis=0)
+        return x - self.learning_rate * (gradient + pull), z
+
+    def message(self, state, local, key):
+        x, z = state
+        return 2 * self.penalty * x - z[local.port], state
+
+    def receive(self, state, message, mine, weight):
+        x, z = state
+        return x, (z + message) / 2
+
+    def eval_params(self, state):
+        return state[0]
+
+
+def final_error(algorithm):
+    return decentral.simulate(bowls, "path", algorithm, stop=1000.0).metrics["distance_to_optimum"][0, -1]
+
+
+print(f"{final_error(EdgeADMM()):.1e}")
+
+# %% [markdown]
+# ## Find the bug
+#
+# The error should be close to 0. Under `jax.disable_jit()`, `print` and `breakpoint()` see the real values of each event:
+
+
+# %%
+@decentral.pytree
+class Watched(EdgeADMM):
+    def receive(self, state, message, mine, weight):
+        after = super().receive(state, message, mine, weight)
+        if not isinstance(
+            weight, jax.core.Tracer
+        ):  # The simulator also traces the method to learn its shapes.
+            print("arrived:", weight != 0, "changed:", (after[1] != state[1]).any(axis=1))
+        return after
+
+
+with jax.disable_jit():
+    decentral.simulate(
+        bowls, "path", Watched(), stop=decentral.StopAtGradients(6), record=decentral.Record(count=1)
+    )
+
+# %% [markdown]
+# Rows change although nothing has arrived on their port. Such a row of `message` repeats `mine`, so it must be skipped:
+
+
+# %%
+@decentral.pytree
+class FixedADMM(EdgeADMM):
+    def receive(self, state, message, mine, weight):
+        x, z = state
+        return x, jnp.where(weight[:, None] != 0, (z + message) / 2, z)
+
+
+assert final_error(FixedADMM()) < 1e-6
+
+# %% [markdown]
 # ## Next steps
 #
 # * To use your own model and data, call `decentral.Problem.from_sample_loss(loss, params, data)` with any JAX loss function.
