@@ -32,6 +32,7 @@ __all__ = [
     "RestartWarning",
     "RunFailed",
     "RunWarning",
+    "StopRun",
     "warn",
 ]
 
@@ -284,7 +285,16 @@ class Interrupted(KeyboardInterrupt):
 
     Completed work is kept, and the message explains how to continue. This class is not an ``Exception``, so that a loop which
     catches failed runs does not swallow Ctrl-C.
+
+    Attributes:
+        result: The :class:`~decentral.Result` so far if ``simulate`` or ``replay`` was interrupted, and otherwise None.
     """
+
+    result: Any = None
+
+
+class StopRun(Exception):
+    """The exception that a callback raises to end a run at the current evaluation. The run then returns its result so far."""
 
 
 class RunWarning(UserWarning):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from decentral._internal import ranks
+from decentral._internal.debugging import is_jit_disabled
 from decentral._internal.lazy_names import Kinds
 from decentral.errors import Conflict, check_choice
 from decentral.executor.devices import Devices
@@ -45,6 +46,9 @@ def choose_executor(requested: str, problems: Sequence[Problem], devices: Device
 
 def _reason_against_batching(problems: Sequence[Problem], devices: Devices | None) -> str:
     """Return why the run cannot be batched, or an empty string if it can. There is one problem per seed."""
+    if is_jit_disabled():
+        ranks.require_one_process("Debugging under jax.disable_jit()")
+        return "jax.disable_jit() asks for the real values of each event"
     if ranks.count() > 1:
         return f"it is divided among {ranks.count()} ranks"
     if devices is not None and devices.memory_gib is not None:

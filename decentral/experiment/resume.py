@@ -76,7 +76,8 @@ def resume(
     * The metrics that were already recorded are kept, and new ones are recorded at the same interval.
     * Hyperparameters are not tuned again, and learning rate schedules keep their original length.
     * The simulation normally continues from the final state. If it cannot do so exactly, for example because that state was not
-      kept, it starts again from the beginning and issues a :class:`~decentral.errors.RestartWarning`.
+      kept, it starts again from the beginning and issues a :class:`~decentral.errors.RestartWarning`. A result of
+      ``resume_from`` may have changed its hyperparameters, so it is never computed again, and the call fails instead.
 
     Args:
         run: A run folder, the return value of :func:`decentral.run`, or a result of :func:`decentral.simulate`. A folder is
@@ -235,8 +236,11 @@ def _extend_in_memory(
     setup = dataclasses.replace(setup, stop=protocol_stop, given_stop=stop, name=result.name)
     # The longer run must still fit into memory.
     setup = dataclasses.replace(setup, size=setup.checked_size())
+    may_restart = "continued" not in result.info  # Its beginning may have had other hyperparameters.
     with precision(setup.problems[0].dtype == "float64"):
-        return run_setup(setup, progress=progress, callback=callbacks, resume_from=result)
+        return run_setup(
+            setup, progress=progress, callback=callbacks, resume_from=result, may_restart=may_restart
+        )
 
 
 def _folder_of(run: Any) -> Path:

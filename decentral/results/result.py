@@ -42,16 +42,32 @@ class Evaluation(NamedTuple):
         record: The index of the evaluation point, which is the column in :attr:`Result.metrics`.
         seeds: The seeds of the run.
         metrics: For each key of :attr:`Result.metrics`, such as ``"time_s"`` or ``"loss"``, a float64 array ``(seeds,)``.
+            To record a metric of your own, add a new key with one number per seed. Changes to existing keys are not recorded.
+        state_readers: The function that fetches :attr:`states`, in a sequence that is empty once the run has moved on.
     """
 
     name: str
     record: int
     seeds: tuple[int, ...]
     metrics: dict[str, np.ndarray]
+    state_readers: Sequence[Callable[[], Any]] = ()
+
+    @property
+    def states(self) -> Any:
+        """The current states, like an item of :attr:`Result.states`. Each access copies them to the host.
+
+        Raises:
+            NotHeld: The callback has already returned, or the run has several ranks.
+        """
+        if not self.state_readers:
+            raise NotHeld(
+                "The states can be read only during the callback, and not on several ranks. Use Record(states=True)."
+            )
+        return self.state_readers[0]()
 
 
 Callback = Callable[[Evaluation], Any]
-"""A function that receives the metrics of every evaluation. An exception that it raises ends the run."""
+"""A function that receives the metrics of every evaluation. It may raise ``StopRun``. Other exceptions make the run fail."""
 
 
 class Info(Mapping[str, Any]):
@@ -193,6 +209,9 @@ class Result:
             - ``chi_1`` and ``chi_2``, the connectivity constants of the communication graph.
             - ``hyper_parameters``, the settings of the algorithm.
             - ``protocol``, the protocol that ran, such as ``"Rounds(local_steps=4)"``.
+            - ``continued``, which is present if the run continued another with ``resume_from``.
+            - ``stopped``, which is present if the run was stopped or interrupted. The trace, and the entries that are derived
+              from it, still describe the whole planned run.
             - ``timeline``, statistics of utilization and staleness.
             - ``to_target``, the time and cost to reach the target value of a metric.
             - ``trace_hash``, the hash of each seed's events.

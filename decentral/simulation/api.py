@@ -19,7 +19,7 @@ from decentral.simulation.diagnostics.after_events import (
     missing_time_unit,
 )
 from decentral.simulation.diagnostics.findings import findings_of, named
-from decentral.simulation.driver import run_all, run_to_end
+from decentral.simulation.driver import run_all, run_interruptibly
 from decentral.simulation.events import with_events
 from decentral.simulation.extension import continue_from, extended
 from decentral.simulation.inputs import setup_of
@@ -87,15 +87,18 @@ def simulate(
             memory and is fastest for large models. ``"auto"`` chooses by the size of the model. Results agree up to rounding.
         progress: Whether to show a progress bar. By default, long runs show one in terminals and notebooks.
         callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
-            recorded. :mod:`decentral.loggers` has callbacks for CSV, TensorBoard and Weights & Biases.
-        resume_from: The result of a shorter run to extend, as in :func:`decentral.resume`. The shorter run must have had the same
-            arguments except for ``stop``. Its result may be in memory or loaded from a run folder.
+            recorded. It can read the states, add metrics, and end the run by raising :class:`~decentral.errors.StopRun`.
+            :mod:`decentral.loggers` has callbacks for CSV, TensorBoard and Weights & Biases.
+        resume_from: The result of a shorter or stopped run, whose states, clock and random streams this run continues. Only
+            ``stop`` and the algorithm's hyperparameters may differ. The result may be in memory or loaded from a run folder.
 
     Returns:
         The metrics, the final model and the events of the run. :meth:`Result.save` writes them to a run folder.
 
     Raises:
-        InvalidInput: An argument is invalid, two arguments are incompatible, or the run does not fit into memory.
+        InvalidInput: An argument is invalid, two arguments are incompatible, the run does not fit into memory, or
+            ``resume_from`` cannot be continued.
+        Interrupted: Ctrl-C was pressed. The exception's ``result`` has the run so far.
         Diverged: A state became NaN or infinite. The error's ``result`` has the metrics that were recorded until then.
 
     Warns:
@@ -138,8 +141,12 @@ def run_setup(
     progress: bool | None = None,
     callback: Callback | Sequence[Callback] = (),
     resume_from: Result | None = None,
+    may_restart: bool = False,
 ) -> Result:
-    """Generate the events of a run, execute them to the end, and return the result."""
+    """Generate the events of a run, execute them to the end, and return the result.
+
+    ``may_restart`` says that ``resume_from`` ran with this setup throughout, so that it can be computed again.
+    """
     if resume_from is None:
         simulation = Simulation(with_events([setup])[0])
     else:
@@ -148,8 +155,8 @@ def run_setup(
             raise InvalidInput("resume_from", resume_from, "a decentral.Result", advice)
         setup = extended(setup, resume_from.metrics["time_s"], resume_from.info)
         simulation = Simulation(with_events([setup])[0])
-        continue_from(simulation, resume_from.checkpoint())
-    return run_all([simulation], partial(run_to_end, progress=progress, callback=callback))[0]
+        continue_from(simulation, resume_from.checkpoint(), may_restart=may_restart)
+    return run_all([simulation], partial(run_interruptibly, progress=progress, callback=callback))[0]
 
 
 def prepare(*arguments: Any, **options: Any) -> Simulation:
@@ -229,4 +236,4 @@ def replay(
     checks = REPLAY_CHECKS if has_time_unit else (missing_time_unit, *REPLAY_CHECKS)
     simulation = Simulation(setup)
     simulation.warnings += [*noticed, *named(setup.name, findings_of(setup, checks))]
-    return run_all([simulation], partial(run_to_end, progress=progress, callback=callback))[0]
+    return run_all([simulation], partial(run_interruptibly, progress=progress, callback=callback))[0]

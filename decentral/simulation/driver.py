@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import signal
+import threading
 from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 
 from decentral._internal import ranks
 from decentral._internal.progress import bar
-from decentral.errors import InvalidInput, collected_warnings
+from decentral.errors import Interrupted, InvalidInput, StopRun, collected_warnings
 from decentral.results.result import Callback, Evaluation, Result, without_large_state
 from decentral.simulation.common_target import with_target
 from decentral.simulation.diagnostics.divergence import Diverged, remedy
@@ -42,6 +44,39 @@ def run_all(
     return with_target(results, results[0].session.setup.record)
 
 
+def run_interruptibly(
+    simulation: Simulation, progress: bool | None, callback: Callback | Sequence[Callback]
+) -> Result:
+    """Run a simulation to its end, and answer Ctrl-C with an ``Interrupted`` that has the result so far."""
+    presses = []
+
+    def on_ctrl_c(number: int, frame: object) -> None:
+        # The states are inconsistent during a step, so only a second press may abort it.
+        raise_if_pressed()
+        presses.append(number)
+
+    def raise_if_pressed() -> None:
+        if presses:
+            raise KeyboardInterrupt
+
+    is_unhandled = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    if is_unhandled and threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGINT, on_ctrl_c)
+    try:
+        return run_to_end(simulation, progress=progress, callback=callback, after_step=raise_if_pressed)
+    except KeyboardInterrupt as cause:
+        if simulation.is_in_step:
+            raise
+        error = Interrupted(
+            "This exception's result has the run so far. In a notebook, use sys.last_value.result."
+        )
+        error.result = RunOutcome(simulation).result()
+        raise error from cause
+    finally:
+        if signal.getsignal(signal.SIGINT) is on_ctrl_c:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
 def run_to_end(
     simulation: Simulation,
     *,
@@ -49,13 +84,13 @@ def run_to_end(
     callback: Callback | Sequence[Callback] = (),
     after_step: Callable[[], None] = lambda: None,
 ) -> Result:
-    """Run a simulation from its current position to its end.
+    """Run a simulation from its current position to its end, or until a callback stops it.
 
     Unless the simulation is ``tolerant``, this raises ``Diverged``.
     """
     callbacks = as_callbacks(callback)
     outcome = RunOutcome(simulation)
-    reported_evaluations = len(simulation.recorded)
+    is_stopped = False
     # This also detects ranks that have restored different checkpoints.
     ranks.barrier(f"step {simulation.position} of {simulation.name}")
     # In a collective block, an error on one rank ends the job, since the others would wait for it forever.
@@ -72,26 +107,43 @@ def run_to_end(
             shown=progress, total=total_s, desc=simulation.name, mininterval=0.2, bar_format=bar_format
         ) as progress_bar,
     ):
-        while not simulation.done:
+        while not simulation.done and not is_stopped:
+            index = len(simulation.recorded)
             simulation.step()
             if simulation.has_diverged:
                 raise _divergence_error(simulation)
-            if callbacks and len(simulation.recorded) > reported_evaluations:
-                _report(outcome, reported_evaluations, callbacks)
-                reported_evaluations += 1
+            if callbacks and len(simulation.recorded) > index:
+                is_stopped = _report(outcome, index, callbacks)
             progress_bar.update(simulation.reached_s - progress_bar.n)
             after_step()
     issue(outcome.warnings)
     return outcome.result()
 
 
-def _report(outcome: RunOutcome, index: int, callbacks: Sequence[Callback]) -> None:
-    """Pass the evaluation with the given index to the callbacks."""
-    columns = outcome.metrics(first=index)
+def _report(outcome: RunOutcome, index: int, callbacks: Sequence[Callback]) -> bool:
+    """Pass an evaluation to the callbacks, record the metrics that they add, and return whether one stops the run."""
+    run = outcome.run
+    seeds = outcome.setup.seeds
+    metrics = {name: column[:, 0] for name, column in outcome.metrics(first=index).items()}
+    # A callback that fetched the states on only some ranks would wait for the others forever.
+    state_readers = [run.executor.states] if ranks.count() == 1 else []
+    is_stopped = False
     for callback in callbacks:
         # Each callback gets its own arrays, so one that changes them cannot affect the next.
-        values = {name: column[:, 0].copy() for name, column in columns.items()}
-        callback(Evaluation(outcome.run.name, index, outcome.setup.seeds, values))
+        copies = {name: values.copy() for name, values in metrics.items()}
+        try:
+            callback(Evaluation(run.name, index, seeds, copies, state_readers))
+        except StopRun:
+            ranks.require_one_process("A callback that raises StopRun")
+            is_stopped = True
+        for name, values in copies.items():
+            if name in metrics:
+                continue
+            if np.size(values) != len(seeds):
+                raise InvalidInput(f"evaluation.metrics[{name!r}]", values, "one number per seed")
+            metrics[name] = run.recorded[index][name] = np.array(values, float).ravel()
+    state_readers.clear()  # An evaluation that is kept must not show later states, or keep them in memory.
+    return is_stopped
 
 
 def as_callbacks(callback: Callback | Sequence[Callback] | None) -> list[Callback]:
@@ -121,10 +173,8 @@ def _divergence_error(run: Simulation) -> Diverged:
     since_s = run.times_s[seed_index, n_evaluations - 1] if n_evaluations else 0.0
     if n_evaluations == len(run.events):  # The divergence followed the last evaluation.
         time_s = float(seed_run.horizon_s)
-        executed_events = len(run.trace)
     else:
         time_s = float(run.times_s[seed_index, n_evaluations])
-        executed_events = int(run.events[n_evaluations])
     owner = {
         "worker": worker_name(seed_run.labels, worker),
         "server": "the server",
@@ -135,7 +185,7 @@ def _divergence_error(run: Simulation) -> Diverged:
         f"between {since_s:.6g} and {time_s:.6g} s. "
         + remedy(run.algorithms[seed_index], run.environments[seed_index], run.holder)
     )
-    if executed_events == 0:
+    if run.executed_events == 0:
         message = (
             f"a metric or the state (seed {seed_run.seed}) is NaN or infinite before the first update. Check the initial "
             "parameters, the loss function, and the training and validation data. Class labels must be integers from 0 to the "
@@ -143,7 +193,7 @@ def _divergence_error(run: Simulation) -> Diverged:
         )
     return Diverged(
         f"{run.name}: {message}",
-        executed_events,
+        run.executed_events,
         time_s,
         worker,
         seed_run.seed,

@@ -3,6 +3,8 @@
 The events are generated again up to the new stop, and the simulation continues from the final state of the shorter run. This
 is exact only if the shorter run did the same arithmetic as the beginning of the longer one, which their fingerprints show.
 Otherwise the longer run is computed from its beginning, so the result never depends on whether a run was extended.
+
+With ``resume_from``, the hyperparameters may change. The beginning then cannot be computed again, so any obstacle is an error.
 """
 
 from __future__ import annotations
@@ -101,19 +103,25 @@ def extended(setup: Setup, earlier_times_s: ArrayLike, earlier: Mapping[str, Any
     return dataclasses.replace(setup, record=record)
 
 
-def continue_from(simulation: Simulation, checkpoint: Mapping[str, np.ndarray] | None) -> None:
-    """Load a shorter run's final state if that changes no result, and otherwise warn."""
+def continue_from(
+    simulation: Simulation, checkpoint: Mapping[str, np.ndarray] | None, *, may_restart: bool = True
+) -> None:
+    """Load a shorter run's final state, or else warn of a restart if that is allowed, or raise ``Conflict``."""
+    simulation.is_continued = not may_restart
     if checkpoint is None:
-        reason = "its final state was not kept"
+        reason = "its final state was not kept, or it was interrupted between two evaluations"
     elif not simulation.trace.one_horizon:
         reason = "its seeds stop at different times"
     elif simulation.record.states:
-        reason = "the states at its evaluations are needed"
+        reason = "the states at its evaluations are needed (record.states)"
     else:
         difference = simulation.continue_after(checkpoint)
         if not difference:
             return
         reason = f"the two runs differ in {difference}"
+    if not may_restart:
+        message = f"The earlier run cannot be continued, because {reason}. To start again from time 0, omit resume_from."
+        raise Conflict("resume_from", message)
     message = (
         f"{simulation.name}: the shorter run cannot be continued exactly, because {reason}. It is computed again from the "
         "beginning, which takes longer and gives the result of an uninterrupted run."

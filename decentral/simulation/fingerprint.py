@@ -20,6 +20,8 @@ from decentral.optimizer.torch_groups import TorchGroups
 from decentral.problem import Problem
 from decentral.trace.trace import ColumnHash, Trace
 
+_HYPERPARAMETERS = "their hyperparameters"
+_BATCHING = "how their events are batched, which affects the rounding"
 _ADDRESS = re.compile(r"0x[0-9a-f]+")
 
 
@@ -34,7 +36,8 @@ class Fingerprint(NamedTuple):
         events: The remaining events, up to the point at which the runs are compared.
         batching: The settings that affect floating-point rounding, such as the number of events that are computed at once.
         problems: The problem of each seed.
-        algorithms: The algorithms with their step sizes, and the initial parameters and states.
+        algorithms: The algorithms with their step sizes.
+        states: The executor, the algorithm's name, the structure of its states, and the initial parameters and states.
         weights: The random keys, and the factors that scale gradients and exchanges. Some factors depend on the event rates over
             the whole run, so a later stop can change them.
         metrics: The options that decide which metrics are recorded.
@@ -45,6 +48,7 @@ class Fingerprint(NamedTuple):
     batching: object
     problems: Sequence[Problem]
     algorithms: PyTree
+    states: PyTree
     weights: PyTree
     metrics: tuple
 
@@ -52,10 +56,14 @@ class Fingerprint(NamedTuple):
         """Return the hashes as named arrays for a checkpoint."""
         return {f"fingerprint_{k}": np.array(digest) for k, digest in enumerate(self._digests().values())}
 
-    def difference(self, arrays: Mapping[str, np.ndarray]) -> str:
-        """Name the first input whose hash differs from a checkpoint's, or return ``""``."""
+    def difference(self, arrays: Mapping[str, np.ndarray], *, may_change: bool) -> str:
+        """Name the first input whose hash differs from a checkpoint's, or return ``""``.
+
+        With ``may_change``, the hyperparameters and the rounding are not compared.
+        """
+        may_differ = (_HYPERPARAMETERS, _BATCHING) if may_change else ()
         for index, (description, digest) in enumerate(self._digests().items()):
-            if str(arrays.get(f"fingerprint_{index}")) != digest:
+            if description not in may_differ and str(arrays.get(f"fingerprint_{index}")) != digest:
                 return description
         return ""
 
@@ -64,12 +72,13 @@ class Fingerprint(NamedTuple):
         events.add(self.events)
         return {
             "their problem": problem_hash(self.problems),
-            "their algorithm, step sizes or initial state": tree_hash(self.algorithms),
+            "their executor, algorithm, kind of optimizer or initial state": tree_hash(self.states),
+            _HYPERPARAMETERS: tree_hash(self.algorithms),
             "their events before the earlier stop": events.hexdigest(self.events, 0.0),
             "their seeds, or in weights that depend on the rates of the whole run (rescale)": tree_hash(
                 self.weights
             ),
-            "how their events are batched, which affects the rounding": repr(self.batching),
+            _BATCHING: repr(self.batching),
             "which metrics they record": repr(self.metrics),
         }
 

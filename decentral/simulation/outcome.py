@@ -79,7 +79,6 @@ class RunOutcome:
 
     def metrics(self, first: int = 0) -> dict[str, np.ndarray]:
         """Return the metrics from the evaluation ``first`` on, each of shape ``(seeds, evaluations)``."""
-        recorded = self.run.recorded[first:]
         evaluations = slice(first, len(self.run.recorded))
         metrics = {"time_s": self.times_s[:, evaluations].copy()}
         for name, values in self._counts.items():
@@ -102,9 +101,8 @@ class RunOutcome:
                 tokens_per_sample = [[problem.tokens_per_sample] for problem in self.problems]
                 metrics["tokens"] = metrics["samples"] * tokens_per_sample
 
-        if recorded:
-            for name in recorded[0]:
-                metrics[name] = np.stack([entry[name][self._seed_range] for entry in recorded], axis=1)
+        for name, values in self.run.recorded_metrics(first).items():
+            metrics[name] = values.T[self._seed_range].copy()
         # Pipelines and servers send messages of several sizes, so their bytes were counted by event type.
         metrics["bytes"] = metrics.pop("activation_bytes", metrics["messages"] * self.run.message_bytes)
         metrics["bytes"] += metrics.pop("state_bytes", 0)  # These are the downloads after outages.
@@ -163,7 +161,7 @@ class RunOutcome:
         if (
             self.trace is not run.trace
             or run.bad.any()
-            or not run.done
+            or not (run.done or run.is_paused)
             or run.record.final in ("model", "none")
         ):
             return None
@@ -171,9 +169,10 @@ class RunOutcome:
         # Larger states are dropped, or go straight from their devices to a run folder.
         if run.record.final == "checkpoint" or self._state_bytes() <= KEPT_STATE_BYTES:
             arrays = dict(arrays)
+        fingerprint = run.fingerprint(run.executed_events)
         if run.record.trace:
-            return partial(_with_fingerprint, arrays, run.fingerprint())
-        return partial(LazyArrays.merge, _with_fingerprint(arrays, run.fingerprint()))
+            return partial(_with_fingerprint, arrays, fingerprint)
+        return partial(LazyArrays.merge, arrays, fingerprint.arrays())
 
     def _state_bytes(self) -> int:
         layout = self.run.executor.layout
@@ -284,6 +283,10 @@ class RunOutcome:
             constants["tuned"] = self.setup.tuned
         constants |= self._warning_entries()
         constants |= self._cluster_entries()
+        if run.is_continued:
+            constants["continued"] = True
+        if not run.done:
+            constants["stopped"] = True
         if isinstance(run.record, ExtendedRecord):
             constants["earlier_stops"] = run.record.earlier_stops
         if not self._has_exchanges:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.debugging import unobserved
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
 from decentral.algorithm.server import ServerAlgorithm
@@ -61,6 +62,7 @@ def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
         raise Conflict("algorithm", message, name)
 
 
+@unobserved()
 def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     """Return the shapes of a resolved algorithm's states and messages on a problem.
 

@@ -77,6 +77,10 @@ class Simulation:
         self.name = setup.name
         self.record = setup.record
         self.tolerant = tolerant
+        self.is_in_step = False  # This stays true if an exception has left the states inconsistent.
+        self.is_continued = (
+            False  # Whether the run began as another, whose hyperparameters may have differed.
+        )
         # The metrics of the initial and the final state, if no evaluation falls there. They serve to detect divergence.
         self.unrecorded: dict[str, dict[str, np.ndarray]] = {}
         self.dtype = np.dtype(self.problems[0].dtype)
@@ -321,8 +325,14 @@ class Simulation:
             self.position >= len(self.pieces) and self.window_number >= self.last_window
         )
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether the run is unfinished, and its states are those of its latest evaluation."""
+        return not self.done and self.position > 0 and self.pieces[self.position - 1].evaluation >= 0
+
     def step(self) -> None:
         """Execute the next piece of events, and record the metrics if an evaluation is due."""
+        self.is_in_step = True
         while self.position >= len(self.pieces):
             self.next_window()
         piece = self.pieces[self.position]
@@ -338,6 +348,7 @@ class Simulation:
         self.position += 1
         if self.done and not ends_at_evaluation:
             self._check_final_state()
+        self.is_in_step = False
 
     def _check_final_state(self) -> None:
         """Look for divergence in a final state that no evaluation has seen."""
@@ -357,12 +368,15 @@ class Simulation:
         return None if self._membership is None else self._membership.after(events - self.window.first)
 
     @property
+    def executed_events(self) -> int:
+        """The number of events until the end of the run, or until the evaluation at which it stopped."""
+        evaluation = len(self.recorded) - self.is_paused
+        return int(self.events[evaluation]) if evaluation < len(self.events) else len(self.trace)
+
+    @property
     def members(self) -> np.ndarray | None:
-        """The mask of :meth:`members_after` at the end of the run, or at the evaluation at which it stopped."""
-        evaluations = len(self.recorded)
-        return self.members_after(
-            self.events[evaluations] if evaluations < len(self.events) else len(self.trace)
-        )
+        """The mask of :meth:`members_after` for the :attr:`executed_events`."""
+        return self.members_after(self.executed_events)
 
     def elapsed_at(self, evaluation: int) -> np.ndarray:
         """Return the time units from each model's last update to an evaluation."""
@@ -372,7 +386,9 @@ class Simulation:
         return self._elapsed(written_s, self.times_s[:, evaluation])
 
     def elapsed_at_end(self) -> np.ndarray:
-        """Return the time units from each model's last update to the end, or zeros before it."""
+        """Return the time units from each model's last update to the end or to a pause, and otherwise zeros."""
+        if self.is_paused:
+            return self.elapsed_at(len(self.recorded) - 1)
         if self.holder == "stage" or self.has_diverged or not self.done:
             return self._no_time
         ends_s = np.array([seed_run.horizon_s for seed_run in self.trace.seed_runs])
@@ -441,11 +457,18 @@ class Simulation:
         arrays = {"position": np.array(self.position), "pieces": np.array(self.pieces)}
         return LazyArrays.merge(arrays, {"window": np.array(self.window_number)}, self.state_arrays())
 
+    def recorded_metrics(self, first: int = 0) -> dict[str, np.ndarray]:
+        """Return the metrics from the evaluation ``first`` on, each of shape ``(evaluations, seeds)``."""
+        entries = self.recorded[first:]
+        names = dict.fromkeys(name for entry in entries for name in entry)
+        missing = np.full(len(self.bad), np.nan)  # A callback need not add its metric at every evaluation.
+        return {name: np.stack([entry.get(name, missing) for entry in entries]) for name in names}
+
     def state_arrays(self) -> Mapping[str, np.ndarray]:
         """Return the states, the data in flight and the recorded metrics as named arrays."""
         arrays = {"bad": self.bad.copy()}
-        for key in self.recorded[0] if self.recorded else ():
-            arrays[f"metric_{key}"] = np.stack([entry[key] for entry in self.recorded])
+        for key, values in self.recorded_metrics().items():
+            arrays[f"metric_{key}"] = values
         for end, metrics in self.unrecorded.items():
             arrays |= {f"{end}_{key}": values for key, values in metrics.items()}
         return LazyArrays.merge(arrays, self.executor.arrays())
@@ -465,12 +488,12 @@ class Simulation:
         self._load(arrays)
         self.position = int(arrays["position"])
 
-    def fingerprint(self, events: int | None = None) -> Fingerprint:
+    def fingerprint(self, events: int) -> Fingerprint:
         """Return the inputs that determine the state after a number of events.
 
-        The number must fall within the current window, and defaults to its end.
+        The number must fall within the current window.
         """
-        done = self.window.trace.part(0, None if events is None else events - self.window.first)
+        done = self.window.trace.part(0, events - self.window.first)
         settings = (
             self.context._replace(algorithm=None, shards=None, model_state=None),
             self.targets.recorded,
@@ -481,7 +504,14 @@ class Simulation:
             events=done,
             batching=self.executor.rounding,
             problems=self.problems,
-            algorithms=(self.algorithms, self.setup.initial, self.setup.states),
+            algorithms=self.algorithms,
+            states=(
+                self.executor.name,
+                type(self.algorithms[0]).__name__,
+                jax.tree.map(str, self.elements),
+                self.setup.initial,
+                self.setup.states,
+            ),
             weights=settings,
             metrics=(
                 self.record.evaluate,
@@ -502,7 +532,9 @@ class Simulation:
         # Move to the window of the shorter run's last evaluation, and compare the runs up to there.
         while self.window.first_evaluation + len(self.window.evaluations) < n_evaluations:
             self.next_window()
-        difference = self.fingerprint(int(self.events[n_evaluations - 1])).difference(arrays)
+        difference = self.fingerprint(self.events[n_evaluations - 1]).difference(
+            arrays, may_change=self.is_continued
+        )
         if difference:
             if self.window_number > 0:  # Rewind to the first window.
                 self._begin()

@@ -372,7 +372,7 @@ def test_a_streamed_run_is_extended(monkeypatch):
 @pytest.mark.parametrize(
     "change",
     [
-        {"algorithm": decentral.Gossip({"kind": "sgd", "learning_rate": 0.03})},
+        {"algorithm": decentral.Gossip({"kind": "adam", "learning_rate": 0.03})},
         {"problem": problem.quadratic(n=4, d=3, noise=0.1, seed=1)},
         {"seeds": [1]},
         {"cluster": CLUSTER},
@@ -390,9 +390,8 @@ def test_the_state_of_another_run_is_never_continued(change, tmp_path):
     earlier = decentral.load(decentral.simulate(**arguments, stop=200.0).save(tmp_path))[0]
     same = decentral.simulate(**arguments, stop=300.0, resume_from=earlier)
     assert_extends(same, earlier, decentral.simulate(**arguments, stop=300.0))
-    with pytest.warns(RestartWarning):
-        other = decentral.simulate(**arguments | change, stop=300.0, resume_from=earlier)
-    assert_same_data(all_models(other), all_models(decentral.simulate(**arguments | change, stop=300.0)), 0.0)
+    with pytest.raises(decentral.InvalidInput, match="cannot be continued"):
+        decentral.simulate(**arguments | change, stop=300.0, resume_from=earlier)
 
 
 def gossip(optimizer, stop, **options):
@@ -402,11 +401,9 @@ def gossip(optimizer, stop, **options):
 
 
 @pytest.mark.slow
-def test_optax_transformations_are_distinguished_by_their_hyperparameters():
+def test_an_optax_transformation_continues_with_another_learning_rate():
     shorter = gossip(optax.sgd(0.01), 200.0)
-    gossip(optax.sgd(0.01), 300.0, resume_from=shorter)  # A RestartWarning would be an error.
-    with pytest.warns(RestartWarning):
-        gossip(optax.sgd(0.03), 300.0, resume_from=shorter)
+    np.testing.assert_allclose(gossip(optax.sgd(0.0), 300.0, resume_from=shorter).model(), shorter.model())
 
 
 @pytest.mark.slow
@@ -417,12 +414,15 @@ def test_a_saved_state_in_bfloat16_is_continued(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_restarted_run_has_its_own_records():
-    """The other run has fewer events, and their number must not limit the events before a record."""
-    other = gossip(SGD, 200.0, cluster=decentral.Cluster(decentral.cluster.compute.LogNormal(10.0, 0.3)))
+def test_only_a_run_that_never_changed_is_computed_again():
+    arguments = QUADRATIC, RING, decentral.Gossip(SGD)
+    record = Record(count=4, final="model")
     with pytest.warns(RestartWarning):
-        restarted = gossip(SGD, 300.0, resume_from=other)
+        restarted = decentral.resume(decentral.simulate(*arguments, stop=200.0, record=record), stop=300.0)
     assert_extends(restarted, gossip(SGD, 200.0), gossip(SGD, 300.0))
+    continued = decentral.simulate(*arguments, stop=250.0, record=record, resume_from=gossip(0.03, 200.0))
+    with pytest.raises(decentral.InvalidInput, match="cannot be continued"):
+        decentral.resume(continued, stop=300.0)
 
 
 def test_a_complete_result_replaces_more_records(tmp_path):

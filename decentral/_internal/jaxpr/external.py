@@ -19,6 +19,7 @@ from jax.core import ShapedArray
 from jax.extend.core import Jaxpr, JaxprEqn, Primitive, Var
 from jax.interpreters import ad, batching, mlir
 
+from decentral._internal.debugging import is_jit_disabled
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 
@@ -122,7 +123,10 @@ def cut_at_calls(jaxpr: Jaxpr) -> tuple[Jaxpr, list[Cut]]:
     """
     if not any(equation.primitive is _external_call_p for equation in jaxpr.eqns):
         return jaxpr, []
-    equations = needed_equations(jaxpr.eqns, jaxpr.outvars, keep_effects=True)
+    # Without compilation, the function makes its unused calls too, and needs their results.
+    equations = (
+        jaxpr.eqns if is_jit_disabled() else needed_equations(jaxpr.eqns, jaxpr.outvars, keep_effects=True)
+    )
     calls = [equation for equation in equations if equation.primitive is _external_call_p]
     # A value belongs to a part, and can be carried, only if it depends on one call and another needs it.
     part_of = _parts(equations, calls)

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 from jax.sharding import make_single_device_sharding
 
+from decentral._internal.debugging import unobserved
 from decentral._internal.jaxpr.external import Cut, cut_at_calls, needed_equations, rewired
 from decentral._internal.jaxpr.fusion import fuse_tensors
 
@@ -74,7 +75,8 @@ class Kernel:
     """
 
     def __init__(self, function: Callable, *arguments: Any, cut: bool = False) -> None:
-        closed_jaxpr, self.result_shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
+        with unobserved():
+            closed_jaxpr, self.result_shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
         self.argument_inputs = _ranges(arguments)
         self.result_outputs = _ranges(self.result_shapes)
         jaxpr = closed_jaxpr.jaxpr

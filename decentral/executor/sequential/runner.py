@@ -15,11 +15,13 @@ import contextlib
 import itertools
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.debugging import is_jit_disabled
 from decentral._internal.jaxpr.external import Cut
 from decentral._internal.jaxpr.kernel import Call, Kernel, mask_of, shapes_like
 from decentral._internal.jaxpr.packing import Packing
@@ -33,6 +35,8 @@ For smaller arrays, allocating a new result is faster than copying the input whe
 """
 MAX_QUEUED_CALLS = 64
 """The number of computations by which the host may be ahead of an accelerator."""
+_supplied: ContextVar[Iterator] = ContextVar("supplied")
+"""The gradients that the function which is running without compilation will request."""
 
 
 class Routine:
@@ -49,6 +53,7 @@ class Routine:
         params: The shapes of the model's parameters, which determine the packings.
 
     Attributes:
+        on_buffers: The function as Python code, which takes and returns lists of arrays.
         result_shapes: The shapes and dtypes of each result's tensors.
         result_packings: The packing of each result.
         results: The range of outputs of each result.
@@ -79,6 +84,7 @@ class Routine:
             self.result_packings = [Packing.of(shapes, params) for shapes in self.result_shapes]
             return list(map(Packing.pack, self.result_packings, results))
 
+        self.on_buffers = on_buffers
         self.kernel = kernel = Kernel(on_buffers, *(packing.buffer_shapes for packing in packings), cut=True)
         self.results = kernel.result_outputs
         # The kernel's further outputs, which follow the results, only serve the external calls.
@@ -126,8 +132,9 @@ def supplied_gradient(*arguments: Any) -> Any:
     """Stand for the function of an external call whose result comes from the ``gradient_for`` of :meth:`Runner.run`.
 
     Runs with different data share their routines, so a routine cannot hold the function that computes a run's gradients.
+    This function is only called under ``jax.disable_jit()``.
     """
-    raise AssertionError("Only the sequential executor can supply this gradient.")
+    return next(_supplied.get())
 
 
 GradientFunction = Callable[[Routine, Cut, list[Buffer]], Element]
@@ -182,11 +189,21 @@ class Runner:
         store = self.store
         kernel = routine.kernel
         inputs = list(itertools.chain(*arguments))
+        is_eager = is_jit_disabled() and not store.is_dry
+        gradients = []
         for cut in kernel.cuts:  # Each external call appends its results to the inputs.
             self._run_cut(routine, cut, inputs, device, gradient_for)
+            if is_eager and cut.callee.function is supplied_gradient:
+                gradients.append(store.values(inputs[-len(cut.callee.result_shapes) :], device))
+            store.release(inputs[k] for k in routine.expired[cut])
+        if is_eager:
+            # The Python code runs on real values for the sake of its prints and breakpoints. The results still come
+            # from the compiled code, so that debugging does not change them.
+            _supplied.set(iter(gradients))
+            routine.on_buffers(*(store.values(argument, device) for argument in arguments))
         buffer_by_output = dict(known or {})
         missing_outputs = tuple(k for k in routine.computed if k not in buffer_by_output)
-        call = kernel.call(missing_outputs, routine.donors)
+        call = kernel.call(missing_outputs, routine.donors, effects=not is_eager)
         # Forwarded outputs are held before the inputs are released. The other outputs are filled in below.
         outputs = [inputs[kernel.forwarded[k]] if k in kernel.forwarded else None for k in routine.outputs]
         store.hold(filter(None, outputs))
@@ -223,7 +240,6 @@ class Runner:
             values = self.evaluate(routine, [*cut.carried, *cut.arguments], inputs, device)
             inputs += values[: len(cut.carried)]
             inputs += self.call_external(cut, cut.callee, values[len(cut.carried) :], device)
-        self.store.release(inputs[k] for k in routine.expired[cut])
 
     def call_external(
         self, cut: Cut, function: Callable[[list], list], arguments: Element, device: int
@@ -238,7 +254,7 @@ class Runner:
             results = [None] * len(result_bytes)
         else:
             self.wait(device)  # This bounds the number of queued computations.
-            with _computing_on(store.devices[device]):
+            with _computing_on(store.devices[device]), jax.disable_jit(False):
                 results = function(values)
             smallest_result = results[result_bytes.index(min(result_bytes))]
             self.launched(device, smallest_result)  # A later wait() can block on it.
@@ -312,7 +328,8 @@ class Runner:
         if not store.computes_on(device):
             results = [None] * len(output_bytes)
         else:
-            results = routine.kernel.executable(call, store.devices[device])(*values)
+            with jax.disable_jit(False):
+                results = routine.kernel.executable(call, store.devices[device])(*values)
             if results:
                 smallest_result = results[output_bytes.index(min(output_bytes))]
                 self.launched(device, smallest_result)  # A later wait() can block on it.

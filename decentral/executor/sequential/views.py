@@ -123,7 +123,8 @@ class StateReader:
         arguments = [interpreter.context, scalars([seed_index], np.int32), scalars([elapsed], layout.dtype)]
         arguments += [self.store.elements[place] for place in places]
         device = interpreter.placement.of_state(places[0])
-        results = self.runner.run(routine, arguments, device)
+        with jax.disable_jit(False):  # Which results a view has is decided while it is traced.
+            results = self.runner.run(routine, arguments, device)
         return [
             View(self.store.move_to(buffers, device), packing, device)
             for buffers, packing in zip(results, routine.result_packings, strict=True)

@@ -16,6 +16,7 @@ import numpy as np
 
 from decentral._internal.arrays import host_device
 from decentral._internal.cache import KEPT_PROGRAMS
+from decentral._internal.debugging import is_jit_disabled
 from decentral._internal.jaxpr.external import Cut, external_call
 from decentral._internal.jaxpr.kernel import shapes_like
 from decentral._internal.jaxpr.packing import Packed, Packing
@@ -71,7 +72,7 @@ class Workspace:
         self.context_packing = Packing.of(context)
         self.parameter_shapes = shapes_like(jax.eval_shape(program.problem.initial, jax.random.key(0)))
         leaves, structure = jax.tree.flatten(shapes_like((context, dict(shapes))))
-        signature = (structure, tuple(leaves), jax.config.read("jax_enable_x64"))
+        signature = (structure, tuple(leaves), jax.config.read("jax_enable_x64"), is_jit_disabled())
         # Runs with equal programs and shapes share their routines. No routine depends on which event types
         # occur, so that field is left out. A run then also shares them with the earlier pass that has
         # generated its events, if these depend on the states.
