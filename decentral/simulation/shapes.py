@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.debugging import unobserved
 from decentral._internal.pytrees import PyTree, is_per_worker
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import declared_requirements
@@ -81,6 +82,7 @@ def check_hyperparameter_shapes(algorithm: Any, n_workers: int) -> None:
             raise InvalidInput(name, value, "a number", advice)
 
 
+@unobserved()
 def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     """Return the shapes of a resolved algorithm's states and messages on a problem.
 
