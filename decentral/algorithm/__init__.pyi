@@ -11,6 +11,7 @@ from .base import Algorithm as Algorithm
 from .base import Optimizer as Optimizer
 from .base import PerWorker as PerWorker
 from .base import State as State
+from .base import WithOptimizer as WithOptimizer
 from .base import neighbor_mask as neighbor_mask
 from .base import pytree as pytree
 from .base import static as static
