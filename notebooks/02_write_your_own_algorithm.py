@@ -363,7 +363,7 @@ print(f"{final_error(EdgeADMM()):.1e}")
 # %% [markdown]
 # ## Find the bug
 #
-# The error should be close to 0. Under `jax.disable_jit()`, `print` and `breakpoint()` see the real values of each event:
+# The error grows instead of vanishing. Under `jax.disable_jit()`, `print` and `breakpoint()` see the real values of each event:
 
 
 # %%
@@ -371,10 +371,7 @@ print(f"{final_error(EdgeADMM()):.1e}")
 class Watched(EdgeADMM):
     def receive(self, state, message, mine, weight):
         after = super().receive(state, message, mine, weight)
-        if not isinstance(
-            weight, jax.core.Tracer
-        ):  # The simulator also traces the method to learn its shapes.
-            print("arrived:", weight != 0, "changed:", (after[1] != state[1]).any(axis=1))
+        print("arrived:", weight != 0, "changed:", (after[1] != state[1]).any(axis=1))
         return after
 
 
