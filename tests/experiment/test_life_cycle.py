@@ -440,8 +440,9 @@ def test_seeds_that_stop_at_different_times_are_computed_again(tmp_path):
         decentral.resume(tmp_path, stop=StopAtGradients(150), plot=False)
     extended = decentral.load(tmp_path)[0]
     assert len(extended.warnings) == 1
+    info = {key: value for key, value in extended.info.items() if key != "warnings"}
     assert_same_result(
-        dataclasses.replace(extended, warnings=()),
+        dataclasses.replace(extended, info=info),
         simulated(tables(stop={"kind": "gradients", "gradients": 150})),
     )
 
