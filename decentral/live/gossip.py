@@ -346,7 +346,7 @@ class GossipLeader(Host, Coordinator):
                 return False
             arrived = np.array([link in step.usable for link in step.links], bool)
             all_workers = np.ones(self.job.n, bool)
-            receivers, senders, weights = step.mixing.table(arrived, all_workers)
+            receivers, senders, weights = step.mixing.table(arrived, arrived, all_workers)
             # The worker's row of the mixing matrix lists its senders and their weights.
             in_row = receivers == worker
             step.rows[worker] = (senders[in_row].tolist(), weights[in_row].tolist())

@@ -19,6 +19,8 @@ GROUP_COLUMNS = (
     ("duration_s", "<f8"),
 )
 """The names and dtypes of the columns of :class:`Groups` in trace files."""
+LOST = -2
+"""The receiver of a message that a mixing step has sent and lost."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -35,11 +37,12 @@ class Groups:
     * The type ``average`` is an all-reduce of messages. An entry is the message of ``sender``, multiplied by ``weight``. Every
       worker listed in ``receiver`` gets the sum over all entries.
     * The type ``mix`` is a gossip step. An entry is an element of the mixing matrix. Each ``receiver`` gets the sum, over its own
-      entries, of ``weight`` times the message of ``sender``.
+      entries, of ``weight`` times the message of ``sender``. A lost message has an entry with the receiver ``LOST``
+      and the weight 0, which is counted but enters no sum.
 
     Attributes:
         start: The offset of each table, followed by the number of entries, int64 of shape ``(tables + 1,)``.
-        receiver: The index of the receiver within its seed, or -1 for none, int32 of shape ``(entries,)``.
+        receiver: The index of the receiver within its seed, or a negative number for none, int32 of shape ``(entries,)``.
         sender: The index of the sender within its seed, int32 of shape ``(entries,)``.
         weight: The weight of each entry, float64 of shape ``(entries,)``.
         duration_s: The seconds that the sender spent computing each gradient, float64 of shape ``(entries,)``. It is 0 for
@@ -81,8 +84,11 @@ class Groups:
 
     @cached_property
     def digests(self) -> np.ndarray:
-        """A uint64 hash of each table's participants and weights."""
-        return _digests(self.start, self.receiver, self.sender, self.weight.view(np.uint64))
+        """A uint64 hash of the participants and weights of each table's sums."""
+        is_term = self.receiver != LOST
+        start = _offsets(is_term)[self.start]
+        weight = self.weight[is_term].view(np.uint64)
+        return _digests(start, self.receiver[is_term], self.sender[is_term], weight)
 
     def entries_of(self, tables: np.ndarray) -> np.ndarray:
         """Return the indices of all entries of the given tables, table by table."""
@@ -107,11 +113,11 @@ class Groups:
     def messages(self, op: Op) -> np.ndarray:
         """Return the number of messages that each table causes in an event of the type ``op``.
 
-        A mixing step sends one per off-diagonal entry. With k contributing workers, an all-reduce sends the
+        A mixing step sends one per off-diagonal entry, even if it is lost. With k contributing workers, an all-reduce sends the
         equivalent of 2 (k - 1), and an all-gather k (k - 1).
         """
         if op.pattern == MIX.pattern:
-            return self._count((self.receiver != self.sender) & (self.receiver >= 0))
+            return self._count((self.receiver != self.sender) & (self.receiver != -1))
         if not op.is_reduction:
             senders = self._count(self.weight != 0)
             return (senders if op.name == GATHER.name else 2) * np.maximum(senders - 1, 0)

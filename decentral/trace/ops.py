@@ -431,7 +431,10 @@ The gradient is applied only if the table of a ``step`` lists it.
 WORK = Op("work", (_OWNER,), computes="before")
 """The op that marks the computation of a gradient, which is discarded unless the table of a ``step`` lists it."""
 HOP = Op("hop", (_OWNER, _OWNER), messages=1, sends=(OpMessage(0, 1),))
-"""The op that marks the transfer of parameters, or of a sum of gradients for a ``step``, from one worker to the next."""
+"""The op that marks the transfer of parameters, or of a sum of gradients for a ``step``, from one worker to the next.
+
+In rounds, it marks a message of an exchange that has failed.
+"""
 REQUEST = Op("request", (_OWNER, _UNIT))
 """The op that marks the arrival of a worker's request at an optical processing unit (OPU).
 

@@ -24,7 +24,7 @@ import numpy as np
 from decentral._internal import files
 from decentral.errors import Conflict, InvalidInput, InvalidInputs, check_integer, check_number, suggest
 from decentral.topology.base import Topology
-from decentral.trace.groups import GROUP_COLUMNS, NO_GROUPS, Groups
+from decentral.trace.groups import GROUP_COLUMNS, LOST, NO_GROUPS, Groups
 from decentral.trace.ops import EXCHANGE, MIX, Op, op_of, read_op
 
 FORMAT_VERSION = 2
@@ -332,7 +332,7 @@ class Trace:
 
     def _check_indices(self) -> None:
         """Check the ranges of the workers in group tables, and of the codes of ops."""
-        for name, lowest in (("sender", 0), ("receiver", -1)):
+        for name, lowest in (("sender", 0), ("receiver", LOST)):
             column = getattr(self.groups, name)
             if column.size and (column.max() >= self.n_workers or column.min() < lowest):
                 bad = int(column.max() if column.max() >= self.n_workers else column.min())
@@ -882,8 +882,8 @@ def _mixing_exchanges(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.
     worker_pairs = np.stack([groups.receiver[entry], groups.sender[entry]], 1).astype(np.int64)
     # Tables number the workers within a seed, but pairs number them across all seeds.
     worker_pairs += np.repeat(seed_index * trace.n_workers, sizes)[:, None]
-    # A worker's weight for its own model needs no message.
-    is_message = worker_pairs[:, 0] != worker_pairs[:, 1]
+    # A worker's weight for its own model needs no message, and a lost message mixes nothing.
+    is_message = (worker_pairs[:, 0] != worker_pairs[:, 1]) & (groups.receiver[entry] != LOST)
     return _pair_codes(worker_pairs)[is_message], np.repeat(uses / 2, sizes)[is_message]
 
 

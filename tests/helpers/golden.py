@@ -305,7 +305,10 @@ def timeline(protocol: str, cluster: str, seed: int) -> Trace:
     """Return the trace of one protocol on one cluster, without the markers that test_membership.py checks."""
     kind, environment = asked(protocol, CLUSTERS[cluster])
     trace = kind.timeline(environment, StopAtTime(HORIZON_S), seed)
-    kept = np.array([op.name not in ("leave", "join", "fetch") for op in trace.ops])[trace.op]
+    markers = ["leave", "join", "fetch"]
+    if isinstance(kind, Rounds):
+        markers.append("hop")  # test_lost_messages.py checks these.
+    kept = np.array([op.name not in markers for op in trace.ops])[trace.op]
     if kept.all():
         return trace
     columns = {name: getattr(trace, name)[kept] for name in ("time_s", "op", "operands", "duration_s")}
@@ -330,6 +333,8 @@ def reported(trace: Trace) -> Iterator[tuple[str, set[str]]]:
                 groups = trace.groups
                 for k in range(groups.start[number], groups.start[number + 1]):
                     receiver, sender = int(groups.receiver[k]), int(groups.sender[k])
+                    if receiver < -1:  # test_lost_messages.py checks the lost messages.
+                        continue
                     words.append(f"{receiver}<{sender}*{groups.weight[k]:.9g}")
                     parts |= {f"worker {worker}" for worker in (receiver, sender) if worker >= 0}
             elif (operand.bank, number) in began:
@@ -353,7 +358,10 @@ def durations_digest(trace: Trace) -> str:
     """Return a hash of the events' durations, which the timelines and the idle times are computed from."""
     took_s = np.zeros(len(trace)) if trace.duration_s is None else trace.duration_s
     lines = [f"{line} {seconds:.9f}" for (line, _), seconds in zip(reported(trace), took_s, strict=True)]
-    in_groups = [f"{seconds:.9f}" for seconds in trace.groups.duration_s]
+    groups = trace.groups
+    if (groups.receiver < -1).any():  # Tables that differ only in their lost messages count as one.
+        groups = groups.taken(np.unique(groups.digests, return_index=True)[1])
+    in_groups = [f"{seconds:.9f}" for seconds in groups.duration_s[groups.receiver >= -1]]
     return hashlib.sha256(json.dumps([sorted(lines), in_groups]).encode()).hexdigest()[:12]
 
 

@@ -120,6 +120,7 @@ PORT = record_type(
     is_awaited=bool,
     has_arrived=bool,  # set at the sending port when the travel is over, even if the message is lost
     is_lost=bool,
+    was_sent=bool,  # stays set at the sending port if a crash or a partition closes it
 )
 LINK = record_type(
     flow=int,  # its index in the network
@@ -367,6 +368,7 @@ def _send(state, network, links, messages, worker):
             # Sizes and losses are drawn ahead into ring buffers.
             ring_position = link.n_sent % DRAWS_PER_LINK
             link.n_sent += 1
+            port.was_sent = True
             port.is_lost = link.losses[ring_position]
             message_index = _new_message(status, messages, worker, port_index, port.link)
             # The sender waits only for a payload on a link of limited bandwidth.

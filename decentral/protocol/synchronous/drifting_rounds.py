@@ -397,25 +397,28 @@ class DriftingRoundsRun(RoundsRun):
         step_of_cohort = [cohort.steps[step_index] for cohort in self._open_rounds[0]]
         # The cohorts in which some worker has sent. Those that use the same mixing matrix are handled together.
         active_cohorts = np.flatnonzero(np.bincount(seats["cohort"][seats["has_sent"]]))
-        outcomes = []  # (plan, mask of the arrived messages, mask of the workers) of each distinct step
+        outcomes = []  # (plan, masks of the sent and the arrived messages, mask of the workers) of each distinct step
         distinct_steps = dict.fromkeys(step_of_cohort[position] for position in active_cohorts)
         for step in distinct_steps:
             cohort_uses_step = np.array([other is step for other in step_of_cohort])
             members = seats["has_sent"] & cohort_uses_step[seats["cohort"]]
             # This mask has one entry per message of the step, and excludes those of other cohorts' workers.
-            arrived = is_delivered[step.sending_ports] & members[step.plan.matrix.source]
+            sent = ports["was_sent"][step.sending_ports] & members[step.plan.matrix.source]
+            arrived = sent & is_delivered[step.sending_ports]
             if self._steps.paired:  # Each pair is an event of its own.
-                step.plan.log_exchanges(self.log, arrived, seats["ended_ns"], duration_ns, self._logged_ns)
+                step.plan.log_exchanges(
+                    self.log, sent, arrived, seats["ended_ns"], duration_ns, self._logged_ns
+                )
             else:
-                outcomes.append((step.plan, arrived, members))
+                outcomes.append((step.plan, sent, arrived, members))
         if not outcomes:
             return
         # One MIX event refers to a table with the weights of all cohorts.
         if len(outcomes) == 1:
-            plan, arrived, members = outcomes[0]
-            table_index = plan.add_table(self.log, arrived, members)
+            plan, *masks = outcomes[0]
+            table_index = plan.add_table(self.log, *masks)
         else:
-            tables = [plan.matrix.table(arrived, members) for plan, arrived, members in outcomes]
+            tables = [plan.matrix.table(*masks) for plan, *masks in outcomes]
             joined_columns = map(np.concatenate, zip(*tables, strict=True))
             table_index = self.log.add_table(*joined_columns)
         self.log.add(MIX, self._logged_ns, 0, table_index, duration_ns=duration_ns)  # Worker 0 is nominal.

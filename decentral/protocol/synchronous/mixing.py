@@ -29,7 +29,8 @@ from decentral.protocol.synchronous.collectives import (
 from decentral.protocol.synchronous.outages import NEVER
 from decentral.protocol.synchronous.round_log import RoundLog
 from decentral.topology import Schedule
-from decentral.trace.ops import EXCHANGE, MIX
+from decentral.trace.groups import LOST
+from decentral.trace.ops import EXCHANGE, HOP, MIX
 
 _MOST_COMPETING_PAIRS = 50_000
 """The number of pairs of messages that share a NIC above which a warning about slow simulation is issued.
@@ -80,16 +81,18 @@ class Mixing(NamedTuple):
             push_sum,
         )
 
-    def table(self, arrived: np.ndarray, members: np.ndarray) -> tuple[np.ndarray, ...]:
+    def table(self, sent: np.ndarray, arrived: np.ndarray, members: np.ndarray) -> tuple[np.ndarray, ...]:
         """Return the entries ``(receiver, sender, weight)``, given masks of the messages and workers."""
         diagonal = self.own.copy()
         present = np.flatnonzero(members)
         keeps_lost_weight = self.source if self.push_sum else self.target
         np.add.at(diagonal, keeps_lost_weight[~arrived], self.weight[~arrived])
+        receiver = np.where(arrived, self.target, LOST)
+        weight = self.weight * arrived
         return (
-            np.concatenate([self.target[arrived], present]),
-            np.concatenate([self.source[arrived], present]),
-            np.concatenate([self.weight[arrived], diagonal[present]]),
+            np.concatenate([receiver[sent], present]),
+            np.concatenate([self.source[sent], present]),
+            np.concatenate([weight[sent], diagonal[present]]),
         )
 
 
@@ -126,21 +129,23 @@ class MixingLinks:
         self._last_links = np.empty(0, np.int64)
         self._last_ns = 0
 
-    def send(self, links: np.ndarray, members: np.ndarray, cuts: list[int]) -> tuple[int, np.ndarray]:
-        """Send one message on each link at once, and return the nanoseconds taken and a mask of arrivals.
+    def send(
+        self, links: np.ndarray, members: np.ndarray, cuts: list[int]
+    ) -> tuple[int, np.ndarray, np.ndarray]:
+        """Send one message on each link at once, and return the nanoseconds taken and masks of the sent and the arrived ones.
 
         Links outside the mask ``members`` or across ``cuts`` are skipped. A lost message takes as long as one that arrives.
         """
         source = self.table.source[links]
         target = self.table.target[links]
-        # The mask first marks the messages that are sent. Random losses are removed from it at the end.
-        arrived = members[source] & members[target]
+        sent = members[source] & members[target]
         for cut in cuts:
-            arrived &= (source < cut) == (target < cut)
-        used_links = links[arrived]
+            sent &= (source < cut) == (target < cut)
+        used_links = links[sent]
         duration_ns = self._duration_ns(used_links)
-        arrived[np.flatnonzero(arrived)] = self.draw_deliveries(used_links)
-        return duration_ns, arrived
+        arrived = sent.copy()
+        arrived[sent] = self.draw_deliveries(used_links)
+        return duration_ns, sent, arrived
 
     def draw_deliveries(self, links: np.ndarray) -> np.ndarray:
         """Return whether the next message on each link arrives, and advance the links' random streams."""
@@ -206,7 +211,7 @@ class MixingStep:
     links: MixingLinks
     rows: np.ndarray
     complete_table: int | None = None
-    fault_free: tuple[int, np.ndarray] | None = None
+    fault_free: tuple[int, np.ndarray, np.ndarray] | None = None
 
     def ends_ns(
         self, ready_ns: np.ndarray, transmission_ns: np.ndarray, transit_ns: np.ndarray
@@ -226,16 +231,22 @@ class MixingStep:
         ready_ns = np.zeros(len(self.matrix.own), np.int64)
         return not np.ptp(self.ends_ns(ready_ns, transmission_ns, transit_ns))
 
-    def add_table(self, log: RoundLog, arrived: np.ndarray, members: np.ndarray) -> int:
+    def add_table(self, log: RoundLog, sent: np.ndarray, arrived: np.ndarray, members: np.ndarray) -> int:
         """Store the weights of this step in the log, given masks of its messages and workers, and return their index."""
         if not (members.all() and arrived.all()):
-            return log.add_table(*self.matrix.table(arrived, members))
+            return log.add_table(*self.matrix.table(sent, arrived, members))
         if self.complete_table is None:
-            self.complete_table = log.add_table(*self.matrix.table(arrived, members), reusable=True)
+            self.complete_table = log.add_table(*self.matrix.table(sent, arrived, members), reusable=True)
         return self.complete_table
 
     def log_exchanges(
-        self, log: RoundLog, arrived: np.ndarray, ends_ns: np.ndarray, duration_ns: int, recorded_ns: int
+        self,
+        log: RoundLog,
+        sent: np.ndarray,
+        arrived: np.ndarray,
+        ends_ns: np.ndarray,
+        duration_ns: int,
+        recorded_ns: int,
     ) -> None:
         """Log the pairwise exchanges in which both messages have arrived, given when each worker ended the step."""
         succeeded = arrived[::2] & arrived[1::2]
@@ -243,6 +254,13 @@ class MixingStep:
         second = self.matrix.target[::2][succeeded]
         end_ns = np.maximum(ends_ns[first], ends_ns[second])
         log.add_many(EXCHANGE, end_ns, first, second, duration_ns=duration_ns, earliest_ns=recorded_ns)
+        if HOP in log.ops:  # The messages of a failed exchange change no state, but they count as traffic.
+            is_wasted = sent & ~succeeded.repeat(2)
+            source = self.matrix.source[is_wasted]
+            target = self.matrix.target[is_wasted]
+            log.add_many(
+                HOP, ends_ns[source], source, target, duration_ns=duration_ns, earliest_ns=recorded_ns
+            )
 
 
 class MixingSteps:
@@ -317,11 +335,11 @@ class MixingSteps:
         if len(members) == run.n and not cuts and not step.links.is_random:
             # The outcome is the same every time, so it is cached.
             step.fault_free = step.fault_free or step.links.send(step.rows, is_member, cuts)
-            duration_ns, arrived = step.fault_free
+            duration_ns, sent, arrived = step.fault_free
         else:
-            duration_ns, arrived = step.links.send(step.rows, is_member, cuts)
+            duration_ns, sent, arrived = step.links.send(step.rows, is_member, cuts)
         end_ns = min(start_ns + duration_ns, NEVER)
-        self._log(run.log, step, arrived, is_member, np.full(run.n, end_ns), duration_ns)
+        self._log(run.log, step, sent, arrived, is_member, np.full(run.n, end_ns), duration_ns)
         return end_ns
 
     def without_barrier(self, run: SynchronousRun, number: int, ready_ns: np.ndarray) -> np.ndarray:
@@ -330,7 +348,8 @@ class MixingSteps:
         transmission_ns, transit_ns = step.links.uncontended_ns(step.rows)
         ends_ns = step.ends_ns(ready_ns, transmission_ns, transit_ns)
         arrived = step.links.draw_deliveries(step.rows)
-        self._log(run.log, step, arrived, run.outages.up, ends_ns, int(transit_ns.max(initial=0)))
+        sent = np.ones_like(arrived)
+        self._log(run.log, step, sent, arrived, run.outages.up, ends_ns, int(transit_ns.max(initial=0)))
         return ends_ns
 
     def warn_if_expensive(self, cause: str, remedy: str) -> None:
@@ -351,6 +370,7 @@ class MixingSteps:
         self,
         log: RoundLog,
         step: MixingStep,
+        sent: np.ndarray,
         arrived: np.ndarray,
         members: np.ndarray,
         ends_ns: np.ndarray,
@@ -358,9 +378,9 @@ class MixingSteps:
     ) -> None:
         end_ns = int(ends_ns.max())
         if self.paired:
-            step.log_exchanges(log, arrived, ends_ns, duration_ns, end_ns)
+            step.log_exchanges(log, sent, arrived, ends_ns, duration_ns, end_ns)
         else:
-            log.add(MIX, end_ns, 0, step.add_table(log, arrived, members), duration_ns=duration_ns)
+            log.add(MIX, end_ns, 0, step.add_table(log, sent, arrived, members), duration_ns=duration_ns)
 
 
 def _check_no_bursts(cluster: Cluster) -> None:

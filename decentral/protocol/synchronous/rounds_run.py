@@ -27,6 +27,7 @@ from decentral.trace.ops import (
     GRADIENT,
     GRADIENT_COMMIT,
     GRADIENT_START,
+    HOP,
     JOIN,
     LEAVE,
     MIX,
@@ -62,7 +63,11 @@ def _ops(options: RoundOptions, environment: Environment, pattern: str) -> tuple
         ops.append(GRADIENT)
     if pattern == "average":
         return (*ops, GATHER if requirements.gathered else AVERAGE)
-    return (*ops, EXCHANGE if pattern in ("exchange", "pairs") else MIX)
+    if pattern not in ("exchange", "pairs"):
+        return (*ops, MIX)
+    if faults.mean_loss:
+        ops.append(HOP)
+    return (*ops, EXCHANGE)
 
 
 class RoundsRun(SynchronousRun):
