@@ -20,7 +20,7 @@ from decentral.cluster.transport import LinkTable
 from decentral.protocol import Environment, NodeProtocol, Protocol
 from decentral.protocol.base import setting_of
 from decentral.protocol.synchronous.collectives import collective_order
-from decentral.topology import neighbors
+from decentral.topology.directed import arcs_of
 from decentral.trace.ops import EXCHANGE, FETCH, MIX, RELAY, SERVER, UNKNOWN
 from decentral.trace.trace import Trace
 
@@ -184,8 +184,8 @@ def _table_of(keys: np.ndarray, environment: Environment, seed: int) -> LinkTabl
     """Return the table of the links with ``keys``, and of all edges if the graph can be drawn."""
     graph = environment.topology
     if len(keys) and graph.n <= MOST_NODES:
-        start, target = neighbors(graph)
-        keys = np.append(keys, np.repeat(np.arange(graph.n), np.diff(start)) << 32 | target)
+        source, target = arcs_of(graph).T
+        keys = np.append(keys, source << 32 | target)
     source, target = np.divmod(np.unique(keys), 2**32)
     return LinkTable.between(
         environment.cluster_or_default.links, source, target, environment.costs.message_bytes, seed

@@ -22,7 +22,8 @@ from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.cluster.prices import Prices
 from decentral.cluster.random_streams import Purpose, uniform_runs
 from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number, warn
-from decentral.topology import DirectedTopology, Topology, neighbors
+from decentral.topology import DirectedTopology, Topology
+from decentral.topology.directed import arcs_of
 
 NANOSECOND_S = 1e-9
 _PARTS: dict[str, tuple[Mapping[str, Callable], type, str | None]] = {
@@ -263,9 +264,7 @@ def _links_of_graph(topology: Topology | DirectedTopology) -> LinkModel:
     table = _hashable(topology.links)
     if table.pop("kind") != "sites":
         return Links(**table)
-    start, target = neighbors(topology)
-    source = np.repeat(np.arange(topology.n), np.diff(start))
-    return GraphLinks(**table, arcs=frozenset(zip(source.tolist(), target.tolist(), strict=True)))
+    return GraphLinks(**table, arcs=frozenset(map(tuple, arcs_of(topology).tolist())))
 
 
 def links_from(table: Mapping[str, Any]) -> LinkModel:

@@ -17,7 +17,8 @@ from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.links import LinkModel
 from decentral.cluster.random_streams import Purpose, four_uniforms
 from decentral.cluster.sharing import NO_RESOURCE, FairSharing, uncontended_bytes_per_s
-from decentral.topology import DirectedTopology, Topology, neighbors
+from decentral.topology import DirectedTopology, Topology
+from decentral.topology.directed import arcs_of
 
 _LOSS = int(Purpose.LOSS)
 _JITTER = int(Purpose.LINK_JITTER)
@@ -147,8 +148,7 @@ class LinkTable:
             message_bytes: The size of a message in bytes.
             seed: The seed of the random latencies.
         """
-        start, target = neighbors(topology)
-        source = np.repeat(np.arange(topology.n), np.diff(start))
+        source, target = arcs_of(topology).T
         return cls.between(links.for_workers(topology.n), source, target, message_bytes, seed)
 
 

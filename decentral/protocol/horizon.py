@@ -13,7 +13,7 @@ from decentral.cluster.transport import LinkTable
 from decentral.errors import Conflict, RunFailed
 from decentral.protocol.base import Environment
 from decentral.protocol.stop import Stop, StopAtTime
-from decentral.topology.base import Topology
+from decentral.topology.directed import arcs_of
 from decentral.trace.stream import Source
 
 PATIENCE = 256
@@ -115,10 +115,7 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S], hea
 def _longest_round_s(environment: Environment) -> float:
     """Return the time of two messages per worker, one after another on the slowest link, during which gradients may pause."""
     topology = environment.topology
-    if isinstance(topology, Topology):
-        arcs = np.concatenate([topology.edges, topology.edges[:, ::-1]])
-    else:
-        arcs = topology.arcs
+    arcs = arcs_of(topology)
     places = None
     if environment.has_server:
         # The graph has no arcs to the server, which is numbered after the workers. Worker 0 stands in for its location.

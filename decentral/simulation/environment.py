@@ -41,11 +41,20 @@ def environment_of(
     of a pipeline, by default all workers. If the cluster has hardware, the durations are those of a worker's fastest
     layout that fits into memory, and ``TooLarge`` is raised if none does.
     """
+    topology = _graph_for(algorithm, topology)
     if problem is not None:
         problem = arranged_for(algorithm, problem, topology, stages)
     if problem is None or _needs_cost_model(algorithm, cluster):
         return lazy_names.ModeledSteps(protocol, topology, algorithm, problem, cluster, stages).environment()
     return Steps(protocol, topology, algorithm, problem, cluster).environment()
+
+
+def _graph_for(algorithm: Algorithm, topology: Topology | DirectedTopology) -> Topology | DirectedTopology:
+    """Return a symmetric directed graph as an undirected one, unless the algorithm uses push-sum."""
+    undirected = topology.undirected() if isinstance(topology, DirectedTopology) else None
+    if undirected is None or "push_sum" in algorithm.requirements(Environment(undirected)).patterns:
+        return topology
+    return undirected
 
 
 def _needs_cost_model(algorithm: Algorithm, cluster: Cluster | None) -> bool:

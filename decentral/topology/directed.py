@@ -21,7 +21,8 @@ from decentral.topology.nodes import Workers, links_of, read_graph, require_conn
 class DirectedTopology(Workers):
     """A strongly connected directed communication graph of n workers.
 
-    Most users create one with :func:`named_directed` or :meth:`from_graph` instead of calling the constructor.
+    Most users create one with :func:`named_directed` or :meth:`from_graph` instead of calling the constructor. If every arc
+    has its reverse, a run treats the graph as undirected, unless its algorithm uses push-sum.
 
     Args:
         name: The name shown in tables and stored in files.
@@ -75,6 +76,16 @@ class DirectedTopology(Workers):
         """The number of workers from which each worker receives, as int64 of shape ``(n,)``."""
         return np.bincount(self.arcs[:, 1], minlength=self.n)
 
+    def undirected(self) -> Topology | None:
+        """Return the same graph as an undirected topology if every arc has its reverse, and otherwise None."""
+        has_arc = self.column_stochastic() != 0
+        if (has_arc != has_arc.T).nnz:
+            return None
+        graph = nx.empty_graph(self.n)
+        graph.add_edges_from(self.arcs.tolist())
+        topology = Topology.from_graph(graph, name=self.name)
+        return dataclasses.replace(topology, labels=self.labels, links=self.links)
+
     def column_stochastic(self) -> sp.csr_matrix:
         """Return the column-stochastic mixing matrix of push-sum, as a sparse ``(n, n)`` matrix whose rows are receivers.
 
@@ -113,6 +124,14 @@ def push_sum_weights(n: int, arcs: np.ndarray) -> sp.csr_matrix:
     return sp.csr_matrix((weights[columns], (rows, columns)), shape=(n, n))
 
 
+def arcs_of(topology: Topology | DirectedTopology) -> np.ndarray:
+    """Return the sorted pairs ``(sender, receiver)``, of which an undirected edge in use gives two."""
+    if isinstance(topology, DirectedTopology):
+        return topology.arcs
+    arcs = np.concatenate([topology.edges_in_use, topology.edges_in_use[:, ::-1]])
+    return arcs[np.lexsort((arcs[:, 1], arcs[:, 0]))]
+
+
 def neighbors(topology: Topology | DirectedTopology) -> tuple[np.ndarray, np.ndarray]:
     """Return the workers to which each worker sends, in compressed sparse row format.
 
@@ -123,11 +142,7 @@ def neighbors(topology: Topology | DirectedTopology) -> tuple[np.ndarray, np.nda
         A tuple ``(start, targets)`` of an int64 array of shape ``(n + 1,)`` and an int32 array. Worker i sends to the sorted
         workers ``targets[start[i]:start[i + 1]]``.
     """
-    if isinstance(topology, DirectedTopology):
-        arcs = topology.arcs
-    else:
-        arcs = np.concatenate([topology.edges_in_use, topology.edges_in_use[:, ::-1]])
-        arcs = arcs[np.lexsort((arcs[:, 1], arcs[:, 0]))]
+    arcs = arcs_of(topology)
     start = np.concatenate([[0], np.cumsum(np.bincount(arcs[:, 0], minlength=topology.n))])
     return start, arcs[:, 1].astype(np.int32)
 

@@ -23,7 +23,7 @@ from decentral._internal import files
 from decentral.errors import SEEDS, Conflict, InvalidInput, check_flag, check_integer, check_number
 from decentral.topology import graphs, spectra
 from decentral.topology.base import Topology
-from decentral.topology.directed import DirectedTopology, neighbors
+from decentral.topology.directed import DirectedTopology, arcs_of, neighbors, push_sum_weights
 from decentral.topology.nodes import require_connected, require_neighbors, worker_name
 
 
@@ -380,19 +380,12 @@ def _laplacian(n: int, edges: bytes) -> Schedule:
     return Schedule("laplacian", n, (sp.csr_matrix(weights),))
 
 
-def push_sum(topology: DirectedTopology) -> Schedule:
-    """Return a mixing schedule that uses the push-sum matrix of a directed topology in every round.
+def push_sum(topology: Topology | DirectedTopology) -> Schedule:
+    """Return a mixing schedule that uses the push-sum matrix of a topology in every round.
 
-    Each message has the weight ``1 / (1 + out-degree of the sender)``.
+    Each message has the weight ``1 / (1 + out-degree of the sender)``. An undirected edge counts as two arcs.
     """
-    if not isinstance(topology, DirectedTopology):
-        raise InvalidInput(
-            "topology",
-            type(topology).__name__,
-            "a DirectedTopology",
-            "The mixing schedule push_sum needs a directed graph.",
-        )
-    return Schedule("push_sum", topology.n, (topology.column_stochastic(),))
+    return Schedule("push_sum", topology.n, (push_sum_weights(topology.n, arcs_of(topology)),))
 
 
 def _matchings(topology: Topology) -> list[np.ndarray]:

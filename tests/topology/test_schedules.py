@@ -243,10 +243,6 @@ def test_neighbors_of_an_undirected_topology_are_those_of_edges_in_use():
         (lambda: SCHEDULES["matchings"](4), raises_invalid("topology", got="int")),
         (lambda: SCHEDULES["metropolis"](4), raises_invalid("topology", got="int")),
         (
-            lambda: SCHEDULES["push_sum"](named("ring", n=4)),
-            raises_invalid("topology", "DirectedTopology", got="Topology"),
-        ),
-        (
             lambda: Schedule("mine", 2, (sp.eye_array(3),)),
             raises_invalid("schedule.rounds[0]", "(3, 3)", "(2, 2)"),
         ),
