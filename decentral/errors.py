@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import difflib
+import functools
 import inspect
 import math
 import numbers
@@ -16,7 +17,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 __all__ = [
     "Conflict",
@@ -49,6 +50,17 @@ settings that it ignores, under their dotted keys.
 """
 LONGEST_SHOWN = 500
 """The maximum number of characters of a value that an error message quotes."""
+_GUESSES = {
+    "lr": ("learning_rate", "optimizer"),
+    "step_size": ("learning_rate", "optimizer"),
+    "learning_rate": ("optimizer",),
+    "graph": ("topology",),
+    "n_workers": ("n",),
+    "rounds": ("stop",),
+    "steps": ("local_steps", "stop"),
+}
+"""The names that users may mean by a word that they have guessed, which its spelling would not reveal."""
+Target = TypeVar("Target", bound=Callable)
 _CONTROLS = re.compile(r"[\0-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
@@ -378,7 +390,9 @@ def suggest(word: str, allowed: Iterable[str]) -> str:
 
 def did_you_mean(word: str, names: Iterable[str]) -> str:
     """Return a question that proposes the name closest to a misspelled word, or ``""`` if no name is close."""
-    near = difflib.get_close_matches(word, list(names), n=1)
+    names = list(names)
+    meant = [name for name in _GUESSES.get(word, ()) if name in names]
+    near = meant or difflib.get_close_matches(word, names, n=1)
     return f"Did you mean {near[0]!r}?" if near else ""
 
 
@@ -463,3 +477,22 @@ def check_keys(
     for key in keys:
         if key not in table and key not in optional:
             raise Conflict(f"{category}.{key}", f"This key is missing, but {of or category} requires it.")
+
+
+def checks_keywords(target: Target) -> Target:
+    """Make a function or a dataclass reject an unknown keyword with the nearest valid one."""
+    function: Any = target.__init__ if isinstance(target, type) else target
+    signature = inspect.getfullargspec(function)
+    if signature.varkw:
+        return target
+    names = [name for name in signature.args + signature.kwonlyargs if name != "self"]
+
+    @functools.wraps(function)
+    def checked(*arguments: Any, **keywords: Any) -> Any:
+        check_keys(target.__name__, keywords, names, names, of=target.__name__)
+        return function(*arguments, **keywords)
+
+    if isinstance(target, type):
+        target.__init__ = checked
+        return target
+    return checked  # type: ignore[return-value]

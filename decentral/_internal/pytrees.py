@@ -8,6 +8,8 @@ from typing import Any, TypeVar, dataclass_transform
 
 import jax
 
+from decentral.errors import checks_keywords
+
 Class = TypeVar("Class", bound=type)
 
 PyTree = Any
@@ -72,4 +74,4 @@ def pytree(cls: Class) -> Class:
         return instance
 
     jax.tree_util.register_pytree_with_keys(cls, flatten, unflatten)
-    return cls
+    return checks_keywords(cls)

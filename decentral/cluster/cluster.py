@@ -21,7 +21,7 @@ from decentral.cluster.links import LINKS, GraphLinks, LinkModel, Links
 from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.cluster.prices import Prices
 from decentral.cluster.random_streams import Purpose, uniform_runs
-from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number, warn
+from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number, checks_keywords, warn
 from decentral.topology import DirectedTopology, Topology
 from decentral.topology.directed import arcs_of
 
@@ -34,6 +34,7 @@ _PARTS: dict[str, tuple[Mapping[str, Callable], type, str | None]] = {
 """The arguments of a cluster that may be given as dicts, each with ``(classes by kind, base class, default kind)``."""
 
 
+@checks_keywords
 @dataclasses.dataclass(frozen=True)
 class Cluster:
     """A simulated cluster, which determines how long gradients and messages take and which faults occur.

@@ -15,7 +15,7 @@ import numpy as np
 from decentral._internal.config.kinds import as_tuples
 from decentral.cluster.limits import LONGEST_NS, check_draws, to_ns
 from decentral.cluster.random_streams import Purpose, uniforms
-from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number
+from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number, checks_keywords
 
 ON_RETURN = ("keep", "reset", "copy")
 
@@ -64,6 +64,7 @@ def _check_interval(name: str, entry: tuple, from_s: float, until_s: float) -> N
         raise InvalidInput(name, entry, "an interval whose end (until_s) is later than its start (from_s)")
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Faults:
     """The faults of a cluster: lost messages, workers that crash or drop out, and network partitions. All are off by default.

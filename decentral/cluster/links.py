@@ -24,6 +24,7 @@ from decentral.errors import (
     check_flag,
     check_integer,
     check_number,
+    checks_keywords,
     warn,
 )
 
@@ -281,6 +282,7 @@ class LinkModel:
         return latency_s, bytes_per_s
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Links(LinkModel):
     """A communication network in which all links have the same latency and bandwidth.
@@ -391,6 +393,7 @@ class _SitedLinks(LinkModel):
         return self
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class NodeLinks(_SitedLinks):
     """A link model of a data center whose workers are grouped into nodes (machines).
@@ -521,6 +524,7 @@ class NodeLinks(_SitedLinks):
         return self.port_bytes_per_s
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class TableLinks(_SitedLinks):
     """A communication network of several sites (locations, such as data centers), with a table of the latencies between them.

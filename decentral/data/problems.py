@@ -6,12 +6,13 @@ import numpy as np
 
 from decentral.data import builtin as sets
 from decentral.data.partitions import PARTITIONS
-from decentral.errors import check_choice
+from decentral.errors import check_choice, checks_keywords
 from decentral.problem.checks import scikit_table
 from decentral.problem.finite_sum import FiniteSum
 from decentral.problem.linear import logistic_from_arrays, softmax_from_arrays, with_intercept
 
 
+@checks_keywords
 def breast_cancer(
     n: int,
     *,
@@ -70,6 +71,7 @@ def breast_cancer(
     )
 
 
+@checks_keywords
 def digits(
     n: int,
     *,

@@ -14,11 +14,12 @@ import numpy as np
 from decentral._internal import ranks
 from decentral._internal.arrays import default_device, unwrap_keys
 from decentral._internal.config.kinds import made
-from decentral.errors import InvalidInput, check_integer, check_number
+from decentral.errors import InvalidInput, check_integer, check_number, checks_keywords
 
 FORCE = "To split a CPU into N devices, set XLA_FLAGS=--xla_force_host_platform_device_count=N."
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Devices:
     """The real JAX devices, such as GPUs, that compute a simulation.

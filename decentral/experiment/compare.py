@@ -15,7 +15,7 @@ from decentral._internal.config.overrides import addressed, flat, named_algorith
 from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
 from decentral.algorithm.base import as_algorithm, method_name
 from decentral.cluster import Cluster
-from decentral.errors import InvalidInput, collected_warnings
+from decentral.errors import InvalidInput, checks_keywords, collected_warnings
 from decentral.executor.devices import Devices
 from decentral.experiment.experiment import Experiment
 from decentral.experiment.run import Destination, run_experiment
@@ -43,6 +43,7 @@ _OPTIMIZER_SETTINGS = ("learning_rate", "weight_decay", "momentum", "b1", "b2", 
 _SEARCH_OPTIONS = [field.name for field in dataclasses.fields(Tune) if field.name != "algorithm"]
 
 
+@checks_keywords
 def compare(
     problem: Problem | Mapping[str, Any],
     topology: nx.Graph | str | Topology | Mapping[str, Any],

@@ -19,7 +19,7 @@ import numpy as np
 from decentral import loggers
 from decentral._internal import files, ranks
 from decentral._internal.config.plugins import flags
-from decentral.errors import Conflict, InvalidInput, quoted, warn
+from decentral.errors import Conflict, InvalidInput, checks_keywords, quoted, warn
 from decentral.experiment.checkpoints import CHECKPOINT_EVERY_S, Checkpoints
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.hashing import fingerprints, hash_of
@@ -57,6 +57,7 @@ from decentral.simulation.simulation import Simulation
 _RESTORE_ADVICE = "Restore the original version, or start a new run."
 
 
+@checks_keywords
 def resume(
     run: str | os.PathLike | Result | Comparison,
     *,

@@ -21,7 +21,7 @@ from decentral._internal import ranks
 from decentral._internal.config.overrides import changed
 from decentral._internal.config.plugins import named_in
 from decentral._internal.progress import bar, write_line
-from decentral.errors import Conflict, InvalidInput
+from decentral.errors import Conflict, InvalidInput, checks_keywords
 from decentral.experiment.batch import remove_batch_checkpoints, run_together, write_failure
 from decentral.experiment.interrupt import interruptible
 from decentral.experiment.launchers import Launcher, launcher_from, remove_job_files, run_tasks
@@ -33,6 +33,7 @@ from decentral.results.sweep import FILE, Sweep, is_sweep, read, status_of
 _REPEAT = "To continue, repeat the same command."
 
 
+@checks_keywords
 def sweep(
     source: str | Path | Mapping[str, Any],
     axes: Mapping[str, Any] | None = None,

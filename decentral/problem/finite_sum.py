@@ -13,7 +13,14 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral._internal.pytrees import PyTree
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    check_choice,
+    check_integer,
+    check_number,
+    checks_keywords,
+)
 from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, take
 from decentral.problem.checks import check_dtype
 from decentral.problem.conversion import as_columns
@@ -308,6 +315,7 @@ def present(values: jax.Array, count: jax.Array) -> jax.Array:
     return (jnp.arange(values.shape[0], dtype=jnp.int32) < count).astype(values.dtype)
 
 
+@checks_keywords
 def from_sample_loss(
     loss: Callable[[PyTree, PyTree], jax.Array],
     params: PyTree,

@@ -14,7 +14,14 @@ import numpy as np
 
 from decentral._internal.arrays import precise_matmul
 from decentral._internal.pytrees import PyTree
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    check_choice,
+    check_integer,
+    check_number,
+    checks_keywords,
+)
 from decentral.problem.base import Problem, starting_point, take
 from decentral.problem.checks import check_dtype, check_memory, random_generator
 
@@ -254,6 +261,7 @@ def _noise_shards(
     return shards
 
 
+@checks_keywords
 def quadratic(
     n: int,
     *,

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from decentral.errors import check_integer
+from decentral.errors import check_integer, checks_keywords
 from decentral.problem.checks import check_dtype, check_memory, random_generator, scikit_datasets
 from decentral.problem.finite_sum import FiniteSum
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays
 
 
+@checks_keywords
 def least_squares(
     n: int,
     *,
@@ -63,6 +64,7 @@ def least_squares(
     return least_squares_from_arrays(features, targets, batch_size=batch_size, dtype=dtype, initial=initial)
 
 
+@checks_keywords
 def logistic(
     n: int,
     *,

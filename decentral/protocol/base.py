@@ -21,7 +21,7 @@ from decentral.cluster.cluster import Cluster
 from decentral.cluster.communicator import Communicator
 from decentral.cluster.faults import Faults
 from decentral.cluster.optical_units import OpticalUnitNode
-from decentral.errors import Conflict, check_choice
+from decentral.errors import Conflict, check_choice, checks_keywords
 from decentral.protocol.delays import DelayedGossip
 from decentral.protocol.service import Service
 from decentral.protocol.stop import Stop
@@ -86,6 +86,7 @@ def _as_spec_setting(call: str) -> str:
     return f"{kind} with {arguments.replace('=', ' = ')}"
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Requirements:
     """The communication that an algorithm needs from a protocol.

@@ -12,7 +12,15 @@ import numpy as np
 from decentral.cluster import Cluster
 from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.transport import LinkTable
-from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer, check_number
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    Needs,
+    check_choice,
+    check_integer,
+    check_number,
+    checks_keywords,
+)
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context
 from decentral.protocol.federated_nodes import (
@@ -64,6 +72,7 @@ _OPS = (
 )
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Federated(NodeProtocol):
     """Asynchronous federated training, in which workers take local steps and then upload a message to a server.

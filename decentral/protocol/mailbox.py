@@ -11,7 +11,7 @@ from typing import ClassVar
 import numpy as np
 
 from decentral.cluster import Cluster, Purpose
-from decentral.errors import Conflict, InvalidInput, check_number, suggest
+from decentral.errors import Conflict, InvalidInput, check_number, checks_keywords, suggest
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol, accumulated
@@ -59,6 +59,7 @@ class MailboxWorker(Node):
         self.ctx.apply(message)
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Mailbox(NodeProtocol):
     """One-sided gossip: after each gradient a worker sends its message to one neighbor and continues computing.

@@ -16,7 +16,14 @@ from decentral.cluster import Cluster, Faults
 from decentral.cluster.durations import ComputeTimes
 from decentral.cluster.limits import to_ns
 from decentral.cluster.transport import LinkTable
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    check_choice,
+    check_integer,
+    check_number,
+    checks_keywords,
+)
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context
 from decentral.protocol.feedback_times import dfa_times
@@ -79,6 +86,7 @@ def check_stages(stages: Sequence[StageShape]) -> None:
             )
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Pipeline(NodeProtocol):
     """Pipeline parallelism, in which each worker holds one stage of a model: PETRA, GPipe, 1F1B or direct feedback alignment.

@@ -14,7 +14,7 @@ import numpy as np
 
 from decentral.cluster import Cluster, Links, PoissonClocks, Purpose, poisson_ticks
 from decentral.cluster.edge_links import EdgeLinks
-from decentral.errors import Conflict, InvalidInput, Needs, check_number, suggest, warn
+from decentral.errors import Conflict, InvalidInput, Needs, check_number, checks_keywords, suggest, warn
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.bulk_trace import bulk_pieces, can_generate_in_bulk
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
@@ -31,6 +31,7 @@ from decentral.trace.ops import CANCEL, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_STAR
 from decentral.trace.trace import SeedRun, Trace
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Poisson(NodeProtocol):
     """Pairwise gossip with an independent Poisson clock on every edge. It is the default for asynchronous gossip.

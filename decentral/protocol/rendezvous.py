@@ -10,7 +10,15 @@ from functools import partial
 from typing import Any, ClassVar
 
 from decentral.cluster import Cluster, Purpose
-from decentral.errors import Conflict, InvalidInput, RunFailed, check_flag, check_number, suggest
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    RunFailed,
+    check_flag,
+    check_number,
+    checks_keywords,
+    suggest,
+)
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import COORDINATOR, Context
 from decentral.protocol.exchange import ExchangeWorker
@@ -149,6 +157,7 @@ class ReleasedWorker(RendezvousWorker):
             self._request(exchanges)
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Rendezvous(NodeProtocol):
     """Pairwise gossip that runs concurrently with the gradients, between neighbors that are both available.

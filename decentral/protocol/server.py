@@ -11,7 +11,7 @@ import numpy as np
 
 from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.transport import LinkTable
-from decentral.errors import Conflict, Needs, RunFailed, check_integer
+from decentral.errors import Conflict, Needs, RunFailed, check_integer, checks_keywords
 from decentral.protocol.base import Environment
 from decentral.protocol.context import Context, Message, Slot
 from decentral.protocol.node import Node, NodeProtocol
@@ -209,6 +209,7 @@ class ParameterServer(Node):
         self.request_parameters(worker)
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Server(NodeProtocol):
     """A parameter server. Each worker pulls the parameters, computes a gradient and pushes it, without waiting for others.

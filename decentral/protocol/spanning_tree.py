@@ -15,7 +15,7 @@ import scipy  # loads its parts when they are first used
 
 from decentral.cluster import Cluster
 from decentral.cluster.transport import Link, LinkTable
-from decentral.errors import Conflict, Needs, check_flag, check_integer
+from decentral.errors import Conflict, Needs, check_flag, check_integer, checks_keywords
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context, Message
 from decentral.protocol.node import Node, NodeProtocol
@@ -262,6 +262,7 @@ class TreeWorker(Node):
         ctx.notify(ctx.rank, "wake")
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class SpanningTree(NodeProtocol):
     """Mini-batch SGD on any undirected graph, with gradients summed hop by hop: Fragile SGD and Amelie SGD.

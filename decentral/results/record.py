@@ -10,7 +10,7 @@ import numpy as np
 from decentral._internal.config.kinds import as_tuples
 from decentral._internal.metrics import require_direction, require_recorded
 from decentral.cluster.limits import MOST_EVENTS
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, suggest
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, checks_keywords, suggest
 from decentral.problem import Problem
 from decentral.trace.stream import Marks, Stream
 from decentral.trace.trace import Trace
@@ -18,6 +18,7 @@ from decentral.trace.trace import Trace
 SPACINGS = ("linear", "log")
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Record:
     """Options that specify when a run evaluates its metrics and what it keeps.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from decentral.algorithm import Algorithm
 from decentral.cluster import Cluster
-from decentral.errors import InvalidInput, collected_warnings
+from decentral.errors import InvalidInput, checks_keywords, collected_warnings
 from decentral.executor.devices import Devices
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Environment, Protocol
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     import networkx as nx
 
 
+@checks_keywords
 def simulate(
     problem: Problem | Mapping[str, Any] | Sequence[Problem],
     topology: nx.Graph | str | Topology | Mapping[str, Any] | Sequence[Topology],
@@ -157,6 +158,7 @@ def prepare(*arguments: Any, **options: Any) -> Simulation:
     return Simulation(with_events([setup_of(*arguments, **options)])[0])
 
 
+@checks_keywords
 def replay(
     trace: Trace,
     problem: Problem | Sequence[Problem],

@@ -19,6 +19,7 @@ from decentral.errors import (
     check_flag,
     check_integer,
     check_number,
+    checks_keywords,
     suggest,
 )
 from decentral.protocol.base import Environment, Requirements, StepCosts
@@ -56,6 +57,7 @@ def shares(speeds: np.ndarray, total: int) -> np.ndarray:
     return counts
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class AllReduce(ClusterProtocol):
     """Synchronous data-parallel SGD, in which each update uses the mean of all workers' gradients at the same parameters.

@@ -9,7 +9,7 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer
+from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer, checks_keywords
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import ClusterProtocol, Pieces
 from decentral.protocol.stop import Stop, StopAtGradients
@@ -29,6 +29,7 @@ from decentral.trace.ops import FETCH, LOAD, REDUCE
 from decentral.trace.trace import SeedRun, Trace
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Overlapped(ClusterProtocol):
     r"""All-reduce that overlaps with gradient accumulation, as in ACCO, DPU and WP. No worker is idle after the warm-up.

@@ -25,6 +25,7 @@ from decentral.errors import (
     check_flag,
     check_integer,
     check_number,
+    checks_keywords,
     suggest,
     warn,
 )
@@ -48,6 +49,7 @@ def _averages(environment: Environment) -> bool:
     return environment.requirements.patterns == ("average",)
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Rounds(ClusterProtocol):
     """Synchronous rounds of local gradient steps and communication, as in DGD, D-PSGD, local SGD, DiLoCo and SGP.
