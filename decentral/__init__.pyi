@@ -81,6 +81,7 @@ from .protocol import Server as Server
 from .protocol import SpanningTree as SpanningTree
 from .protocol import StopAtEpochs as StopAtEpochs
 from .protocol import StopAtGradients as StopAtGradients
+from .protocol import StopAtRounds as StopAtRounds
 from .protocol import StopAtSamples as StopAtSamples
 from .protocol import StopAtTime as StopAtTime
 from .protocol import StopAtTokens as StopAtTokens

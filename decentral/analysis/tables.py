@@ -55,6 +55,7 @@ COLUMNS = {
     "tokens": Column("tokens", "count"),
     "epochs": Column("epochs"),
     "updates": Column("updates", "count"),
+    "rounds": Column("rounds", "count"),
     "time_s": Column("simulated time", "seconds"),
 }
 """The columns of the metrics that a comparison includes by default. Any other metric has its key as its heading."""

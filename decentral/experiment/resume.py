@@ -232,7 +232,7 @@ def _extend_in_memory(
     assert stop is not None
     # The stop may be a budget of data, which becomes a number of gradients. `setup.given` and
     # `setup.given_stop` are the algorithm and the stop as the user gave them.
-    protocol_stop = resolved_stop(stop, setup.problems, setup.given)
+    protocol_stop = resolved_stop(stop, setup.problems, setup.given, setup.protocol, setup.environments[0])
     setup = dataclasses.replace(setup, stop=protocol_stop, given_stop=stop, name=result.name)
     # The longer run must still fit into memory.
     setup = dataclasses.replace(setup, size=setup.checked_size())

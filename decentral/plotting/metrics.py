@@ -37,6 +37,7 @@ AXES = {
     "tokens": "tokens",
     "epochs": "epochs",
     "updates": "updates",
+    "rounds": "rounds",
     "messages": "messages",
     "bytes": "bytes sent",
 }

@@ -23,6 +23,7 @@ from .stop import AnyStop as AnyStop
 from .stop import Stop as Stop
 from .stop import StopAtEpochs as StopAtEpochs
 from .stop import StopAtGradients as StopAtGradients
+from .stop import StopAtRounds as StopAtRounds
 from .stop import StopAtSamples as StopAtSamples
 from .stop import StopAtTime as StopAtTime
 from .stop import StopAtTokens as StopAtTokens

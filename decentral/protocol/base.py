@@ -596,6 +596,13 @@ class ProtocolTraits:
         """
         return False
 
+    def round_gradients(self, environment: Environment) -> int | None:
+        """Return the number of gradients that all workers together compute in a synchronous round without crashes.
+
+        It is None if the protocol has no such rounds, or if the number varies.
+        """
+        return None
+
 
 def traits_of(protocol: Protocol) -> ProtocolTraits:
     """Return what a protocol declares about itself, or the defaults."""

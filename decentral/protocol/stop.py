@@ -77,6 +77,23 @@ class StopAtGradients:
 
 
 @dataclass(frozen=True)
+class StopAtRounds:
+    """A stopping condition that ends a synchronous run after a number of rounds, including the last round's communication.
+
+    It applies to :class:`~decentral.Rounds` and :class:`~decentral.AllReduce`. The rounds are converted to gradients, so all must
+    have the same number of them. This excludes crashes and ``round_s``.
+
+    Args:
+        rounds: The number of rounds, at least 1.
+    """
+
+    rounds: int
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "rounds", check_integer("stop.rounds", self.rounds))
+
+
+@dataclass(frozen=True)
 class StopAtSamples:
     """A stopping condition that ends the run once the workers together have processed a given number of training samples.
 
@@ -133,7 +150,7 @@ Stop = StopAtTime | StopAtGradients
 """The stopping conditions that a protocol receives: a simulated time or a number of gradients."""
 Budget = StopAtSamples | StopAtEpochs | StopAtTokens
 """The stopping conditions that specify an amount of data. They are converted to gradients once the problem is known."""
-AnyStop = Stop | Budget
+AnyStop = Stop | StopAtRounds | Budget
 """All stopping conditions that a user can specify."""
 
 
@@ -156,6 +173,7 @@ def as_stop(value: object) -> AnyStop:
 STOPS = {
     "time": StopAtTime,
     "gradients": StopAtGradients,
+    "rounds": StopAtRounds,
     "samples": StopAtSamples,
     "epochs": StopAtEpochs,
     "tokens": StopAtTokens,

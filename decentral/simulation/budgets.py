@@ -1,4 +1,4 @@
-"""Conversion of a budget of samples, epochs or tokens to the number of gradients at which a protocol stops."""
+"""Conversion of a budget of rounds, samples, epochs or tokens to the number of gradients at which a protocol stops."""
 
 from __future__ import annotations
 
@@ -10,16 +10,48 @@ from decentral.algorithm import Algorithm
 from decentral.cluster.limits import MOST_EVENTS
 from decentral.errors import Conflict, InvalidInput
 from decentral.problem import Problem
-from decentral.protocol import AnyStop, Stop, StopAtEpochs, StopAtGradients, StopAtTokens
+from decentral.protocol import (
+    AnyStop,
+    Environment,
+    Protocol,
+    Stop,
+    StopAtEpochs,
+    StopAtGradients,
+    StopAtRounds,
+    StopAtTokens,
+)
+from decentral.protocol.base import traits_of
 from decentral.protocol.stop import Budget
 
 _OTHER_STOP = "Set the stop to a simulated time or a number of gradients instead."
 
 
-def resolved_stop(stop: AnyStop, problems: Sequence[Problem], algorithm: Algorithm) -> Stop:
-    """Convert a budget of data to the smallest number of gradients that uses it up."""
+def round_gradients(protocol: Protocol | None, environment: Environment | None) -> int | None:
+    """Return the number of gradients in every round of a run, or None if it has no equal rounds."""
+    if protocol is None or environment is None or environment.cluster_or_default.faults.outage:
+        return None
+    return traits_of(protocol).round_gradients(environment)
+
+
+def resolved_stop(
+    stop: AnyStop,
+    problems: Sequence[Problem],
+    algorithm: Algorithm,
+    protocol: Protocol | None,
+    environment: Environment | None,
+) -> Stop:
+    """Convert a budget of rounds or data to the smallest number of gradients that uses it up."""
     if isinstance(stop, Stop):
         return stop
+    if isinstance(stop, StopAtRounds):
+        per_round = round_gradients(protocol, environment)
+        if per_round is None:
+            reason = (
+                f"This run of {type(algorithm).__name__} under {type(protocol).__name__} has no synchronous rounds with a "
+                "fixed number of gradients. Only Rounds without round_s and AllReduce have them, and only without crashes."
+            )
+            raise Conflict("stop.rounds", f"{reason} {_OTHER_STOP}", stop.rounds)
+        return StopAtGradients(stop.rounds * per_round)
     # A budget has a single field, which is named after its unit.
     ((unit, amount),) = dataclasses.asdict(stop).items()
     name = f"stop.{unit}"

@@ -328,7 +328,6 @@ def _setup(
     # A pipeline algorithm needs the model split into stages.
     problems = [arranged_for(algorithm, problem, topologies[0]) for problem in problems]
     executor = checked_executor(inputs.executor, problems, inputs.record, inputs.devices)
-    stop = resolved_stop(inputs.stop, problems, algorithm)
     cluster = inputs.cluster
     if cluster is not None and cluster.compute.needs_problem:
         cluster = lazy_names.with_gradient_time(cluster, problems[0])
@@ -358,7 +357,7 @@ def _setup(
         record=inputs.record,
         protocol=method.protocol,
         cluster=cluster,
-        stop=stop,
+        stop=resolved_stop(inputs.stop, problems, algorithm, method.protocol, environments[0]),
         given_stop=inputs.stop,
         constants=method.constants,
         initial=inputs.initial,

@@ -25,6 +25,7 @@ from decentral.protocol import Environment, StepCosts
 from decentral.protocol.defaults import describe_protocol
 from decentral.results.model import FinalModels
 from decentral.results.result import KEPT_STATE_BYTES, Info, Result, Session
+from decentral.simulation.budgets import round_gradients
 from decentral.simulation.diagnostics import after_run
 from decentral.simulation.diagnostics.findings import findings_of, named
 from decentral.simulation.environment import has_learned_optimizer
@@ -226,6 +227,7 @@ class RunOutcome:
         # A pipeline has one row of updates per stage, and these are summed within each seed.
         counts["updates"] = updates.reshape(len(trace.seed_runs), -1, evaluations).sum(1)
         counts_by_op = counts.pop("ops")
+        counts |= self._rounds(counts_by_op, counts["gradients"])
         # A worker fetches another one's state after an outage.
         if FETCH in trace.ops:
             counts["state_bytes"] = counts_by_op[trace.ops.index(FETCH)] * self.run.state_bytes
@@ -234,6 +236,19 @@ class RunOutcome:
             # the messages of servers.
             counts["activation_bytes"] = np.tensordot(np.array(self.run.op_bytes, float), counts_by_op, 1)
         return counts
+
+    def _rounds(self, counts_by_op: np.ndarray, gradients: np.ndarray) -> dict[str, np.ndarray]:
+        """Return the counter of completed rounds, or nothing if the run is not synchronous."""
+        ops = self.trace.ops
+        environment = self.environments[0]
+        is_collective = [op.is_group for op in ops]
+        # Servers and spanning trees also sum gradients, but their workers send them at their own pace.
+        if any(is_collective) and not any(op.sends for op in ops):
+            mixings = 1 if environment is None else environment.requirements.mixings
+            return {"rounds": counts_by_op[is_collective].sum(0) // mixings}
+        # No event marks the end of a round of pairwise exchanges.
+        per_round = round_gradients(self.setup.protocol, environment)
+        return {} if per_round is None else {"rounds": gradients // per_round}
 
     def _money(self) -> dict[str, float | None]:
         """Return the mean cost of a seed's devices and traffic, if the cluster has prices."""

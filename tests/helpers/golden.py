@@ -658,6 +658,7 @@ def reported_values(result: Result) -> dict[str, Any]:
         facts["warnings"] = warnings
     has_float32_draws = isinstance(result.algorithm, PETRA | DFA | Monitored)
     names = ["gradients", "updates", "messages", "bytes"] if has_float32_draws else sorted(result.metrics)
+    names = [name for name in names if name != "rounds"]  # test_stop_at_rounds.py checks it.
     return {
         "metrics": [result.metrics.get(name) for name in names],
         "facts": [numbers for _, numbers in outputs.leaves(facts)],

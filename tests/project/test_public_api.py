@@ -27,7 +27,7 @@ STABLE = """
     simulate compare replay run resume sweep load load_cluster register enable_compilation_cache
     Result Comparison Evaluation Sweep Trace
     Topology DirectedTopology Cluster Links Faults Record StopAtTime StopAtGradients Devices
-    StopAtSamples StopAtEpochs StopAtTokens
+    StopAtRounds StopAtSamples StopAtEpochs StopAtTokens
     Algorithm Optimizer Problem Protocol Node NodeProtocol Environment pytree static
     DecentralError InvalidInput RunFailed Diverged ProtocolError RunWarning
     algorithm analysis cluster cost errors loggers optical plotting problem protocol ranks testing topology

@@ -238,8 +238,11 @@ class AllReduce(ClusterProtocol):
         """
         n = environment.topology.n
         stragglers = n - (self.first or n)
-        gradients_per_round = (self.first or self.per_round or n) * self.accumulate
-        return (1 + stragglers) / gradients_per_round
+        return (1 + stragglers) / self.round_gradients(environment)
+
+    def round_gradients(self, environment: Environment) -> int:
+        """Return the number of gradients that one update of the global model averages."""
+        return (self.first or self.per_round or environment.topology.n) * self.accumulate
 
     def overlap_in(self, environment: Environment) -> float:
         """Return the fraction of a gradient's compute time during which the all-reduce runs."""

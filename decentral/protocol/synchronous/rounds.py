@@ -345,6 +345,12 @@ class Rounds(ClusterProtocol):
     def _steps(self, requirements: Requirements) -> int:
         return requirements.local_steps if self.local_steps is None else self.local_steps
 
+    def round_gradients(self, environment: Environment) -> int | None:
+        """Return the number of local steps of all participants in a round, or None if rounds are timed."""
+        if self.round_s is not None:
+            return None
+        return (self.participants or environment.topology.n) * self._steps(environment.requirements)
+
     def _gradients_per_round(self, environment: Environment) -> float:
         if self.round_s is None:
             return self._steps(environment.requirements)
