@@ -8,9 +8,10 @@ import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import leafwise, pytree
+from decentral.algorithm.base import fill, leafwise, pytree
 from decentral.algorithm.corrected import Corrected, with_rate
-from decentral.errors import Needs
+from decentral.errors import InvalidInput, Needs
+from decentral.problem import Proximal
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -42,27 +43,40 @@ class EXTRA(Corrected):
     :math:`x^{k+2} = (I + W) x^{k+1} - \tfrac12 (I + W) x^k - \alpha (\nabla F(x^{k+1}) - \nabla F(x^k))`. The correction needs no
     extra communication, so a worker sends only its model in each round.
 
+    If the problem has an L1 term, its proximal step of size :math:`\alpha` is applied to :math:`x^{k+1}`. This is PG-EXTRA.
+
     Args:
         learning_rate: The step size :math:`\alpha`. The default is :math:`(1 + \lambda_{min}(W)) / (2 L)`. As far as we know,
             this is half of the largest step size that the paper allows (not checked against the paper).
         L: The smoothness constant of every local objective :math:`f_i`. By default it is taken from the problem.
+        proximal: The proximal step. By default it is that of the problem's L1 term, if there is one.
 
     References:
         Shi, Ling, Wu, Yin: EXTRA, SIAM J. Optim. 2015, https://arxiv.org/abs/1404.6264. We fix the paper's second mixing matrix
         to :math:`\tilde W = (I + W)/2`. The recursion and its first step are checked against the implementation of EXTRA by Li,
         Shi and Yan, https://github.com/mingyan08/NIDS (``fcns/NIDS.m``).
+
+        Shi, Ling, Wu, Yin: A proximal gradient algorithm for decentralized composite optimization, IEEE TSP 2015.
     """
 
     needs: ClassVar[Needs] = {"L": ("learning_rate is given", lambda self, _: self.learning_rate is None)}
     L: float | None = None
+    proximal: Proximal | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not isinstance(self.proximal, Proximal | None):
+            raise InvalidInput(
+                "proximal", self.proximal, "a decentral.problem.Proximal", "Set problem.l1 instead."
+            )
 
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix",), fixed_weights=True, exact_rounds=True)
 
     def resolve(self, problem: Any, environment: Environment | None) -> EXTRA:
-        """Return a copy of the algorithm in which an unset learning rate has its default value.
+        """Return a copy of the algorithm with the problem's proximal step and a learning rate.
 
-        The default is computed from the smoothness constant and the mixing matrix.
+        The default rate is computed from the smoothness constant and the mixing matrix.
 
         Args:
             problem: The optimization problem, which provides the smoothness constant ``L``.
@@ -72,8 +86,12 @@ class EXTRA(Corrected):
             InvalidInput: The learning rate is unset, and the smoothness constant or the graph is unknown.
         """
         if environment is None or self.learning_rate is not None:
-            return super().resolve(problem, environment)
-        return with_rate(self, self.L, problem, (2 - environment.gossip_spectrum[1]) / 2)
+            resolved = super().resolve(problem, environment)
+        else:
+            resolved = with_rate(self, self.L, problem, (2 - environment.gossip_spectrum[1]) / 2)
+        if problem is None or not problem.l1:
+            return resolved
+        return fill(resolved, proximal=problem.proximal)
 
     def init(self, params, key) -> EXTRAState:
         zero = jax.tree.map(jnp.zeros_like, params)
@@ -91,6 +109,8 @@ class EXTRA(Corrected):
             return x - gap - self.learning_rate * gradient - correction, correction + gap / 2
 
         x, correction = leafwise(leaf, *state, mine, message)
+        if self.proximal is not None:
+            x = self.proximal(x, self.learning_rate)
         return state._replace(x=x, correction=correction)
 
     def conserved(self, state):

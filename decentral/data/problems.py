@@ -21,6 +21,7 @@ def breast_cancer(
     weights: str = "workers",
     validation_fraction: float = 0.2,
     l2: float = 0.01,
+    l1: float = 0.0,
     batch_size: int | None = None,
     seed: int = 0,
     dtype: str | None = None,
@@ -41,6 +42,7 @@ def breast_cancer(
         weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"`` weights all samples equally.
         validation_fraction: The fraction of the samples that is held out for testing, at least 0 and below 1.
         l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
         batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
         seed: The seed of the train/test split and of the partition.
         dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
@@ -62,6 +64,7 @@ def breast_cancer(
     return logistic_from_arrays(
         *_partitioned(data, n, partition, alpha, seed),
         l2=l2,
+        l1=l1,
         batch_size=batch_size,
         weights=weights,
         validation=data.validation,
@@ -80,6 +83,7 @@ def digits(
     weights: str = "workers",
     validation_fraction: float = 0.2,
     l2: float = 1e-3,
+    l1: float = 0.0,
     batch_size: int | None = None,
     seed: int = 0,
     dtype: str | None = None,
@@ -99,6 +103,7 @@ def digits(
         weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"`` weights all samples equally.
         validation_fraction: The fraction of the samples that is held out for testing, at least 0 and below 1.
         l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
         batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
         seed: The seed of the train/test split and of the partition.
         dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
@@ -125,6 +130,7 @@ def digits(
         *_partitioned(data, n, partition, alpha, seed),
         classes=data.classes,
         l2=l2,
+        l1=l1,
         batch_size=batch_size,
         weights=weights,
         validation=data.validation,

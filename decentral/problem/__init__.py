@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from decentral._internal import lazy_names
-from decentral.problem.base import PROBLEMS, Problem, stack_shards
+from decentral.problem.base import PROBLEMS, Problem, Proximal, stack_shards
 from decentral.problem.finite_sum import FiniteSum, from_sample_loss
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays, softmax_from_arrays
 from decentral.problem.measure import gradient_noise, heterogeneity
@@ -24,6 +24,7 @@ __all__ = [
     "ModelProblem",
     "Operations",
     "Problem",
+    "Proximal",
     "Quadratic",
     "Reversible",
     "Role",

@@ -28,6 +28,7 @@ from decentral.model.zoo.convnet import ConvNet as ConvNet
 from decentral.model.zoo.transformer import CausalTransformer as CausalTransformer
 from decentral.problem.base import PROBLEMS as PROBLEMS
 from decentral.problem.base import Problem as Problem
+from decentral.problem.base import Proximal as Proximal
 from decentral.problem.base import stack_shards as stack_shards
 from decentral.problem.finite_sum import FiniteSum as FiniteSum
 from decentral.problem.finite_sum import from_sample_loss as from_sample_loss

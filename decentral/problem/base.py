@@ -17,7 +17,7 @@ import numpy as np
 from decentral._internal.arrays import ADDRESS, array_digest
 from decentral._internal.compat import separate_conversions_by_precision
 from decentral._internal.lazy_names import Kinds
-from decentral._internal.pytrees import PyTree
+from decentral._internal.pytrees import PyTree, pytree
 from decentral.errors import Conflict, InvalidInput, check_choice
 from decentral.problem.evaluation import Evaluator, ObjectiveEvaluator
 from decentral.problem.model_state import StateRule
@@ -47,6 +47,32 @@ PROBLEMS = Kinds.of(
 """The function that builds each problem, by its ``kind`` in a spec. Use ``decentral.register`` to add your own."""
 PROBED_SAMPLES = 256
 """The largest number of samples in ``layer_outputs``. They are validation samples if possible, or else the first worker's."""
+
+
+@pytree
+class Proximal:
+    """The proximal step of the term ``l1 ||x||_1``, which is soft thresholding.
+
+    An algorithm can train a problem with an L1 term only if its ``resolve`` stores ``problem.proximal`` in one of its fields.
+
+    Args:
+        l1: The coefficient of the term. With 0, the step changes nothing.
+
+    References:
+        Parikh, Boyd: Proximal algorithms, Foundations and Trends in Optimization 2014, section 6.5.2.
+    """
+
+    l1: float
+
+    def __call__(self, params: PyTree, step_size: float | jax.Array) -> PyTree:
+        """Return ``argmin_x l1 ||x||_1 + ||x - params||^2 / (2 step_size)``.
+
+        Args:
+            params: The point, usually the result of a gradient step.
+            step_size: The size of that step.
+        """
+        threshold = step_size * self.l1
+        return jax.tree.map(lambda leaf: leaf - jnp.clip(leaf, -threshold, threshold), params)
 
 
 class _Constructor:
@@ -89,6 +115,7 @@ class Problem(abc.ABC):
         model: The :class:`Model` that is trained on mini-batches, or None if the objective is given directly.
         model_state: How workers treat the model's non-trainable state, or None if there is no model.
         weights: Whether all ``"workers"`` or all ``"samples"`` have the same weight in the objective.
+        l1: The coefficient of the objective's term ``l1 ||x||_1``. Losses and the optimum include it, but gradients do not.
         evaluated_workers: The number of workers whose own models a run evaluates by default.
         event_checks: Further diagnostics of a run whose events are known, which yield messages given its setup.
         run_checks: Further diagnostics of a finished run, which yield messages given how it ended.
@@ -118,9 +145,15 @@ class Problem(abc.ABC):
     model: Any = None
     model_state: str | None = None
     weights: str = "workers"
+    l1: float = 0.0
     evaluated_workers: int = 16
     event_checks: tuple[Callable, ...] = ()
     run_checks: tuple[Callable, ...] = ()
+
+    @property
+    def proximal(self) -> Proximal:
+        """The proximal step ``(params, step_size) -> params`` of the L1 term, which changes nothing if there is none."""
+        return Proximal(self.l1)
 
     @property
     def untraceable_reason(self) -> str:

@@ -116,7 +116,10 @@ def _objective_metrics(
     if optimal_value is not None:
         metrics["suboptimality"] = metrics["loss"] - optimal_value
     if has_norm:
-        metrics["squared_gradient_norm"] = optax.tree.norm(jax.grad(loss)(params), squared=True)
+        gradient = jax.grad(loss)(params)
+        if problem.l1:  # Unlike the gradient, the proximal gradient step vanishes at the optimum.
+            gradient = optax.tree.sub(params, problem.proximal(optax.tree.sub(params, gradient), 1.0))
+        metrics["squared_gradient_norm"] = optax.tree.norm(gradient, squared=True)
     return metrics
 
 

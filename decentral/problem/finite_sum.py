@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
 from decentral._internal.pytrees import PyTree
 from decentral.errors import (
@@ -28,6 +29,11 @@ from decentral.problem.optimum import LARGEST, Minimizer, Minimum
 from decentral.problem.roles import check_roles
 from decentral.problem.sampling import SAMPLINGS, batch_indices
 from decentral.problem.stacked import check_samples, stacked_shards
+
+SampleValue = Callable[[PyTree, PyTree], jax.Array]
+"""A function ``(params, sample) -> scalar``."""
+NamedValues = Callable[[PyTree, PyTree], dict[str, jax.Array]]
+"""A function ``(params, sample) -> {name: value}``."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -61,7 +67,7 @@ class FiniteSum(Problem):
     name: str
     shards: PyTree
     dtype: np.dtype
-    sample_loss: Callable[[PyTree, PyTree], jax.Array]
+    sample_loss: SampleValue
     start: Callable[[jax.Array], PyTree]
     initial_per_worker: bool = False
     batch_size: int | None = None
@@ -69,12 +75,16 @@ class FiniteSum(Problem):
     validation: PyTree | None = None
     sampling: str = "replacement"
     sharing: int | None = None
-    sample_scores: Callable[[PyTree, PyTree], dict[str, jax.Array]] | None = None
+    sample_scores: NamedValues | None = None
     roles: PyTree | None = None
-    activations: Callable[[PyTree, PyTree], dict[str, jax.Array]] | None = None
+    activations: NamedValues | None = None
     constants: Callable[[], tuple[Any, Any]] = lambda: (None, None)
     convex: bool = False
     dual: Callable[[PyTree, PyTree], PyTree] | None = None
+    l1: float = 0.0
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "l1", check_number("problem.l1", self.l1))
 
     @property
     def n_workers(self) -> int:
@@ -138,7 +148,7 @@ class FiniteSum(Problem):
         return self.start(key)
 
     def loss(self, params: PyTree, shard: PyTree) -> jax.Array:
-        """Return the mean loss over all training samples of one worker.
+        """Return the mean loss over all training samples of one worker, plus the L1 term.
 
         Args:
             params: The model parameters.
@@ -146,7 +156,11 @@ class FiniteSum(Problem):
         """
         losses = self._per_sample(self.sample_loss, params, shard["samples"])
         total = jnp.vdot(present(losses, shard["count"]), losses, precision="highest")
-        return total / shard["count"].astype(losses.dtype)
+        mean = total / shard["count"].astype(losses.dtype)
+        if not self.l1:
+            return mean
+        # Algorithms treat the L1 term by a proximal step, so it must not enter the gradient.
+        return mean + self.l1 * optax.tree.norm(jax.lax.stop_gradient(params), ord=1)
 
     def gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
@@ -290,7 +304,7 @@ class FiniteSum(Problem):
         params = self.start(jax.random.key(0))
         if sum(leaf.size for leaf in jax.tree.leaves(params)) > LARGEST:
             return None
-        return Minimizer(self.loss, params, self.shards)
+        return Minimizer(self.loss, params, self.shards, self.l1)
 
     @cached_property
     def optimal_value(self) -> float | None:
@@ -317,7 +331,7 @@ def present(values: jax.Array, count: jax.Array) -> jax.Array:
 
 @checks_keywords
 def from_sample_loss(
-    loss: Callable[[PyTree, PyTree], jax.Array],
+    loss: SampleValue,
     params: PyTree,
     data: PyTree,
     *,
@@ -326,10 +340,11 @@ def from_sample_loss(
     sampling: str = "replacement",
     sharing: int | None = None,
     validation: PyTree | None = None,
-    accuracy: Callable[[PyTree, PyTree], jax.Array] | None = None,
-    scores: Callable[[PyTree, PyTree], dict[str, jax.Array]] | None = None,
+    accuracy: SampleValue | None = None,
+    scores: NamedValues | None = None,
     roles: PyTree | None = None,
-    activations: Callable[[PyTree, PyTree], dict[str, jax.Array]] | None = None,
+    activations: NamedValues | None = None,
+    l1: float = 0.0,
     mu: float | None = None,
     L: float | None = None,
     dual: Callable[[PyTree, PyTree], PyTree] | None = None,
@@ -368,6 +383,7 @@ def from_sample_loss(
             (µP). Optimizers with ``parametrization="mup"`` use it to scale their updates.
         activations: A function ``(params, sample) -> {layer: pre-activations}`` for µP coordinate checks, which test that the
             activations keep their scale as the width grows.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
         mu: The strong convexity constant of all local objectives, if known, or 0 if they are only convex. Setting it declares
             that the loss is convex, and the problem then computes its minimizer.
         L: The smoothness constant of all local objectives, if known.
@@ -428,6 +444,7 @@ def from_sample_loss(
         constants=lambda: (mu, L),
         convex=mu is not None,
         dual=dual,
+        l1=l1,
     )
     rows = len(problem.shards["count"])
     if sharing is not None and check_integer("sharing", sharing) and rows != 1:

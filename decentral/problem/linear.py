@@ -127,7 +127,7 @@ def logistic_from_arrays(features: Arrays, labels: Arrays, *, l2: float = 1.0, *
         l2: The nonnegative regularization coefficient.
         **options: Further settings:
 
-            - ``batch_size``, ``weights`` and ``name`` are described in :func:`from_sample_loss`.
+            - ``l1``, ``batch_size``, ``weights`` and ``name`` are described in :func:`from_sample_loss`.
             - ``validation`` is a pair ``(features, labels)`` of validation samples.
             - ``dtype`` is ``"float32"`` or ``"float64"``. The default is ``"float64"``, which needs JAX's x64 mode.
             - ``initial`` gives the initial parameters: ``"zeros"`` (the default), ``"common"`` (one N(0, I) draw),
@@ -194,6 +194,7 @@ def _linear(
     *,
     name: str,
     columns: int | None = None,
+    l1: float = 0.0,
     batch_size: int | None = None,
     weights: str = "workers",
     validation: Any = None,
@@ -257,6 +258,7 @@ def _linear(
         sample_scores=named_scores(accuracy),
         constants=constants,
         convex=True,
+        l1=l1,
     )
 
 

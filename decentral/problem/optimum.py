@@ -32,10 +32,14 @@ class Minimum(NamedTuple):
 class Minimizer:
     """A cached solver for the minimum of the convex ``mean_i w_i loss(x, shard_i)``.
 
-    ``like`` has the shapes of the parameters. The weights can change without a new compilation.
+    ``like`` has the shapes of the parameters. The weights can change without a new compilation. The value of ``loss``
+    includes the term ``l1 ||x||_1``, but its derivatives do not.
     """
 
-    def __init__(self, loss: Callable[[PyTree, PyTree], jax.Array], like: PyTree, shards: PyTree) -> None:
+    def __init__(
+        self, loss: Callable[[PyTree, PyTree], jax.Array], like: PyTree, shards: PyTree, l1: float = 0.0
+    ) -> None:
+        self._l1 = l1
         self._shards = shards
         self._factors = {}  # The latest Cholesky factor of a Hessian, with which BFGS starts.
         with jax.enable_x64(True):
@@ -66,6 +70,8 @@ class Minimizer:
 
             def solve() -> np.ndarray:
                 objective = partial(self._mean, shards=jax.device_put(to_float64(self._shards)))
+                if self._l1:
+                    return _newton_with_l1(partial(objective, weights=weights), x, self._l1 * weights.mean())
                 if start_weights is not None:
                     hessian_cholesky = self._factor(objective, x, start_weights)
                     solution = _bfgs(partial(objective, weights=weights, order=1), x, hessian_cholesky)
@@ -195,6 +201,47 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
         x = x + step_size * step
         value, gradient, hessian = trial
     return no_minimum
+
+
+def _newton_with_l1(mean: Callable, x: np.ndarray, l1: float) -> np.ndarray:
+    """Do as :func:`_newton` for a function whose value includes ``l1 ||x||_1`` and whose derivatives do not.
+
+    L-BFGS-B gets close on the positive and negative parts of x, in which the function is smooth. The semismooth Newton method
+    (Griesse and Lorenz, Inverse Problems 2008) then solves the optimality conditions.
+    """
+    import scipy.optimize
+
+    # Features of very different scales would stall L-BFGS-B.
+    curvature = np.diag(mean(x, order=2)[2])
+    scale = np.tile(np.where(curvature > 0, curvature, 1.0) ** -0.5, 2)
+
+    def of_parts(parts: np.ndarray) -> tuple[float, np.ndarray]:
+        positive, negative = np.split(scale * parts, 2)
+        value, gradient = map(np.asarray, mean(positive - negative, order=1))
+        excess = 2 * l1 * np.minimum(positive, negative).sum()
+        return value + excess, scale * np.concatenate([l1 + gradient, l1 - gradient])
+
+    bounds = scipy.optimize.Bounds(0.0)
+    options = {"ftol": 0.0, "gtol": 1e-10}
+    parts = scipy.optimize.minimize(
+        of_parts, np.zeros_like(scale), jac=True, bounds=bounds, options=options
+    ).x
+    x = np.subtract(*np.split(scale * parts, 2))
+    for _ in range(ITERATIONS):
+        _, gradient, hessian = map(np.asarray, mean(x, order=2))
+        pull = np.diag(hessian) * x - gradient
+        support = np.abs(pull) > l1
+        block = hessian[np.ix_(support, support)]
+        if np.linalg.matrix_rank(block) < len(block):
+            break
+        previous = x
+        x = np.zeros_like(x)
+        x[support] = np.linalg.solve(block, (hessian @ previous - gradient - l1 * np.sign(pull))[support])
+        if np.linalg.norm(x - previous) <= 1e-8 * np.linalg.norm(
+            x
+        ):  # The error is now about the square of this.
+            return np.append(mean(x, order=0), x)
+    return np.empty(0)
 
 
 def _mean(loss: Callable) -> Callable:

@@ -16,6 +16,7 @@ def least_squares(
     *,
     samples_per_worker: int = 100,
     d: int = 2,
+    l1: float = 0.0,
     batch_size: int | None = None,
     seed: int = 0,
     dtype: str | None = None,
@@ -33,6 +34,7 @@ def least_squares(
         n: The number of workers.
         samples_per_worker: The number of samples of each worker.
         d: The number of features, which is also the number of parameters.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
         batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
         seed: The seed from which the data are generated.
         dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
@@ -61,7 +63,9 @@ def least_squares(
             samples_per_worker, d, noise=10, random_state=rng
         )
         targets[worker] = rng.uniform(0.01, 5) * response
-    return least_squares_from_arrays(features, targets, batch_size=batch_size, dtype=dtype, initial=initial)
+    return least_squares_from_arrays(
+        features, targets, l1=l1, batch_size=batch_size, dtype=dtype, initial=initial
+    )
 
 
 @checks_keywords
@@ -71,6 +75,7 @@ def logistic(
     samples_per_worker: int = 100,
     d: int = 2,
     l2: float = 1.0,
+    l1: float = 0.0,
     batch_size: int | None = None,
     seed: int = 0,
     dtype: str | None = None,
@@ -91,6 +96,7 @@ def logistic(
         samples_per_worker: The number of samples of each worker.
         d: The number of features, which is also the number of parameters.
         l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``. DADAO's code uses 1.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
         batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
         seed: The seed from which the data are generated.
         dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
@@ -118,7 +124,9 @@ def logistic(
             samples_per_worker, d, n_redundant=0, random_state=rng, **small
         )
         labels[worker] = 2 * classes - 1
-    return logistic_from_arrays(features, labels, l2=l2, batch_size=batch_size, dtype=dtype, initial=initial)
+    return logistic_from_arrays(
+        features, labels, l2=l2, l1=l1, batch_size=batch_size, dtype=dtype, initial=initial
+    )
 
 
 def _arrays(n: int, m: int, d: int, dtype: str | None) -> tuple[np.ndarray, np.ndarray]:

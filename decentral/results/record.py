@@ -47,6 +47,7 @@ class Record:
         target_direction: ``"below"`` if smaller values of ``target_metric`` are better, and ``"above"`` if larger ones are. It is
             required only for a custom metric whose name does not imply the direction.
         gradient_norm: Whether to record ``squared_gradient_norm``, the squared norm of the full gradient at the averaged model.
+            With an L1 term, a proximal gradient step of size 1 takes the place of the gradient.
             It requires ``evaluate``.
         workers: The number of randomly chosen workers whose own models are evaluated in addition to the average model. This gives
             metrics such as ``loss_workers`` and ``loss_worst``. Each of these models costs as much to evaluate as the average

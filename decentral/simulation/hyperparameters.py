@@ -11,9 +11,9 @@ import numpy as np
 from decentral.algorithm import Algorithm, Compressor, Optimizer
 from decentral.algorithm.base import Feedback, settings_of
 from decentral.algorithm.compression import compressor_table, with_layouts
-from decentral.errors import InvalidInput
+from decentral.errors import Conflict, InvalidInput
 from decentral.optimizer.base import bound_to
-from decentral.problem import Problem
+from decentral.problem import Problem, Proximal
 from decentral.protocol import Environment
 from decentral.simulation.shapes import check_trains_model
 
@@ -44,11 +44,11 @@ def hyperparameters(algorithms: Sequence[Algorithm]) -> dict[str, Any]:
 
 def _plain_fields(algorithm: Algorithm) -> dict[str, Any]:
     settings = settings_of(algorithm)
-    # Arrays, such as a step size per edge, are derived from the other values again.
+    # Proximal steps and arrays, such as a step size per edge, are derived from the other values again.
     return {
         name: _plain(value)
         for name, value in settings.items()
-        if not isinstance(value, np.ndarray | jax.Array)
+        if not isinstance(value, np.ndarray | jax.Array | Proximal)
     }
 
 
@@ -71,4 +71,18 @@ def resolved(algorithm: Algorithm, problem: Problem, environment: Environment | 
     if algorithm.feedback is not None:
         algorithm.feedback.check(algorithm.oracle, type(algorithm).__name__, problem)
     algorithm = algorithm.resolve(problem, environment)
+    if problem.l1:
+        _check_proximal(algorithm, problem)
     return with_layouts(bound_to(algorithm, problem), problem)
+
+
+def _check_proximal(algorithm: Algorithm, problem: Problem) -> None:
+    """Reject a resolved algorithm that would ignore the problem's L1 term."""
+    steps = [value for value in settings_of(algorithm).values() if isinstance(value, Proximal)]
+    if problem.proximal not in steps:
+        message = (
+            f"{type(algorithm).__name__} does not take the proximal step of the L1 term, so it would minimize another "
+            "objective. Use EXTRA, or remove problem.l1. In your own algorithm, let resolve store problem.proximal in a "
+            "field, and apply it after each gradient step."
+        )
+        raise Conflict("problem.l1", message, problem.l1)
