@@ -15,7 +15,7 @@ NAMES = {
     # decentral.problem.mlp, Problem.from_torch and the like.
     "data.datasets": ("Dataset",),
     "data.partitions": ("partition",),
-    "data.problems": ("breast_cancer", "digits"),
+    "data.problems": ("breast_cancer", "digits", "libsvm"),
     "data.tokens": ("Tokens",),
     "model.adapters": ("Reversible", "from_equinox", "from_flax", "from_loss", "from_torch", "load_into"),
     "model.base": ("Model",),

@@ -261,12 +261,8 @@ The limit is needed because a single line with a feature index of two billion wo
 """
 
 
-def libsvm(*, path: str, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
-    """Load a classification data set from a file in the LIBSVM (svmlight) format.
-
-    Each line has the form ``label index:value index:value ...``. The labels may be any numbers, and are mapped to 0, 1, ... in
-    increasing order. The features are made dense and standardized. The file may be compressed (``.gz`` or ``.bz2``).
-    """
+def read_libsvm(path: str) -> Pair:
+    """Return the dense features and the labels of a LIBSVM file, as they are."""
     load = scikit_datasets().load_svmlight_file
     with files.reading(path, "problem.path", "a file in LIBSVM's format") as file:
         decompress = {".gz": gzip.open, ".bz2": bz2.open}.get(Path(path).suffix)
@@ -275,6 +271,16 @@ def libsvm(*, path: str, validation_fraction: float = 0.2, seed: int = 0) -> Dat
             raise ValueError(
                 f"{features.shape[0]} samples with {features.shape[1]:,} features each are too large for a dense array."
             )
+    return features.toarray(), labels
+
+
+def libsvm(*, path: str, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
+    """Load a classification data set from a file in the LIBSVM (svmlight) format.
+
+    Each line has the form ``label index:value index:value ...``. The labels may be any numbers, and are mapped to 0, 1, ... in
+    increasing order. The features are made dense and standardized. The file may be compressed (``.gz`` or ``.bz2``).
+    """
+    features, labels = read_libsvm(path)
     names, labels = np.unique(labels, return_inverse=True)
     if not 2 <= len(names) <= math.isqrt(len(labels)) + 10:
         raise InvalidInput(
@@ -283,7 +289,7 @@ def libsvm(*, path: str, validation_fraction: float = 0.2, seed: int = 0) -> Dat
             f"a classification data set with 2 to {math.isqrt(len(labels)) + 10} classes",
             f"The number of distinct labels in this file is {len(names)}.",
         )
-    return DataSet.of(features.toarray(), labels, len(names), validation_fraction, seed).standardized()
+    return DataSet.of(features, labels, len(names), validation_fraction, seed).standardized()
 
 
 DATA = {

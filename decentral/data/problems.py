@@ -1,15 +1,22 @@
-"""Linear classification problems on small real data sets that ship with scikit-learn. Nothing is downloaded."""
+"""Linear models on LIBSVM files, and on small real data sets that ship with scikit-learn. Nothing is downloaded."""
 
 from __future__ import annotations
+
+from functools import partial
 
 import numpy as np
 
 from decentral.data import builtin as sets
 from decentral.data.partitions import PARTITIONS
-from decentral.errors import check_choice, checks_keywords
+from decentral.errors import Conflict, check_choice, checks_keywords
 from decentral.problem.checks import scikit_table
 from decentral.problem.finite_sum import FiniteSum
-from decentral.problem.linear import logistic_from_arrays, softmax_from_arrays, with_intercept
+from decentral.problem.linear import (
+    least_squares_from_arrays,
+    logistic_from_arrays,
+    softmax_from_arrays,
+    with_intercept,
+)
 
 
 @checks_keywords
@@ -138,6 +145,66 @@ def digits(
         initial=initial,
         name="digits",
     )
+
+
+@checks_keywords
+def libsvm(
+    n: int,
+    *,
+    path: str,
+    loss: str = "logistic",
+    partition: str = "iid",
+    alpha: float = 1.0,
+    weights: str = "workers",
+    l2: float = 0.0,
+    l1: float = 0.0,
+    batch_size: int | None = None,
+    seed: int = 0,
+    dtype: str | None = None,
+) -> FiniteSum:
+    """Create a logistic regression or least-squares problem from a file in the LIBSVM format.
+
+    All samples are used for training, with their features as they are: nothing is scaled, and no intercept is added. The initial
+    parameters are zero. See :func:`logistic_from_arrays` and :func:`least_squares_from_arrays` for the objectives.
+
+    Args:
+        n: The number of workers.
+        path: The file, which may be compressed (``.gz`` or ``.bz2``). Its features must fit into memory as a dense array.
+        loss: ``"logistic"``, for which the smaller of the two labels becomes -1 and the larger 1, or ``"least_squares"``.
+        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`).
+        alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give more heterogeneous data.
+        weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"`` weights all samples equally.
+        l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2`` of logistic regression.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
+        batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
+        seed: The seed of the partition.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
+
+    Returns:
+        A convex problem. Its ``optimum`` is known if it is unique and there are at most 2,000 features.
+
+    Raises:
+        InvalidInput: The file cannot be read, its labels do not suit the loss, or an argument is out of range.
+        MissingExtra: scikit-learn is not installed.
+
+    References:
+        Chang, Lin: LIBSVM, ACM TIST 2011. The data sets are at https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/.
+    """
+    check_choice("problem.loss", loss, ("logistic", "least_squares"))
+    features, labels = sets.read_libsvm(path)
+    options = {"l1": l1, "batch_size": batch_size, "weights": weights, "dtype": dtype, "name": "libsvm"}
+    build = least_squares_from_arrays
+    if loss == "logistic":
+        names, classes = np.unique(labels, return_inverse=True)
+        if len(names) != 2:
+            message = f"Logistic regression needs 2 distinct labels, but {path} has {len(names)}. Set loss to 'least_squares'."
+            raise Conflict("problem.loss", message, loss)
+        labels = 2 * classes - 1
+        build = partial(logistic_from_arrays, l2=l2)
+    elif l2:
+        raise Conflict("problem.l2", "Least squares has no L2 term. Remove problem.l2.", l2)
+    data = sets.DataSet(features, labels, features[:0], labels[:0], classes=0)
+    return build(*_partitioned(data, n, partition, alpha, seed), **options)
 
 
 def _partitioned(data: sets.DataSet, n: int, kind: str, alpha: float, seed: int) -> tuple[list, list]:

@@ -48,6 +48,7 @@ __all__ = [
     "language_model",
     "least_squares",
     "least_squares_from_arrays",
+    "libsvm",
     "logistic",
     "logistic_from_arrays",
     "mlp",

@@ -37,6 +37,7 @@ PROBLEMS = Kinds.of(
     logistic="logistic",
     breast_cancer="breast_cancer",
     digits="digits",
+    libsvm="libsvm",
     language_model="language_model",
     image_classifier="image_classifier",
     mlp="mlp",
