@@ -9,7 +9,7 @@ from typing import Any, TypeVar, dataclass_transform
 import jax
 import numpy as np
 
-from decentral.errors import InvalidInput
+from decentral.errors import InvalidInput, checks_keywords
 
 Class = TypeVar("Class", bound=type)
 
@@ -75,7 +75,7 @@ def pytree(cls: Class) -> Class:
         return instance
 
     jax.tree_util.register_pytree_with_keys(cls, flatten, unflatten)
-    return cls
+    return checks_keywords(cls)
 
 
 @pytree

@@ -21,8 +21,9 @@ from decentral.cluster.links import LINKS, GraphLinks, LinkModel, Links
 from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.cluster.prices import Prices
 from decentral.cluster.random_streams import Purpose, uniform_runs
-from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number, warn
-from decentral.topology import DirectedTopology, Topology, neighbors
+from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number, checks_keywords, warn
+from decentral.topology import DirectedTopology, Topology
+from decentral.topology.directed import arcs_of
 
 NANOSECOND_S = 1e-9
 _PARTS: dict[str, tuple[Mapping[str, Callable], type, str | None]] = {
@@ -33,6 +34,7 @@ _PARTS: dict[str, tuple[Mapping[str, Callable], type, str | None]] = {
 """The arguments of a cluster that may be given as dicts, each with ``(classes by kind, base class, default kind)``."""
 
 
+@checks_keywords
 @dataclasses.dataclass(frozen=True)
 class Cluster:
     """A simulated cluster, which determines how long gradients and messages take and which faults occur.
@@ -263,9 +265,7 @@ def _links_of_graph(topology: Topology | DirectedTopology) -> LinkModel:
     table = _hashable(topology.links)
     if table.pop("kind") != "sites":
         return Links(**table)
-    start, target = neighbors(topology)
-    source = np.repeat(np.arange(topology.n), np.diff(start))
-    return GraphLinks(**table, arcs=frozenset(zip(source.tolist(), target.tolist(), strict=True)))
+    return GraphLinks(**table, arcs=frozenset(map(tuple, arcs_of(topology).tolist())))
 
 
 def links_from(table: Mapping[str, Any]) -> LinkModel:

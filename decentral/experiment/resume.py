@@ -19,7 +19,7 @@ import numpy as np
 from decentral import loggers
 from decentral._internal import files, ranks
 from decentral._internal.config.plugins import flags
-from decentral.errors import Conflict, InvalidInput, quoted, warn
+from decentral.errors import Conflict, InvalidInput, checks_keywords, quoted, warn
 from decentral.experiment.checkpoints import CHECKPOINT_EVERY_S, Checkpoints
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.hashing import fingerprints, hash_of
@@ -57,6 +57,7 @@ from decentral.simulation.simulation import Simulation
 _RESTORE_ADVICE = "Restore the original version, or start a new run."
 
 
+@checks_keywords
 def resume(
     run: str | os.PathLike | Result | Comparison,
     *,
@@ -232,7 +233,7 @@ def _extend_in_memory(
     assert stop is not None
     # The stop may be a budget of data, which becomes a number of gradients. `setup.given` and
     # `setup.given_stop` are the algorithm and the stop as the user gave them.
-    protocol_stop = resolved_stop(stop, setup.problems, setup.given)
+    protocol_stop = resolved_stop(stop, setup.problems, setup.given, setup.protocol, setup.environments[0])
     setup = dataclasses.replace(setup, stop=protocol_stop, given_stop=stop, name=result.name)
     # The longer run must still fit into memory.
     setup = dataclasses.replace(setup, size=setup.checked_size())

@@ -2,6 +2,7 @@ from decentral.data.datasets import Dataset as Dataset
 from decentral.data.partitions import partition as partition
 from decentral.data.problems import breast_cancer as breast_cancer
 from decentral.data.problems import digits as digits
+from decentral.data.problems import libsvm as libsvm
 from decentral.data.tokens import Tokens as Tokens
 from decentral.model.adapters import Reversible as Reversible
 from decentral.model.adapters import from_equinox as from_equinox
@@ -28,6 +29,7 @@ from decentral.model.zoo.convnet import ConvNet as ConvNet
 from decentral.model.zoo.transformer import CausalTransformer as CausalTransformer
 from decentral.problem.base import PROBLEMS as PROBLEMS
 from decentral.problem.base import Problem as Problem
+from decentral.problem.base import Proximal as Proximal
 from decentral.problem.base import stack_shards as stack_shards
 from decentral.problem.finite_sum import FiniteSum as FiniteSum
 from decentral.problem.finite_sum import from_sample_loss as from_sample_loss

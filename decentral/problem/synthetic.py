@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import numpy as np
 
-from decentral.errors import check_integer
+from decentral.errors import check_integer, checks_keywords
 from decentral.problem.checks import check_dtype, check_memory, random_generator, scikit_datasets
 from decentral.problem.finite_sum import FiniteSum
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays
 
 
+@checks_keywords
 def least_squares(
     n: int,
     *,
     samples_per_worker: int = 100,
     d: int = 2,
+    l1: float = 0.0,
     batch_size: int | None = None,
     seed: int = 0,
     dtype: str | None = None,
@@ -32,6 +34,7 @@ def least_squares(
         n: The number of workers.
         samples_per_worker: The number of samples of each worker.
         d: The number of features, which is also the number of parameters.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
         batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
         seed: The seed from which the data are generated.
         dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
@@ -60,15 +63,19 @@ def least_squares(
             samples_per_worker, d, noise=10, random_state=rng
         )
         targets[worker] = rng.uniform(0.01, 5) * response
-    return least_squares_from_arrays(features, targets, batch_size=batch_size, dtype=dtype, initial=initial)
+    return least_squares_from_arrays(
+        features, targets, l1=l1, batch_size=batch_size, dtype=dtype, initial=initial
+    )
 
 
+@checks_keywords
 def logistic(
     n: int,
     *,
     samples_per_worker: int = 100,
     d: int = 2,
     l2: float = 1.0,
+    l1: float = 0.0,
     batch_size: int | None = None,
     seed: int = 0,
     dtype: str | None = None,
@@ -89,6 +96,7 @@ def logistic(
         samples_per_worker: The number of samples of each worker.
         d: The number of features, which is also the number of parameters.
         l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``. DADAO's code uses 1.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
         batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
         seed: The seed from which the data are generated.
         dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
@@ -116,7 +124,9 @@ def logistic(
             samples_per_worker, d, n_redundant=0, random_state=rng, **small
         )
         labels[worker] = 2 * classes - 1
-    return logistic_from_arrays(features, labels, l2=l2, batch_size=batch_size, dtype=dtype, initial=initial)
+    return logistic_from_arrays(
+        features, labels, l2=l2, l1=l1, batch_size=batch_size, dtype=dtype, initial=initial
+    )
 
 
 def _arrays(n: int, m: int, d: int, dtype: str | None) -> tuple[np.ndarray, np.ndarray]:

@@ -21,7 +21,7 @@ from decentral.cluster.cluster import Cluster
 from decentral.cluster.communicator import Communicator
 from decentral.cluster.faults import Faults
 from decentral.cluster.optical_units import OpticalUnitNode
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, checks_keywords
 from decentral.protocol.delays import DelayedGossip
 from decentral.protocol.service import Service
 from decentral.protocol.stop import Stop
@@ -107,6 +107,7 @@ _MESSAGE_FORMATS = ("per_neighbor", "periods", "gradients_per_batch")
 _LONGEST_CYCLE = 10_000
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Requirements:
     """The communication that an algorithm needs from a protocol.
@@ -706,6 +707,13 @@ class ProtocolTraits:
           The caller then tries again with a later end time.
         """
         return False
+
+    def round_gradients(self, environment: Environment) -> int | None:
+        """Return the number of gradients that all workers together compute in a synchronous round without crashes.
+
+        It is None if the protocol has no such rounds, or if the number varies.
+        """
+        return None
 
 
 def traits_of(protocol: Protocol) -> ProtocolTraits:

@@ -10,7 +10,7 @@ import numpy as np
 from decentral._internal.config.kinds import as_tuples
 from decentral._internal.metrics import require_direction, require_recorded
 from decentral.cluster.limits import MOST_EVENTS
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, suggest
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, checks_keywords, suggest
 from decentral.problem import Problem
 from decentral.trace.stream import Marks, Stream
 from decentral.trace.trace import Trace
@@ -18,6 +18,7 @@ from decentral.trace.trace import Trace
 SPACINGS = ("linear", "log")
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Record:
     """Options that specify when a run evaluates its metrics and what it keeps.
@@ -46,6 +47,7 @@ class Record:
         target_direction: ``"below"`` if smaller values of ``target_metric`` are better, and ``"above"`` if larger ones are. It is
             required only for a custom metric whose name does not imply the direction.
         gradient_norm: Whether to record ``squared_gradient_norm``, the squared norm of the full gradient at the averaged model.
+            With an L1 term, a proximal gradient step of size 1 takes the place of the gradient.
             It requires ``evaluate``.
         workers: The number of randomly chosen workers whose own models are evaluated in addition to the average model. This gives
             metrics such as ``loss_workers`` and ``loss_worst``. Each of these models costs as much to evaluate as the average

@@ -13,10 +13,11 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
+import jax
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.errors import Conflict, RestartWarning
+from decentral.errors import Conflict, RestartWarning, RunWarning
 from decentral.results.record import Record
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
@@ -117,6 +118,10 @@ def continue_from(
     else:
         difference = simulation.continue_after(checkpoint)
         if not difference:
+            # optax.inject_hyperparams stores them in a named tuple, whose name the structure shows.
+            if not may_restart and "HyperparamsState" in str(jax.tree.structure(simulation.elements)):
+                message = "optax.inject_hyperparams keeps its constants in the state, so the earlier run's values continue."
+                simulation.warnings.append(RunWarning(f"{simulation.name}: {message}"))
             return
         reason = f"the two runs differ in {difference}"
     if not may_restart:

@@ -19,6 +19,7 @@ from decentral.errors import (
     check_flag,
     check_integer,
     check_number,
+    checks_keywords,
     suggest,
 )
 from decentral.protocol.base import Environment, Requirements, StepCosts
@@ -56,6 +57,7 @@ def shares(speeds: np.ndarray, total: int) -> np.ndarray:
     return counts
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class AllReduce(ClusterProtocol):
     """Synchronous data-parallel SGD, in which each update uses the mean of all workers' gradients at the same parameters.
@@ -236,8 +238,11 @@ class AllReduce(ClusterProtocol):
         """
         n = environment.topology.n
         stragglers = n - (self.first or n)
-        gradients_per_round = (self.first or self.per_round or n) * self.accumulate
-        return (1 + stragglers) / gradients_per_round
+        return (1 + stragglers) / self.round_gradients(environment)
+
+    def round_gradients(self, environment: Environment) -> int:
+        """Return the number of gradients that one update of the global model averages."""
+        return (self.first or self.per_round or environment.topology.n) * self.accumulate
 
     def overlap_in(self, environment: Environment) -> float:
         """Return the fraction of a gradient's compute time during which the all-reduce runs."""

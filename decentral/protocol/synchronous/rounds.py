@@ -25,6 +25,7 @@ from decentral.errors import (
     check_flag,
     check_integer,
     check_number,
+    checks_keywords,
     suggest,
     warn,
 )
@@ -48,6 +49,7 @@ def _averages(environment: Environment) -> bool:
     return environment.requirements.patterns == ("average",)
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class Rounds(ClusterProtocol):
     """Synchronous rounds of local gradient steps and communication, as in DGD, D-PSGD, local SGD, DiLoCo and SGP.
@@ -342,6 +344,12 @@ class Rounds(ClusterProtocol):
 
     def _steps(self, requirements: Requirements) -> int:
         return requirements.local_steps if self.local_steps is None else self.local_steps
+
+    def round_gradients(self, environment: Environment) -> int | None:
+        """Return the number of local steps of all participants in a round, or None if rounds are timed."""
+        if self.round_s is not None:
+            return None
+        return (self.participants or environment.topology.n) * self._steps(environment.requirements)
 
     def _gradients_per_round(self, environment: Environment) -> float:
         if self.round_s is None:
