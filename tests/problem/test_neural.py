@@ -22,6 +22,7 @@ from decentral.experiment.run import run
 from decentral.model.zoo import layers
 from decentral.optical.feedback import Feedback
 from decentral.problem import PROBLEMS, from_sample_loss, gradient_noise, heterogeneity, stack_shards
+from decentral.problem.linear import accuracy, cross_entropy
 from decentral.problem.sampling import batch_indices, shuffled
 from decentral.trace.merging import merge
 from tests.helpers.errors import raises_invalid
@@ -155,9 +156,9 @@ def test_convolution_is_the_librarys():
 def test_cross_entropy_and_accuracy_leave_out_what_has_no_label():
     scores, labels = np.random.default_rng(0).normal(size=(3, 4)), np.array([2, -1, 0])
     log = scores - np.log(np.exp(scores).sum(1, keepdims=True))
-    assert float(layers.cross_entropy(scores, labels)) == pytest.approx(-(log[0, 2] + log[2, 0]) / 2)
+    assert float(cross_entropy(scores, labels)) == pytest.approx(-(log[0, 2] + log[2, 0]) / 2)
     right = [scores[0].argmax() == 2, scores[2].argmax() == 0]
-    assert float(layers.accuracy(scores, labels)) == np.mean(right)
+    assert float(accuracy(scores, labels)) == np.mean(right)
 
 
 @pytest.mark.slow
@@ -525,7 +526,7 @@ def test_a_network_learns_a_language_up_to_its_entropy_and_not_beyond():
     problem = PROBLEMS["moe"](2, partition="shared", batch_size=16, sampling="shuffle", **language)
     params = trained(problem, 300, 1e-2)
     inputs, targets = validation_batch(problem)
-    losses = jax.vmap(layers.cross_entropy)(outputs(problem, params, inputs)["logits"], targets)
+    losses = jax.vmap(cross_entropy)(outputs(problem, params, inputs)["logits"], targets)
     found = problem.evaluate_model(params, None, None)["validation_loss"]
     # The tolerance is five standard errors of the mean of 512 sequences, which fails for one seed in two million.
     error = 5 * float(losses.std()) / np.sqrt(len(losses))
