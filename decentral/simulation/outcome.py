@@ -72,6 +72,7 @@ class RunOutcome:
         self.problems = run.problems[self._seed_range]
         self.algorithms = run.algorithms[self._seed_range]
         self.environments = run.environments[self._seed_range]
+        self._gradients_per_message = "dual_exchange" in declared_requirements(self.algorithms[0]).patterns
         self.ending = after_run.Ending(run, self.setup, self.trace, self._seed_range, self.times_s)
 
     @cached_property
@@ -88,11 +89,9 @@ class RunOutcome:
         if not self._has_exchanges:
             del metrics["exchanges"]  # A count of zero would wrongly suggest that nothing was sent.
         # Some algorithms compute further gradients for their messages, which are not events of the trace.
-        gradients_per_message = int("dual_exchange" in declared_requirements(self.algorithms[0]).patterns)
-        if gradients_per_message:
-            metrics["gradients"] = metrics["gradients"] + gradients_per_message * metrics["messages"]
+        metrics["gradients"] += self._gradients_per_message * metrics["messages"]
         if "samples" in metrics:  # Samples are counted per event only if the workers' batch sizes differ.
-            metrics["samples"] += gradients_per_message * metrics.pop("sent_samples")
+            metrics["samples"] += self._gradients_per_message * metrics.pop("sent_samples")
         else:
             samples_per_gradient = np.array([problem.samples_per_gradient for problem in self.problems])
             metrics["samples"] = metrics["gradients"] * samples_per_gradient[:, None]
