@@ -494,7 +494,7 @@ def checks_keywords(target: Target) -> Target:
     function: Any = target.__init__ if isinstance(target, type) else target
     signature = inspect.getfullargspec(function)
     if signature.varkw:
-        return target
+        return target  # type: ignore[return-value]
     names = [name for name in signature.args + signature.kwonlyargs if name != "self"]
 
     @functools.wraps(function)
@@ -504,5 +504,5 @@ def checks_keywords(target: Target) -> Target:
 
     if isinstance(target, type):
         target.__init__ = checked
-        return target
+        return target  # type: ignore[return-value]
     return checked  # type: ignore[return-value]

@@ -65,7 +65,7 @@ class Proximal:
 
     l1: float
 
-    def __call__(self, params: PyTree, step_size: float | jax.Array) -> PyTree:
+    def __call__(self, params: PyTree, step_size: Any) -> PyTree:
         """Return ``argmin_x l1 ||x||_1 + ||x - params||^2 / (2 step_size)``.
 
         Args:

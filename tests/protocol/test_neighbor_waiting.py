@@ -126,7 +126,8 @@ def test_crashes_and_partitions_leave_the_weights_doubly_stochastic():
     for index in range(len(groups)):
         table = groups.taken(np.array([index]))
         is_member = np.isin(np.arange(6), table.receiver)
-        np.testing.assert_allclose(np.bincount(table.receiver, table.weight, 6), is_member)
+        receiver = table.receiver.clip(min=0)  # A lost message has no receiver, and the weight 0.
+        np.testing.assert_allclose(np.bincount(receiver, table.weight, 6), is_member)
         np.testing.assert_allclose(np.bincount(table.sender, table.weight, 6), is_member)
 
 
