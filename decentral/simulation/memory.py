@@ -36,7 +36,11 @@ class Size(NamedTuple):
 def can_stream(protocol: Protocol, record: Record, environment: Environment) -> bool:
     """Return whether a run can do without holding all its events in memory."""
     # The utilization of optical units is computed from the whole trace.
-    return not record.trace and environment.costs.service is None and isinstance(protocol, ClusterProtocol)
+    return (
+        not record.trace
+        and environment.costs.service is None
+        and isinstance(protocol, ClusterProtocol | Recorded)
+    )
 
 
 def expected_events(protocol: Protocol, stop: Stop, environment: Environment, n: int) -> float:

@@ -84,7 +84,11 @@ def entry(module: types.ModuleType, name: str, thing: object) -> Entry:
 def constant(module: types.ModuleType, name: str) -> tuple[str, str | None]:
     """Return the dotted name of a constant in the module that defines it, and the docstring below its assignment."""
     below = [key for key in sorted(sys.modules) if key.startswith(f"{module.__name__}.")]
-    for place in (module.__name__, *below):
+    # A package may also export a constant of another one.
+    value = getattr(module, name)
+    package = [key for key in sorted(sys.modules) if key.startswith("decentral.")]
+    elsewhere = [key for key in package if vars(sys.modules[key]).get(name) is value]
+    for place in (module.__name__, *below, *elsewhere):
         try:
             analyzer = ModuleAnalyzer.for_module(place)
             documented = analyzer.find_attr_docs().get(("", name))
