@@ -298,7 +298,7 @@ assert result.metrics["honest_size"].max() < 100
 # %% [markdown]
 # ## A2CiD2 with a rate per worker
 #
-# Any traced hyperparameter can differ between workers. In this variant, the momentum rate grows with a worker's degree:
+# In this variant, the momentum rate grows with a worker's degree. An optimizer cannot take a `PerWorker`.
 
 
 # %%

@@ -146,6 +146,8 @@ def algorithm_of(name: str) -> decentral.Algorithm:
 def arguments(algorithm: str, protocol: Protocol, condition: str) -> dict[str, Any]:
     """Return the arguments of :func:`decentral.simulate` for a combination."""
     model, graph = task(isinstance(protocol, decentral.Pipeline))
+    if algorithm == "RelaySGD":  # It needs a tree.
+        graph = topology.named("path", n=WORKERS)
     faults = CONDITIONS[condition]
     return {
         "problem": model,

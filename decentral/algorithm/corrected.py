@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, TypeVar
 
 from decentral.algorithm.base import Algorithm, fill, known, pytree
-from decentral.errors import Conflict, InvalidInput
+from decentral.errors import Conflict, check_number
 from decentral.protocol.base import Environment
 
 Own = TypeVar("Own", bound="Corrected")
@@ -23,9 +23,8 @@ class Corrected(Algorithm):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        rate = self.learning_rate
-        if rate is not None and (isinstance(rate, str | list | tuple | dict) or not 0 <= rate < float("inf")):
-            raise InvalidInput("learning_rate", rate, "a finite number, at least 0")
+        if self.learning_rate is not None:
+            check_number("learning_rate", self.learning_rate)
 
     def resolve(self, problem: Any, environment: Environment | None) -> Any:
         """Return the algorithm unchanged, after checking that its learning rate is set.

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, ClassVar, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import fill, leafwise, pytree
+from decentral.algorithm.base import leafwise, pytree
 from decentral.algorithm.corrected import Corrected, with_rate
 from decentral.errors import InvalidInput, Needs
 from decentral.problem import Proximal
@@ -49,7 +50,7 @@ class EXTRA(Corrected):
         learning_rate: The step size :math:`\alpha`. The default is :math:`(1 + \lambda_{min}(W)) / (2 L)`. As far as we know,
             this is half of the largest step size that the paper allows (not checked against the paper).
         L: The smoothness constant of every local objective :math:`f_i`. By default it is taken from the problem.
-        proximal: The proximal step. By default it is that of the problem's L1 term, if there is one.
+        proximal: The proximal step, which is taken from the problem's L1 term.
 
     References:
         Shi, Ling, Wu, Yin: EXTRA, SIAM J. Optim. 2015, https://arxiv.org/abs/1404.6264. We fix the paper's second mixing matrix
@@ -89,9 +90,7 @@ class EXTRA(Corrected):
             resolved = super().resolve(problem, environment)
         else:
             resolved = with_rate(self, self.L, problem, (2 - environment.gossip_spectrum[1]) / 2)
-        if problem is None or not problem.l1:
-            return resolved
-        return fill(resolved, proximal=problem.proximal)
+        return replace(resolved, proximal=problem.proximal if problem and problem.l1 else None)
 
     def init(self, params, key) -> EXTRAState:
         zero = jax.tree.map(jnp.zeros_like, params)

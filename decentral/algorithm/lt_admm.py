@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import choose, fill, neighbor_mask, pytree
 from decentral.algorithm.corrected import Corrected
-from decentral.errors import check_integer, check_number
+from decentral.errors import Conflict, check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -64,12 +64,18 @@ class LTADMM(Corrected):
         super().__post_init__()
         check_integer("algorithm.local_steps", self.local_steps)
         check_number("algorithm.penalty", self.penalty, above=True)
+        check_number("algorithm.penalty_step", self.penalty_step or 0)
         check_number("algorithm.relaxation", self.relaxation, 0, 1, above=True)
 
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix",), local_steps=self.local_steps, per_neighbor=True)
 
     def resolve(self, problem: Any, environment: Environment | None) -> LTADMM:
+        if environment and environment.schedule and not environment.schedule.symmetric:
+            raise Conflict(
+                "protocol.mixing",
+                "LTADMM needs messages in both directions of an edge. Use a symmetric matrix.",
+            )
         resolved = fill(super().resolve(problem, environment), penalty_step=self.learning_rate)
         return replace(resolved, is_neighbor=neighbor_mask(self, environment))
 

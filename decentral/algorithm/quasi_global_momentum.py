@@ -54,8 +54,8 @@ class QuasiGlobalMomentum(Corrected):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.learning_rate is not None:
-            check_number("algorithm.learning_rate", self.learning_rate, above=True)
+        if self.learning_rate is not None:  # The momentum is divided by it.
+            check_number("learning_rate", self.learning_rate, above=True)
         check_number("algorithm.beta", self.beta, 0, 1)
         check_number("algorithm.mu", self.mu, 0, 1)
         check_flag("algorithm.nesterov", self.nesterov)

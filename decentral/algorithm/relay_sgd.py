@@ -10,7 +10,8 @@ import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import WithOptimizer, choose, neighbor_mask, pytree
-from decentral.errors import Conflict, check_choice
+from decentral.cluster import Faults
+from decentral.errors import Conflict, check_choice, warn
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -74,6 +75,14 @@ class RelaySGD(WithOptimizer):
             message = "RelaySGD needs a tree, because a cycle would relay a model twice."
             raise Conflict(
                 "topology", f"{message} Use 'path', 'star' or networkx.minimum_spanning_tree(graph)."
+            )
+        if (
+            self.normalization == "initial"
+            and environment
+            and environment.cluster_or_default.faults != Faults()
+        ):
+            warn(
+                "RelaySGD replaces each missing model by the initial one, which stalls it. Set normalization to 'counts'."
             )
         return replace(super().resolve(problem, environment), is_neighbor=is_neighbor, n_workers=n_workers)
 

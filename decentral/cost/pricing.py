@@ -221,7 +221,9 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
         step_s=step_s,
         fault_free_step_s=max(1 / fault_free.gradients, compute_s),
         compute_s=compute_s,
-        performance=None if worker_step is None else performance(worker_step, cluster, workers / step_s),
+        performance=None
+        if worker_step is None
+        else performance(worker_step, cluster, workers / step_s, requirements.gradients_per_batch),
         sent_bytes=sent_bytes,
         between_sites_bytes=sent_bytes * rates.between_sites,
         traffic_money=cluster.prices.of_traffic(workers * sent_bytes, rates.routes, cluster.server_site),

@@ -128,6 +128,7 @@ class CostReport:
                 "useful_share": result.useful_share,
                 "mfu_by_convention": {
                     convention: float(mfu * achieved.samples_per_s / estimate.samples_per_s)
+                    * result.environment.requirements.gradients_per_batch
                     * float(estimate.machine.devices * estimate.machine.peak_flops / step.peak_flops)
                     for convention, mfu in estimate.conventions().items()
                 },

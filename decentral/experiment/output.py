@@ -63,6 +63,8 @@ def _step_size_origin(setup: Setup) -> str:
     optimizer = optimizers_of(setup.given).get("optimizer")
     if optimizer is not None:
         return "theory" if optimizer.needs_learning_rate else "given"
+    if settings_of(setup.given).get("learning_rate") is not None:
+        return "given"
     resolved = settings_of(setup.algorithms[0])
     unset = [name for name, value in settings_of(setup.given).items() if value is None]
     return "theory" if any(resolved[name] is not None for name in unset) else "given"

@@ -8,6 +8,7 @@ from typing import Any
 
 import jax
 
+from decentral._internal.pytrees import PerWorker
 from decentral.errors import InvalidInput
 from decentral.optimizer.binding import Binding
 from decentral.optimizer.meta_parameters import MetaParameters
@@ -79,7 +80,7 @@ def check_hyperparameter(key: str, value: Any) -> Any:
 
     An int would be compiled in as a constant, so that runs with 1 and 0.1 could not share a program.
     """
-    if isinstance(value, bool | str | list | tuple | Mapping) or value is None:
+    if isinstance(value, bool | str | list | tuple | Mapping | PerWorker | None):
         raise InvalidInput(key, value, "a finite number, at least 0")
     if not isinstance(value, Real):
         return value  # This is an array with one value per seed, or a traced value.

@@ -58,7 +58,7 @@ _PREFERRED = {
             "continuized _ noloco msda adom gradienttracking sgp choco",
             "dpu petra wp acco dfa demo asynclocalsgd streamingdiloco",
             "halos decoupleddiloco sparseloco fedbuff momentumlookahead ringleader extra d2",
-            "gasloc",
+            "gasloc quasiglobalmomentum relaysgd clippedgossip ltadmm sparta",
         ),
         strict=True,
     )

@@ -87,7 +87,7 @@ def _as_spec_setting(call: str) -> str:
 
 
 _AFFECTED_PATTERNS = {
-    "per_neighbor": {"mix", "exchange", "push"},
+    "per_neighbor": {"mix", "push_sum", "exchange", "push"},
     "periods": {"average"},
     "gradients_per_batch": {"mix", "push_sum", "average", "pairs"},
     "gathered": {"average"},
@@ -151,7 +151,7 @@ class Requirements:
             from its own state. With ``"copy"``, it downloads the state of another worker, or the model of a server that supports
             the pattern ``quorum``.
         per_neighbor: Whether ``message`` is computed for each neighbor (``local.port``), and ``receive`` gets the neighbors'
-            messages separately. It supports the patterns ``mix``, ``exchange`` and ``push``.
+            messages separately. It supports the patterns ``mix``, ``push_sum``, ``exchange`` and ``push``.
         periods: For a message that is a tuple, the number of averages after which each part is sent, such as ``(1, 3, 6)``.
             The shortest period must be 1. In the other averages, ``receive`` gets the worker's own part.
         gradients_per_batch: The number of consecutive gradients that use the same mini-batch and noise, as variance reduction

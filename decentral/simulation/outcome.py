@@ -377,7 +377,7 @@ class RunOutcome:
             return {}
         cluster = environment.cluster_or_default
         gradients = float(self.trace.gradients_of_workers.sum()) / len(self.trace.seed_runs)
-        achieved = step.performance(cluster, gradients / duration_s)
+        achieved = step.performance(cluster, gradients / duration_s, self.run.program.gradients_per_batch)
         return {
             "cost": dataclasses.asdict(achieved) | achieved.totals(duration_s),
             "gradient_s": step.step_s if step.stages > 1 else cluster.compute.mean_s,

@@ -269,7 +269,7 @@ def test_wrong_constants_of_dadao(objective):
         (D2(), Rounds(mixing="metropolis"), raises_invalid("protocol.mixing", "-0.333")),
         (MSDA(), Rounds(mixing="matchings"), raises_invalid("protocol.mixing", "matchings", 2)),
         (ADOM(), Rounds(mixing="matchings"), raises_invalid("protocol.mixing", "matchings", 0)),
-        (GradientTracking(), Rounds(), raises_invalid("learning_rate", got=None)),
+        (decentral.LTADMM(), Rounds(), raises_invalid("learning_rate", got=None)),
         (Continuized(), decentral.Rendezvous(), raises_invalid("protocol", "Poisson()", got="rendezvous")),
         (EXTRA(), Poisson(), raises_invalid("protocol", "poisson", "Rounds()")),
     ],
@@ -300,7 +300,7 @@ def test_the_dual_gradient_inverts_the_gradient(objective):
     np.testing.assert_allclose(jax.vmap(objective.full_gradient)(primal, objective.shards), y, atol=1e-10)
 
 
-@pytest.mark.parametrize("algorithm", [EXTRA(), ADOM(), GradientTracking(0.05)])
+@pytest.mark.parametrize("algorithm", [EXTRA(), ADOM()])
 def test_lost_messages_are_rejected(algorithm):
     """With lost messages, these recursions would silently converge to a wrong point."""
     objective, cluster = quadratic(N, d=2), Cluster(faults=decentral.Faults(loss=0.1))

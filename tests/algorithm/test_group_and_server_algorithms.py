@@ -578,15 +578,16 @@ def test_symmetric_weights_need_an_undirected_graph():
 # -- arguments ---------------------------------------------------------------------------------------------------------
 
 
-THEORY = {"gossip", "a2cid2", "dadao", "msda", "adom", "continuized", "extra", "d2", "gradient_tracking"}
+THEORY = {"gossip", "a2cid2", "dadao", "msda", "adom", "continuized", "extra", "d2"}
+WITHOUT_OPTIMIZER = {"lt_admm", "quasi_global_momentum"}
 
 
-@pytest.mark.parametrize("kind", sorted(set(ALGORITHMS) - THEORY))
+@pytest.mark.parametrize("kind", sorted(set(ALGORITHMS) - THEORY - WITHOUT_OPTIMIZER))
 def test_a_learning_rate_without_a_theory_is_asked_for(kind):
     algorithm = ALGORITHMS[kind](**({"gamma": 0.1} if kind == "choco" else {}))
     optimizer = "outer_optimizer" if kind == "demo" else "optimizer"
     with raises_invalid(f"{optimizer}.learning_rate", got=None):
-        algorithm.resolve(quadratic(4)[0], Environment(named("ring", n=4)))
+        algorithm.resolve(quadratic(4)[0], Environment(named("path", n=4)))
 
 
 @pytest.mark.parametrize(

@@ -220,6 +220,13 @@ def test_clipped_gossip_without_clipping_is_gossip_also_for_model_state(protocol
         )
 
 
+def test_messages_per_neighbor_follow_the_arcs_of_an_unbalanced_graph():
+    graph = nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)])
+    algorithm = Addressed(Requirements(patterns=("mix", "push_sum"), per_neighbor=True))
+    result = dc.simulate(quadratic(n=3, d=1), graph, algorithm, stop=1.0, record=ONCE)
+    assert result.final[1].tolist() == [[0, 120], [101, 0], [102, 112]]
+
+
 @dc.pytree
 class RemembersPort(Addressed):
     def message(self, state, local, key):
@@ -250,6 +257,11 @@ class UsesGradient(Plain):
             "requirements.per_neighbor",
         ),
         (Plain(Requirements(patterns=("average",), periods=(1, 2))), {}, "requirements.periods"),
+        (
+            dc.LTADMM(0.1),
+            {"protocol": dc.Rounds(mixing=(np.eye(6) + np.roll(np.eye(6), 1, 0)) / 2)},
+            "protocol.mixing",
+        ),
         (dc.RelaySGD(0.1), {}, "topology"),
         (dc.A2CiD2(0.1, eta=np.ones(6)), {}, "algorithm.eta"),
         (dc.A2CiD2(0.1, eta=PerWorker(np.ones(5))), {}, "algorithm.eta"),
@@ -404,6 +416,17 @@ def test_gradients_of_one_batch_each_take_their_time(executor):
     assert first == second != third == fourth
     assert result.metrics["gradients"][0, -1] == 8
     assert result.metrics["samples"][0, -1] == 4
+
+
+def test_the_price_counts_a_batch_once_and_only_the_parts_that_are_due():
+    cluster = dc.load_cluster("jean_zay_a100", workers=2, model="1b", batch=8)
+    paired = dc.cost.price(Paired(), cluster)
+    assert paired.performance.samples_per_s == pytest.approx(2 * 8 / (2 * paired.step_s))
+    desynced, whole = (
+        dc.cost.price(Desynced(Requirements(patterns=("average",), periods=periods), 1.0), cluster)
+        for periods in ((1, 3, 6), (1, 1, 1))
+    )
+    assert desynced.sent_bytes == pytest.approx(whole.sent_bytes / 2, rel=0.01)
 
 
 # -- gradient tracking ---------------------------------------------------------------------------------------------------

@@ -246,8 +246,16 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     "choco, one worker": (alone("choco", {}), ONE_ADAM),
     "extra, one worker": (alone("extra", {"learning_rate": RATE}, optimizer=None), ONE_SGD),
     "d2, one worker": (alone("d2", {"learning_rate": RATE}, optimizer=None), ONE_SGD),
-    "gradient tracking, one worker": (
-        alone("gradient_tracking", {"learning_rate": RATE}, optimizer=None),
+    "gradient tracking, one worker": (alone("gradient_tracking", {}), ONE_ADAM),
+    "relay sgd, one worker": (alone("relay_sgd", {}), ONE_ADAM),
+    "clipped gossip, no clipping": (Run("clipped_gossip", {"radius": 1e6}), DPSGD),
+    "sparta, all entries": (Run("sparta", {"fraction": 1.0}), Run("local_sgd", {"local_steps": 1})),
+    "lt-admm, one worker": (
+        alone("lt_admm", {"learning_rate": RATE, "local_steps": H}, optimizer=None),
+        ONE_SGD,
+    ),
+    "quasi-global momentum, no momentum": (
+        alone("quasi_global_momentum", {"learning_rate": RATE, "beta": 0.0}, optimizer=None),
         ONE_SGD,
     ),
     # Without gradient noise, the estimate of ACCO is exact. It takes two gradients per update.

@@ -18,7 +18,7 @@ from tests.helpers.errors import raises_invalid
 N, PARAMETERS, MODEL_BYTES = 8, 1e9, 2e9
 NOT_ON_CLUSTERS = {"continuized": "cluster", "petra": "cluster.hardware", "dfa": "cluster.hardware"}
 KINDS = [kind for kind in ALGORITHMS if kind not in NOT_ON_CLUSTERS]
-NEED_EVERY_WORKER = {"choco", "msda", "adom", "extra", "d2", "gradient_tracking"}
+NEED_EVERY_WORKER = {"choco", "msda", "adom", "extra", "d2", "quasi_global_momentum"}
 TWO_SITES = ((0.0, 0.08), (0.08, 0.0)), ((np.inf, 2e8), (2e8, np.inf))
 CLUSTERS = {
     "data center": Cluster(LogNormal(1.0, 0.02), Links(1e-5, nic_bytes_per_s=5e10)),
@@ -52,6 +52,8 @@ def test_the_price_is_within_five_percent_of_the_simulation(kind):
     algorithm = ALGORITHMS[kind]()
     is_gossip = getattr(algorithm.default_protocol(N), "gossips_asynchronously", False)
     topology = decentral.topology.named("exponential" if is_gossip else "ring", n=N)
+    if kind == "relay_sgd":
+        topology = decentral.topology.named("path", n=N)
     local_steps = algorithm.requirements(decentral.Environment(topology)).local_steps
     steps = max(1500, 60 * local_steps) * (3 if kind in ("dpsgd", "sgp") else 1)
     clusters = list(CLUSTERS.values())

@@ -47,7 +47,7 @@ ONE_SIDED = trace_of(
     (2.5, 1.5, "receive", 2, 0),
     (3.0, 2.0, "drop", 2, 1),
     (3.0, 1.0, "gradient", 0),
-    (3.5, 0, "send", 2, 2),
+    (3.5, 0, "send_to", 2, 2, 1),
     horizon_s=4.0,
 )
 SERVED = trace_of(

@@ -28,7 +28,7 @@ STABLE = """
     Result Comparison Evaluation Sweep Trace
     Topology DirectedTopology Cluster Links Faults Record StopAtTime StopAtGradients Devices
     StopAtRounds StopAtSamples StopAtEpochs StopAtTokens
-    Algorithm Optimizer Problem Protocol Node NodeProtocol Environment pytree static
+    Algorithm Optimizer Problem Protocol Node NodeProtocol Environment PerWorker pytree static
     DecentralError InvalidInput RunFailed Diverged ProtocolError RunWarning
     algorithm analysis cluster cost errors loggers optical plotting problem protocol ranks testing topology
 """

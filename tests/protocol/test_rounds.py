@@ -563,7 +563,7 @@ def test_a_row_stochastic_matrix_weights_the_workers():
             raises_invalid("protocol.mixing", "mine", "transpose"),
         ),
         (SGP(optimizer=STEP), UNEQUAL, raises_invalid("protocol.mixing", "push-sum", "transpose")),
-        (GradientTracking(0.1), UNEQUAL, raises_invalid("protocol.mixing", "'metropolis'")),
+        (GradientTracking(0.1), UNEQUAL, raises_invalid("protocol.mixing", "columns")),
         (EXTRA(learning_rate=0.1), UNEQUAL, raises_invalid("protocol.mixing", "symmetric")),
         (DPSGD(optimizer=STEP), RING, raises_invalid("protocol.mixing", 0, 3)),
         (DPSGD(optimizer=STEP), RING[:3, :3], raises_invalid("protocol.mixing", "0.75", 1)),

@@ -74,9 +74,9 @@ class WorkerStep:
         """The FLOPs that the method requires for one gradient, without recomputation and projections."""
         return float(self.batch * self.estimate.model.gradient_flops * self.estimate.method.gradient_share)
 
-    def performance(self, cluster: Cluster, gradients_per_s: float) -> Performance:
+    def performance(self, cluster: Cluster, gradients_per_s: float, gradients_per_batch: int) -> Performance:
         """Return the throughput, MFU, power and price if all workers together compute this many gradients per second."""
-        return performance(self, cluster, gradients_per_s)
+        return performance(self, cluster, gradients_per_s, gradients_per_batch)
 
 
 def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, method: MethodCosts) -> WorkerStep:
@@ -185,10 +185,13 @@ class Performance:
         }
 
 
-def performance(step: WorkerStep, cluster: Cluster, gradients_per_s: float) -> Performance:
+def performance(
+    step: WorkerStep, cluster: Cluster, gradients_per_s: float, gradients_per_batch: int = 1
+) -> Performance:
     """Convert the gradient rate of all workers together to throughput, MFU, power and price.
 
-    A batch that passes through a pipeline counts once. A result is None if one of its factors is unknown.
+    A batch counts once, also if it passes through a pipeline or has several gradients.
+    A result is None if one of its factors is unknown.
     """
     prices = cluster.prices
     workers = len(cluster.hardware)
@@ -211,9 +214,10 @@ def performance(step: WorkerStep, cluster: Cluster, gradients_per_s: float) -> P
         money_per_hour = (
             None if prices.opu_hour is None else money_per_hour + prices.opu_hour * len(optical_units)
         )
+    batches_per_s = gradients_per_s / gradients_per_batch
     return Performance(
-        samples_per_s=gradients_per_s * step.batch,
-        tokens_per_s=_product(gradients_per_s, step.batch, step.sequence),
+        samples_per_s=batches_per_s * step.batch,
+        tokens_per_s=_product(batches_per_s, step.batch, step.sequence),
         mfu=gradients_per_s * step.flops / step.peak_flops,
         memory_bytes=float(step.memory.total_bytes),
         memory_capacity_bytes=float(step.memory.available_bytes),
