@@ -88,7 +88,7 @@ class A2CiD2(WithOptimizer):
         compressor: The compressor of the transmitted models: ``"fp16"``, ``"bf16"`` or ``"int8"``, which sends a quarter of the
             bytes of float32. Both workers apply the difference of the decoded messages, so exchanges still conserve the sums of
             :math:`x` and :math:`\tilde x` with ``order="sde"``. The default momentum amplifies the error of coarser compressors,
-            so they are rejected unless ``eta`` and ``alpha_tilde`` are given. :class:`CHOCO` is designed for them.
+            so they are rejected unless ``eta`` and ``alpha_tilde`` are given. :class:`~decentral.CHOCO` is designed for them.
             Even the error of ``"int8"``, up to 1% of a tensor's largest entry, is amplified, so fine-tune with ``"fp16"``.
         rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed (its gradient rate
             over the mean rate of all workers). This removes the bias toward the data of fast workers.

@@ -141,7 +141,7 @@ class DecoupledDiLoCo(PseudoGradients):
             above, and ``"mean"`` gives :math:`\sum_i w_i g_i`.
         fragments: P, the number of fragments. With the default of 1, every message holds the whole model.
         fragment_by: ``"size"`` for equal slices of the parameters, or ``"tensors"`` for groups of whole tensors (see
-            :class:`StreamingDiLoCo`).
+            :class:`~decentral.StreamingDiLoCo`).
         compressor: The compressor of the pseudo-gradients, as a name in ``decentral.algorithm.COMPRESSORS`` or a dict such as
             ``{"kind": "top_k", "fraction": 0.1}``. By default there is none. There is no error feedback, and the server's replies
             are not compressed.

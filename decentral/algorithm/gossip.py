@@ -36,7 +36,7 @@ class Gossip(Averaging):
         compressor: The compressor of the transmitted models, as a name in ``decentral.algorithm.COMPRESSORS`` or a dict such as
             ``{"kind": "int8"}``. By default there is none. Both workers apply the difference of the decoded
             messages, so the sum of the models is conserved. However, consensus is limited by the compression error of the whole
-            model. Use ``"int8"`` here, and :class:`CHOCO` for stronger compression.
+            model. Use ``"int8"`` here, and :class:`~decentral.CHOCO` for stronger compression.
         accumulators: The treatment of the optimizer's state (momentum, second moments) at each synchronization. ``"local"`` keeps
             it, ``"average"`` sends it with the model and averages it, and ``"reset"`` starts a new optimizer.
         rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed (its gradient rate

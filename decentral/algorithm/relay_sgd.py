@@ -90,7 +90,8 @@ class RelaySGD(WithOptimizer):
         ports = len(self.is_neighbor)
         sums = jax.tree.map(lambda x: jnp.zeros((ports, *x.shape), x.dtype), params)
         initial = params if self.normalization == "initial" else None
-        return RelaySGDState(*super().init(params, key), sums, jnp.zeros(ports, jnp.int32), initial)
+        optimizer = self.optimizer.transformation().init(params)
+        return RelaySGDState(params, optimizer, sums, jnp.zeros(ports, jnp.int32), initial)
 
     def message(self, state, local, key):
         def relayed(own, rows):

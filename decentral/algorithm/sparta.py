@@ -58,7 +58,7 @@ class SPARTA(WithOptimizer):
         indices = jax.tree.map(
             lambda x: jnp.arange(math.ceil(self.fraction * x.size), dtype=jnp.int32), params
         )
-        return SPARTAState(*super().init(params, key), indices)
+        return SPARTAState(params, self.optimizer.transformation().init(params), indices)
 
     def message(self, state, local, key):
         def leaf(x, indices, key):

@@ -58,7 +58,7 @@ class ExecutionContext(NamedTuple):
     feedback_keys: jax.Array | None = None
     exchange_weights: EdgeWeights | None = None
     step_scale: jax.Array | None = None
-    neighbors: jax.Array | None = None
+    neighbors: Any = None
     model_state: PyTree = None
     gradient: Callable | None = None
 

@@ -71,7 +71,7 @@ def language_model(
             train tied weights, because two workers would hold them.
         reversible: Whether the blocks are reversible, so that PETRA reconstructs their inputs instead of storing them.
         parametrization: ``"standard"`` for GPT-2's initialization, or ``"mup"`` for the maximal update parametrization that
-            :func:`transformer` describes. The learned optimizer µLO needs ``"mup"``.
+            :func:`~decentral.problem.transformer` describes. The learned optimizer µLO needs ``"mup"``.
         compute_dtype: ``"bfloat16"`` runs the forward and backward passes in that precision. The parameters stay float32.
         batch_size: The number of sequences in a micro-batch.
         accumulate: The number of micro-batches whose gradients are averaged into one gradient (gradient accumulation).

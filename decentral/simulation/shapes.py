@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from decentral._internal.debugging import unobserved
-from decentral._internal.pytrees import PyTree, is_per_worker
+from decentral._internal.pytrees import PerWorker, PyTree
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import declared_requirements
 from decentral.algorithm.server import ServerAlgorithm
@@ -73,7 +73,7 @@ def check_hyperparameter_shapes(algorithm: Any, n_workers: int) -> None:
         name = f"algorithm.{field.name}"
         value = getattr(algorithm, field.name)
         shape = value.shape if isinstance(value, np.ndarray | jax.Array) else ()
-        if is_per_worker(value):
+        if isinstance(value, PerWorker):
             n_values, *shape = value.values.shape
             if n_values != n_workers:
                 raise InvalidInput(name, value, f"one value for each of the {n_workers} workers")
