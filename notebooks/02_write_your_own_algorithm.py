@@ -339,7 +339,7 @@ class EdgeADMM(decentral.Algorithm):
 
     def update(self, state, gradient, key):
         x, z = state
-        pull = self.penalty * self.is_neighbor.sum() * x - z.sum(axis=0)
+        pull = self.penalty * len(z) * x - z.sum(axis=0)
         return x - self.learning_rate * (gradient + pull), z
 
     def message(self, state, local, key):
@@ -348,7 +348,7 @@ class EdgeADMM(decentral.Algorithm):
 
     def receive(self, state, message, mine, weight):
         x, z = state
-        return x, (z + message) / 2
+        return x, jnp.where(weight[:, None] != 0, (z + message) / 2, z)
 
     def eval_params(self, state):
         return state[0]
@@ -363,16 +363,15 @@ print(f"{final_error(EdgeADMM()):.1e}")
 # %% [markdown]
 # ## Find the bug
 #
-# The error grows instead of vanishing. Under `jax.disable_jit()`, `print` and `breakpoint()` see the real values of each event:
+# The error should be close to 0. Under `jax.disable_jit()`, `print` and `breakpoint()` see the real values of each event:
 
 
 # %%
 @decentral.pytree
 class Watched(EdgeADMM):
-    def receive(self, state, message, mine, weight):
-        after = super().receive(state, message, mine, weight)
-        print("arrived:", weight != 0, "changed:", (after[1] != state[1]).any(axis=1))
-        return after
+    def update(self, state, gradient, key):
+        print("rows:", len(state[1]), "neighbors:", self.is_neighbor)
+        return super().update(state, gradient, key)
 
 
 with jax.disable_jit():
@@ -381,15 +380,16 @@ with jax.disable_jit():
     )
 
 # %% [markdown]
-# Rows change although nothing has arrived on their port. Such a row of `message` repeats `mine`, so it must be skipped:
+# The workers at the ends of the path have two rows but one neighbor, so the number of rows is not the degree:
 
 
 # %%
 @decentral.pytree
 class FixedADMM(EdgeADMM):
-    def receive(self, state, message, mine, weight):
+    def update(self, state, gradient, key):
         x, z = state
-        return x, jnp.where(weight[:, None] != 0, (z + message) / 2, z)
+        pull = self.penalty * self.is_neighbor.sum() * x - z.sum(axis=0)
+        return x - self.learning_rate * (gradient + pull), z
 
 
 assert final_error(FixedADMM()) < 1e-6
