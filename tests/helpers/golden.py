@@ -499,6 +499,7 @@ ALGORITHMS: dict[str, Any] = {
 }
 """Every registered algorithm. Each runs in all the ``WAYS`` that support it."""
 VARIANTS: dict[str, Any] = {
+    "tracking, local steps | rounds": GradientTracking(0.05, local_steps=2),
     "monitored | rounds": Monitored(
         DPSGD(MOMENTUM),
         Newma(3, quantile=0.7, warmup=2),

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from decentral import InvalidInput
+from decentral import InvalidInput, PerWorker
 from decentral.algorithm import ALGORITHMS
 from decentral.optimizer import LearningRateSchedule, Optimizer
 from decentral.optimizer.base import as_optimizer
@@ -26,15 +26,16 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 RESULTS = json.loads(golden.RESULTS.read_text())
 Path = tuple[str, ...]
 
-SINGLE_VALUED = {("ringleader", ("workers",))}
-"""Parameters that accept only one value. ``Ringleader.workers`` must equal the number of workers."""
+SINGLE_VALUED = {("ringleader", ("workers",)), ("relay_sgd", ("n_workers",))}
+"""Parameters that accept only one value. They must equal the number of workers."""
 
 
 def children(node: Any) -> dict[str, Any]:
     """Return the fields of a dataclass, or the arguments of an optimizer or schedule."""
     if isinstance(node, Optimizer | LearningRateSchedule):
         return node.arguments
-    if dataclasses.is_dataclass(node):
+    # The values per worker of the built-in algorithms follow from the graph and the cluster.
+    if dataclasses.is_dataclass(node) and not isinstance(node, PerWorker):
         return {field.name: getattr(node, field.name) for field in dataclasses.fields(node)}
     return {}
 
