@@ -249,7 +249,7 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     "gradient tracking, one worker": (alone("gradient_tracking", {}), ONE_ADAM),
     "relay sgd, one worker": (alone("relay_sgd", {}), ONE_ADAM),
     "clipped gossip, no clipping": (Run("clipped_gossip", {"radius": 1e6}), DPSGD),
-    "sparta, all entries": (Run("sparta", {"fraction": 1.0}), Run("local_sgd", {"local_steps": 1})),
+    "sparta, all entries": (Run("sparta", {"fraction": 1.0}, optimizer=PLAIN), ALL_REDUCE),
     "lt-admm, one worker": (
         alone("lt_admm", {"learning_rate": RATE, "local_steps": H}, optimizer=None),
         ONE_SGD,

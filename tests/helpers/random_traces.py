@@ -24,7 +24,11 @@ ANSWERED = (
     "discard",
 )
 """The ops of protocols in which both the workers and a server have their own state."""
-NAMES = [name for name in OPS if name not in ANSWERED and all(o.bank != "server" for o in OPS[name].operands)]
+NAMES = [
+    name
+    for name in OPS
+    if name not in (*ANSWERED, "send_to") and all(o.bank != "server" for o in OPS[name].operands)
+]
 RING = np.array([[0.5, 0.25, 0, 0.25], [0.25, 0.5, 0.25, 0], [0, 0.25, 0.5, 0.25], [0.25, 0, 0.25, 0.5]])
 
 

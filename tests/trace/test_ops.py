@@ -36,7 +36,7 @@ def final(trace, executor, algorithm=ALGORITHM):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:No worker computed a gradient")
+@pytest.mark.filterwarnings("ignore:.*no worker computed a gradient")
 @settings(max_examples=10, deadline=None, phases=NO_SHRINKING)
 @given(st.lists(traces(), min_size=1, max_size=2, unique_by=lambda t: t.seed_runs[0].seed))
 def test_waves_are_events_one_by_one(copies):
@@ -47,7 +47,7 @@ def test_waves_are_events_one_by_one(copies):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:No worker computed a gradient")
+@pytest.mark.filterwarnings("ignore:.*no worker computed a gradient")
 @settings(max_examples=8, deadline=None, phases=NO_SHRINKING)
 @given(
     st.lists(
@@ -62,7 +62,7 @@ def test_a_server_too(copies):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:No worker computed a gradient")
+@pytest.mark.filterwarnings("ignore:.*no worker computed a gradient")
 @settings(max_examples=8, deadline=None, phases=NO_SHRINKING)
 @given(traces((*ANSWERED, "gradient", "gradient_start", "gradient_commit")))
 def test_a_server_and_workers(trace):

@@ -19,7 +19,7 @@ import decentral
 from decentral import problem, topology
 from decentral.cluster import Cluster, Faults, Links, NodeLinks, durations, optical_units_from
 from decentral.cluster.compute import Constant, Exponential, LogNormal, Markov, Pareto, RecordedTimes
-from decentral.errors import Interrupted, InvalidInput, RunFailed
+from decentral.errors import Interrupted, InvalidInput, RunFailed, collected_warnings
 from decentral.executor.batched.schedule import Carry, make_plan
 from decentral.experiment.resume import resume
 from decentral.experiment.run import run
@@ -205,7 +205,8 @@ def test_messages_that_have_arrived_take_no_memory(monkeypatch):
 def windows_of(sources):
     """Build a stream and iterate over all its windows, which makes two passes over the events."""
     found = stream_of(sources)
-    assert len(found) == sum(len(window.trace) for window in found.windows())
+    with collected_warnings():  # A simulation also discards those of the second pass.
+        assert len(found) == sum(len(window.trace) for window in found.windows())
 
 
 @pytest.mark.slow

@@ -37,7 +37,9 @@ def no_gradients(setup: Setup) -> Iterator[str]:
     gradients_per_seed = events.gradients_of_workers.reshape(len(setup.seeds), -1).sum(1)
     environment = setup.environments[0]
     only_gossips = environment is not None and not environment.gradients_per_s and len(events) > 0
-    if not gradients_per_seed.all() and not only_gossips:
+    # A recorded log has the rate 0 also if its gradients were started and never finished.
+    has_started = any(events.counts[op.name] for op in events.ops if op.starts_open_ended_computation)
+    if not gradients_per_seed.all() and (has_started or not only_gossips):
         horizon_s = events.seed_runs[int(gradients_per_seed.argmin())].horizon_s
         yield f"no worker computed a gradient in {horizon_s:.3g} s, so nothing is learned. Try a later stop."
 
