@@ -158,7 +158,8 @@ def small_problem():
 @pytest.mark.parametrize("kind", [kind for kind in golden.ALGORITHMS if kind not in UNSUPPORTED])
 def test_every_algorithm_with_whole_models_runs(kind, small_problem):
     protocol = next((key for key, kinds in PROTOCOLS.items() if kind in kinds.split()), decentral.Rounds())
-    graph, record = topology.named("ring", n=4), Record(count=1)
+    graph = topology.named("path" if kind == "relay_sgd" else "ring", n=4)
+    record = Record(count=1)
     result = simulate(small_problem, graph, golden.ALGORITHMS[kind], protocol, stop=8.5, record=record)
     assert np.isfinite(result.metrics["loss"]).all()
     assert not np.allclose(result.model()["1.weight"], small_problem.initial(None)["1.weight"])
