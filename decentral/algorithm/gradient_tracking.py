@@ -10,7 +10,7 @@ import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import WithOptimizer, pytree
-from decentral.errors import check_integer, warn
+from decentral.errors import Conflict, check_integer, warn
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -89,6 +89,10 @@ class GradientTracking(WithOptimizer):
         if environment is None:
             return resolved
         is_directed = environment.requirements.patterns == ("push_sum",)
+        if is_directed and self.is_directed is False:
+            raise Conflict(
+                "algorithm.is_directed", "This mixing matrix needs Push-Pull. Leave is_directed unset.", False
+            )
         faults = environment.cluster_or_default.faults
         if faults.mean_loss and not is_directed:
             warn(
