@@ -184,7 +184,7 @@ class Requirements:
 
     def __post_init__(self) -> None:
         check_choice("requirements.on_return", self.on_return, ("keep", "copy"))
-        periods = tuple(check_integer("requirements.periods", period) for period in self.periods)
+        periods = tuple(check_integer("requirements.periods", period) for period in np.ravel(self.periods))
         object.__setattr__(self, "periods", periods)
         if periods and (min(periods) > 1 or math.lcm(*periods) > _LONGEST_CYCLE):
             allowed = f"periods that include 1 and repeat within {_LONGEST_CYCLE:,} averages"

@@ -452,3 +452,11 @@ def test_gradient_tracking_warns_of_the_bias_of_lost_messages():
             cluster=Cluster(faults=Faults(loss=0.1)),
             stop=5.0,
         )
+
+
+def test_settings_that_cannot_be_honored_are_rejected():
+    with raises_invalid("requirements.periods"):
+        Requirements(periods=3)
+    with raises_invalid("algorithm.is_directed"):
+        algorithm = dc.GradientTracking(0.02, is_directed=False)
+        dc.simulate(quadratic(n=3, d=1), nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)]), algorithm, stop=2.0)
