@@ -57,6 +57,7 @@ from .errors import InvalidInput as InvalidInput
 from .errors import ProtocolError as ProtocolError
 from .errors import RunFailed as RunFailed
 from .errors import RunWarning as RunWarning
+from .errors import StopRun as StopRun
 from .executor.devices import Devices as Devices
 from .experiment.compare import compare as compare
 from .experiment.registry import register as register

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import jax
 import jax.numpy as jnp
 import optax
 
 from decentral.algorithm.base import WithOptimizer, choose, pytree
-from decentral.errors import check_number
+from decentral.errors import check_number, warn
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -42,6 +44,13 @@ class ClippedGossip(WithOptimizer):
 
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix", "exchange", "push"), per_neighbor=True)
+
+    def resolve(self, problem: Any, environment: Environment | None) -> ClippedGossip:
+        if problem and problem.model_state == "average" and problem.model.initial_state():
+            warn(
+                "ClippedGossip does not clip the model's running statistics. Set problem.model_state to 'local'."
+            )
+        return super().resolve(problem, environment)
 
     def message(self, state, local, key):
         return state.x, state

@@ -201,13 +201,14 @@ class _GroupEntries(NamedTuple):
     receiver: np.ndarray
     is_in_all_reduce: np.ndarray
     is_mixing_message: np.ndarray
+    is_lost: np.ndarray
 
 
 def _group_entries(trace: Trace, group_events: np.ndarray) -> _GroupEntries:
     """Expand the events of group operations into their entries."""
     event, entry = members(trace, group_events)
     sender = trace.groups.sender[entry].astype(np.int64)
-    receiver = trace.groups.receiver[entry].astype(np.int64)
+    receiver = trace.groups.addressee[entry].astype(np.int64)
     is_in_mix = where(trace, lambda op: op.pattern == MIX.pattern)[event]
     has_receiver = receiver >= 0  # The trace stores -1 for none.
     return _GroupEntries(
@@ -216,6 +217,7 @@ def _group_entries(trace: Trace, group_events: np.ndarray) -> _GroupEntries:
         receiver,
         is_in_all_reduce=~is_in_mix,
         is_mixing_message=is_in_mix & has_receiver & (receiver != sender),
+        is_lost=receiver != trace.groups.receiver[entry],
     )
 
 
@@ -225,7 +227,8 @@ def _mixing_messages(trace: Trace, entries: _GroupEntries) -> Intervals:
     sender = entries.sender[entries.is_mixing_message]
     receiver = entries.receiver[entries.is_mixing_message]
     start_s, end_s = _participation_s(trace, event, receiver)
-    return _intervals(sender, start_s, end_s, event, sender=sender, receiver=receiver)
+    outcome = np.where(entries.is_lost[entries.is_mixing_message], Outcome.LOST, Outcome.DONE)
+    return _intervals(sender, start_s, end_s, event, outcome, sender, receiver)
 
 
 def _group_operations(trace: Trace, entries: _GroupEntries) -> Intervals:

@@ -21,7 +21,7 @@ from decentral.protocol import Environment, NodeProtocol, Protocol
 from decentral.protocol.base import setting_of
 from decentral.protocol.synchronous.collectives import collective_order
 from decentral.topology.directed import arcs_of
-from decentral.trace.ops import EXCHANGE, FETCH, MIX, RELAY, SERVER, UNKNOWN
+from decentral.trace.ops import EXCHANGE, FETCH, MIX, RELAY, SERVER, UNKNOWN, has_collectives
 from decentral.trace.trace import Trace
 
 # Networks with more nodes or links are drawn as a matrix instead of a graph.
@@ -57,7 +57,7 @@ class LinkLoad(NamedTuple):
 def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> LinkLoad:
     """Return the mean load of each link in one seed of a run.
 
-    Messages that are still in flight at the end, and those lost in mixing steps, are not counted.
+    Messages that are still in flight at the end are not counted.
     """
     seed = trace.seed_runs[0].seed or 0
     is_mix = where(trace, lambda op: op.pattern == MIX.pattern)
@@ -145,7 +145,7 @@ def traffic_routes(
     """
     n = trace.n_workers
     used = [op for op in trace.ops if trace.counts[op.name]]
-    if any(op.is_group and op.pattern != MIX.pattern for op in used) and not any(op.sends for op in used):
+    if has_collectives(used):
         return _collective_routes(n, protocol, environment)
     load = link_load(trace, protocol, environment)
     if not load.bytes_per_s.any():
@@ -174,7 +174,7 @@ def _mixing_messages(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.n
     _, first, uses = np.unique(trace.operands[events, 1], return_index=True, return_counts=True)
     _, entry = members(trace, events[first])
     sender = trace.groups.sender[entry].astype(np.int64)
-    receiver = trace.groups.receiver[entry].astype(np.int64)
+    receiver = trace.groups.addressee[entry].astype(np.int64)
     counts = np.repeat(uses, trace.groups.sizes[trace.operands[events[first], 1]])
     is_message = (receiver >= 0) & (receiver != sender)
     return (sender << 32 | receiver)[is_message], counts[is_message]

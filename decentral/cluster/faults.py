@@ -205,6 +205,11 @@ class Faults:
         return bool(self.down) or self.crash_every_s < math.inf
 
     @property
+    def mean_attempts(self) -> float:
+        """How often a collective or a download of a state sends each byte on average, because lost ones are sent again."""
+        return 1 / (1 - self.mean_loss)
+
+    @property
     def mean_loss(self) -> float:
         """The long-run fraction of messages that are lost, counting both isolated losses and bursts of losses."""
         burst_share = self.burst_start / (self.burst_start + self.burst_end)

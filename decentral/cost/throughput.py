@@ -30,7 +30,7 @@ from decentral.errors import Conflict, collected_warnings
 from decentral.protocol import Environment, Federated, NodeProtocol, Protocol, Rounds, StepCosts, StopAtTime
 from decentral.protocol.base import setting_of, traits_of
 from decentral.protocol.simulator import Simulator
-from decentral.trace.ops import EXCHANGE, FETCH, SERVER, Op
+from decentral.trace.ops import EXCHANGE, FETCH, SERVER, Op, has_collectives
 from decentral.trace.trace import Trace
 
 WORKER_ROUNDS = 12_000
@@ -162,7 +162,7 @@ def measure(
     return Rates(
         gradients=steps_per_event * float(weights @ trace.gradients_of_events),
         exchanges=float(weights @ _exchanges_of_events(trace, environment)),
-        sent_bytes=float(weights @ _bytes_of_events(trace, environment.costs)),
+        sent_bytes=float(weights @ _bytes_of_events(trace, environment)),
         updates=n * float(weights @ is_update),
         between_sites=_share_between_sites(routes, environment),
         routes=routes,
@@ -448,16 +448,18 @@ def _exchanges_of_events(trace: Trace, environment: Environment) -> np.ndarray:
     return messages / 2 if environment.has_server else messages
 
 
-def _bytes_of_events(trace: Trace, costs: StepCosts) -> np.ndarray:
+def _bytes_of_events(trace: Trace, environment: Environment) -> np.ndarray:
     """Return the bytes of each event. A pipeline's activations are counted when their batch is complete."""
-    messages = trace.messages_of_events
+    costs = environment.costs
+    attempts = environment.cluster_or_default.faults.mean_attempts
+    messages = trace.messages_of_events * (attempts if has_collectives(trace.ops) else 1)
     if costs.stages:
         batch_bytes = np.sum(costs.activation_bytes) + (len(costs.stages) - 1) * costs.error_bytes
         exchanged_bytes = messages * _is_pairwise(trace) * float(costs.message_bytes)
         return trace.gradients_of_events * float(batch_bytes) + exchanged_bytes
     message_bytes = np.array([_message_bytes(op, costs) for op in trace.ops])
     state_bytes = np.array([costs.state_bytes * (op == FETCH) for op in trace.ops], float)
-    return messages * message_bytes[trace.op] + state_bytes[trace.op]
+    return messages * message_bytes[trace.op] + attempts * state_bytes[trace.op]
 
 
 def _is_pairwise(trace: Trace) -> np.ndarray:

@@ -33,7 +33,7 @@ from decentral.results.comparison import Comparison, titled
 from decentral.results.result import Callback, Place, Result, RunFolder
 from decentral.results.writer import RunWriter, keeping_warnings, new_manifest
 from decentral.simulation.diagnostics.divergence import Diverged
-from decentral.simulation.driver import as_callbacks, run_all, run_to_end
+from decentral.simulation.driver import as_callbacks, run_all, run_interruptibly, run_to_end
 from decentral.simulation.events import with_events
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
@@ -294,7 +294,7 @@ def execute(
 ) -> list[Result]:
     """Run the simulations in turn, and write their results if there is a run folder."""
     if writer is None:
-        return run_all(simulations, partial(run_to_end, progress=progress, callback=callbacks))
+        return run_all(simulations, partial(run_interruptibly, progress=progress, callback=callbacks))
     checkpoints = None
     if checkpoint_every_s is not None:
         checkpoints = Checkpoints.of_run(writer.path, writer.manifest, checkpoint_every_s)

@@ -27,6 +27,7 @@ from decentral.live.rounds import PairwiseExchanges, RoundsWorker, Row
 from decentral.protocol.context import COORDINATOR
 from decentral.protocol.exchange import ExchangeCoordinator
 from decentral.protocol.synchronous.mixing import Mixing, random_pairs
+from decentral.trace.groups import LOST
 from decentral.trace.ops import MIX
 
 
@@ -113,6 +114,7 @@ class _Step:
         reached: The workers that have begun the step.
         awaited: The links whose message the target still waits for.
         usable: The links whose message has been neither lost nor canceled.
+        lost: The links whose message was sent and lost.
         rows: The row of the mixing matrix with which each worker has finished the step.
         began_ns: The time at which the latest worker began the step.
     """
@@ -122,6 +124,7 @@ class _Step:
     reached: set[int] = field(default_factory=set)
     awaited: set[tuple[int, int]] = field(default_factory=set)
     usable: set[tuple[int, int]] = field(default_factory=set)
+    lost: set[tuple[int, int]] = field(default_factory=set)
     rows: dict[int, Row] = field(default_factory=dict)
     began_ns: int = 0
 
@@ -191,6 +194,7 @@ class GossipLeader(Host, Coordinator):
         if step in self._steps:
             self._steps[step].awaited.discard((source, worker))
             if is_lost:
+                self._steps[step].lost.add((source, worker))
                 self._steps[step].usable.discard((source, worker))
 
     # -- membership ------------------------------------------------------------------------------------------
@@ -373,6 +377,7 @@ class GossipLeader(Host, Coordinator):
             for receiver, row in sorted((rows | step.rows).items())
             for sender, weight in zip(*row, strict=True)
         ]
+        entries += [(LOST - target, source, 0.0) for source, target in sorted(step.lost)]
         time_ns = self.stamp()
         table = list(zip(*entries, strict=True))
         self.log(time_ns, MIX.name, 0, took_ns=time_ns - step.began_ns, table=table, step=number)

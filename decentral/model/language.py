@@ -12,7 +12,7 @@ from decentral._internal import files
 from decentral.data.shards import PARTITIONS
 from decentral.data.splits import Subset, training_size
 from decentral.data.tokens import Tokens
-from decentral.errors import Conflict, InvalidInput, check_choice
+from decentral.errors import Conflict, InvalidInput, check_choice, checks_keywords
 from decentral.model.training import ModelProblem
 from decentral.model.zoo.adapter import shared_model
 from decentral.model.zoo.layers import Linear
@@ -21,6 +21,7 @@ from decentral.model.zoo.transformer import BYTE_VALUES, CausalTransformer
 _TOKEN_SUFFIXES = (".bin", ".npy")
 
 
+@checks_keywords
 def language_model(
     n: int,
     *,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from decentral.data.builtin import labeled, markov
-from decentral.errors import Conflict, check_integer
+from decentral.errors import Conflict, check_integer, checks_keywords
 from decentral.model.packaged import TrainingOptions, network_problem
 from decentral.model.training import ModelProblem
 from decentral.model.zoo.layers import Linear
@@ -14,6 +14,7 @@ from decentral.model.zoo.revnet import RevNet
 from decentral.model.zoo.transformer import MOST_LAYERS, CausalTransformer, Experts
 
 
+@checks_keywords
 def mlp(
     n: int,
     *,
@@ -110,6 +111,7 @@ def mlp(
     return network_problem("mlp", network, dataset, options)
 
 
+@checks_keywords
 def revnet(
     n: int,
     *,
@@ -165,6 +167,7 @@ def revnet(
     return network_problem("revnet", network, dataset, options)
 
 
+@checks_keywords
 def transformer(
     n: int,
     *,
@@ -283,6 +286,7 @@ def transformer(
     return network_problem("transformer", network, dataset, options)
 
 
+@checks_keywords
 def moe(
     n: int,
     *,

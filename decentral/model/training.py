@@ -28,7 +28,7 @@ from decentral.data.batches import BatchReader, model_key
 from decentral.data.datasets import Dataset, as_dataset
 from decentral.data.prefetch import Prefetcher
 from decentral.data.shards import Shard, make_shards, merged
-from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, check_integer
+from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, check_integer, checks_keywords
 from decentral.model.base import Model
 from decentral.model.diagnostics import slow_evaluation, unexpected_training
 from decentral.model.evaluation import (
@@ -63,6 +63,7 @@ LARGE_GRADIENT_FLOPS = 10**7
 """The FLOPs at or above which a gradient takes longer than the dispatch of an event."""
 
 
+@checks_keywords
 class ModelProblem(Problem):
     """A problem that trains a model, such as a neural network, on mini-batches.
 

@@ -11,7 +11,7 @@ from decentral._internal import files
 from decentral.data import partitions
 from decentral.data.datasets import Arrays, Dataset
 from decentral.data.splits import Subset, training_size
-from decentral.errors import Conflict, InvalidInput, check_integer
+from decentral.errors import Conflict, InvalidInput, check_integer, checks_keywords
 from decentral.model.training import ModelProblem
 from decentral.model.zoo.adapter import shared_model
 from decentral.model.zoo.convnet import MOST_CLASSES, ConvNet
@@ -44,6 +44,7 @@ class _Standardized(Dataset):
         return self.source.array_bytes
 
 
+@checks_keywords
 def image_classifier(
     n: int,
     *,

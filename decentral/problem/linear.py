@@ -13,7 +13,7 @@ import numpy as np
 
 from decentral._internal.arrays import precise_matmul
 from decentral._internal.pytrees import PyTree
-from decentral.errors import Conflict, InvalidInput, check_number
+from decentral.errors import Conflict, InvalidInput, check_number, checks_keywords
 from decentral.problem.base import starting_point
 from decentral.problem.checks import check_dtype
 from decentral.problem.conversion import as_array, leading_shape
@@ -105,7 +105,7 @@ def least_squares_from_arrays(features: Arrays, targets: Arrays, **options: Any)
         InvalidInput: The shapes do not match, a value is not finite, or a worker has no samples.
     """
     options.setdefault("name", "least_squares")
-    problem = _linear(features, targets, squared_residual, None, 2.0, 0.0, **options)
+    problem = linear_model(features, targets, squared_residual, None, 2.0, 0.0, **options)
     return dataclasses.replace(problem, dual=least_squares_dual)
 
 
@@ -147,7 +147,7 @@ def logistic_from_arrays(features: Arrays, labels: Arrays, *, l2: float = 1.0, *
     l2 = check_number("problem.l2", l2)
     loss = partial(logistic_loss, l2=l2)
     options.setdefault("name", "logistic")
-    return _linear(features, labels, loss, logistic_accuracy, 0.25, l2, **options)
+    return linear_model(features, labels, loss, logistic_accuracy, 0.25, l2, **options)
 
 
 def softmax_from_arrays(
@@ -181,10 +181,11 @@ def softmax_from_arrays(
     l2 = check_number("problem.l2", l2)
     loss = partial(softmax_loss, l2=l2)
     options.setdefault("name", "softmax")
-    return _linear(features, labels, loss, softmax_accuracy, 0.5, l2, columns=classes, **options)
+    return linear_model(features, labels, loss, softmax_accuracy, 0.5, l2, columns=classes, **options)
 
 
-def _linear(
+@checks_keywords
+def linear_model(
     features: Arrays,
     targets: Arrays,
     loss: Callable,

@@ -29,5 +29,4 @@ from .stop import StopAtTime as StopAtTime
 from .stop import StopAtTokens as StopAtTokens
 from .synchronous.all_reduce import AllReduce as AllReduce
 from .synchronous.overlapped import Overlapped as Overlapped
-from .synchronous.overlapped import rounds_of_counts as rounds_of_counts
 from .synchronous.rounds import Rounds as Rounds

@@ -27,7 +27,7 @@ class StateDownloads:
         self._topology = environment.topology
         self._links = cluster.links
         self._seed = seed
-        self.wire_bytes = environment.costs.state_bytes / (1 - cluster.faults.mean_loss)
+        self.wire_bytes = environment.costs.state_bytes * cluster.faults.mean_attempts
 
     @cached_property
     def _edges(self) -> tuple[np.ndarray, np.ndarray]:

@@ -18,7 +18,7 @@ from decentral.protocol.node import Node, NodeProtocol
 from decentral.protocol.server_links import server_place, star_links
 from decentral.protocol.simulator import Simulator
 from decentral.protocol.synchronous.collectives import GLOBAL_MODEL_NEEDS
-from decentral.trace.ops import ABANDON, EVALUATE, PULL, PUSH, STEP, SUBMIT, Op
+from decentral.trace.ops import ABANDON, EVALUATE, PULL, PUSH, STEP, SUBMIT, UNUSED_PULL, Op
 
 
 class GradientWorker(Node):
@@ -47,6 +47,8 @@ class GradientWorker(Node):
 
     def _abandon(self) -> None:
         self.ctx.execute(ABANDON, self.ctx.rank, self._slot)
+        if self.protocol.batch is not None:
+            self.ctx.execute(UNUSED_PULL, self.ctx.rank)
         self._pull()
 
     def on_arrival(self, message: Message) -> None:
@@ -238,9 +240,8 @@ class Server(NodeProtocol):
     * A message across a network partition waits until the partition ends. The server is on the same side as the first worker at
       its site, or as worker 0 if the site has no worker.
 
-    *Message counts.* Without ``batch``, each pull and each push counts as one message, even if it is lost or discarded. With
-    ``batch``, pushes are counted in the same way, but a pull is counted only once the resulting gradient is pushed. The count
-    then omits pulls that are lost, and pulls after which the worker crashes before it pushes.
+    *Message counts.* Each pull and each push counts as one message, even if it is lost or discarded. With ``batch``, a pull is
+    counted when its gradient is pushed or given up.
 
     Args:
         batch: The number of gradients per update (Rennala SGD). With None, every gradient is applied separately.
@@ -325,7 +326,7 @@ class Server(NodeProtocol):
         By default, the events describe a server that applies each gradient separately. If the protocol's setting ``batch`` is not
         None, they describe a server that applies that many gradients in one update.
         """
-        return (PULL, EVALUATE, ABANDON, PUSH) if self.batch is None else (SUBMIT, STEP)
+        return (PULL, EVALUATE, ABANDON, PUSH) if self.batch is None else (SUBMIT, STEP, UNUSED_PULL)
 
     def unrecorded_ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the event types (ops) that are left out of the run's trace, because the trace can be replayed without them.

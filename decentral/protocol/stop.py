@@ -8,9 +8,10 @@ from numbers import Real
 
 from decentral._internal.config.kinds import made
 from decentral.cluster.limits import LONGEST_NS, MOST_EVENTS
-from decentral.errors import InvalidInput, check_integer, check_number
+from decentral.errors import InvalidInput, check_integer, check_number, checks_keywords
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class StopAtTime:
     """A stopping condition that ends the run after ``time_s`` simulated seconds.
@@ -26,6 +27,7 @@ class StopAtTime:
         object.__setattr__(self, "time_s", stop_s)
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class StopAtGradients:
     """A stopping condition that ends the run after a total number of gradients, counted over all workers.
@@ -76,6 +78,7 @@ class StopAtGradients:
         object.__setattr__(self, "gradients", check_integer("stop.gradients", count, 1, MOST_EVENTS))
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class StopAtRounds:
     """A stopping condition that ends a synchronous run after a number of rounds, including the last round's communication.
@@ -93,6 +96,7 @@ class StopAtRounds:
         object.__setattr__(self, "rounds", check_integer("stop.rounds", self.rounds))
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class StopAtSamples:
     """A stopping condition that ends the run once the workers together have processed a given number of training samples.
@@ -110,6 +114,7 @@ class StopAtSamples:
         object.__setattr__(self, "samples", check_number("stop.samples", self.samples, above=True))
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class StopAtEpochs:
     """A stopping condition that ends the run once the workers together have processed at least ``epochs`` epochs.
@@ -129,6 +134,7 @@ class StopAtEpochs:
         object.__setattr__(self, "epochs", check_number("stop.epochs", self.epochs, above=True))
 
 
+@checks_keywords
 @dataclass(frozen=True)
 class StopAtTokens:
     """A stopping condition that ends the run once the workers together have processed a given number of tokens.

@@ -19,7 +19,7 @@ from decentral.analysis.link_load import link_load, traffic_routes
 from decentral.analysis.optical_units import accounts_of
 from decentral.analysis.pipeline import in_flight, stage_bytes
 from decentral.analysis.trace_summary import summary_of
-from decentral.cluster import DeviceTime, MeasuredTime
+from decentral.cluster import Cluster, DeviceTime, MeasuredTime
 from decentral.errors import DivergenceWarning
 from decentral.problem import Problem
 from decentral.protocol import Environment, StepCosts
@@ -37,7 +37,7 @@ from decentral.simulation.hyperparameters import hyperparameters
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.weights import unequal_samples
-from decentral.trace.ops import AVERAGE, EXCHANGE, FETCH
+from decentral.trace.ops import AVERAGE, EXCHANGE, FETCH, has_collectives
 from decentral.trace.slots import assign_slots
 from decentral.trace.stream import Stream, count_events
 from decentral.trace.trace import Trace
@@ -107,13 +107,21 @@ class RunOutcome:
             metrics[name] = values.T[self._seed_range].copy()
         # Pipelines and servers send messages of several sizes, so their bytes were counted by event type.
         metrics["bytes"] = metrics.pop("activation_bytes", metrics["messages"] * self.run.message_bytes)
-        metrics["bytes"] += metrics.pop("state_bytes", 0)  # These are the downloads after outages.
+        attempts = (self.setup.cluster or Cluster()).faults.mean_attempts
+        if has_collectives(self.trace.ops):
+            metrics["bytes"] *= attempts
+        metrics["bytes"] += attempts * metrics.pop("state_bytes", 0)  # These are the downloads after outages.
         return metrics
 
     def result(self) -> Result:
         """Return the result so far, to which ``with_target`` can add the time to a target."""
         run = self.run
         setup = self.setup
+        metrics = self.metrics()
+        checkpoint = self._checkpoint()
+        if run.recorded and not run.done and run.stream is None:
+            # The trace and the totals of a stopped run end where its metrics do.
+            self.trace = self.trace.cut(self.events[len(run.recorded) - 1], metrics["time_s"][:, -1])
         model_range = slice(self._seed_range.start * run.models, self._seed_range.stop * run.models)
         layout = run.executor.layout
         # The result gets functions that return the final states and models on demand.
@@ -143,13 +151,13 @@ class RunOutcome:
             final=get_final_states,
             models=get_models,
             state_bytes=self._state_bytes(),
-            checkpoint=self._checkpoint(),
+            checkpoint=checkpoint,
             link_load=partial(_link_load, setup) if has_link_load else None,
         )
         return Result(
             setup.name,
             setup.seeds,
-            self.metrics(),
+            metrics,
             self._info(),
             dict(run.wall_s),
             problem=self.problems[0].name,

@@ -20,7 +20,7 @@ GROUP_COLUMNS = (
 )
 """The names and dtypes of the columns of :class:`Groups` in trace files."""
 LOST = -2
-"""The receiver of a message that a mixing step has sent and lost."""
+"""A mixing step's lost message to the worker i has the receiver ``LOST - i``."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -37,8 +37,8 @@ class Groups:
     * The type ``average`` is an all-reduce of messages. An entry is the message of ``sender``, multiplied by ``weight``. Every
       worker listed in ``receiver`` gets the sum over all entries.
     * The type ``mix`` is a gossip step. An entry is an element of the mixing matrix. Each ``receiver`` gets the sum, over its own
-      entries, of ``weight`` times the message of ``sender``. A lost message has an entry with the receiver ``LOST``
-      and the weight 0, which is counted but enters no sum.
+      entries, of ``weight`` times the message of ``sender``. A lost message to the worker i has the receiver
+      ``LOST - i`` and the weight 0, which is counted but enters no sum.
 
     Attributes:
         start: The offset of each table, followed by the number of entries, int64 of shape ``(tables + 1,)``.
@@ -83,9 +83,14 @@ class Groups:
         return np.diff(self.start)
 
     @cached_property
+    def addressee(self) -> np.ndarray:
+        """The receiver of each entry, which for a lost message is the worker that it did not reach."""
+        return np.maximum(self.receiver, LOST - self.receiver)
+
+    @cached_property
     def digests(self) -> np.ndarray:
         """A uint64 hash of the participants and weights of each table's sums."""
-        is_term = self.receiver != LOST
+        is_term = self.receiver > LOST
         start = _offsets(is_term)[self.start]
         weight = self.weight[is_term].view(np.uint64)
         return _digests(start, self.receiver[is_term], self.sender[is_term], weight)
@@ -117,7 +122,7 @@ class Groups:
         equivalent of 2 (k - 1), and an all-gather k (k - 1).
         """
         if op.pattern == MIX.pattern:
-            return self._count((self.receiver != self.sender) & (self.receiver != -1))
+            return self._count((self.receiver != self.sender) & (self.addressee >= 0))
         if not op.is_reduction:
             senders = self._count(self.weight != 0)
             return (senders if op.name == GATHER.name else 2) * np.maximum(senders - 1, 0)

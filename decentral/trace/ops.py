@@ -430,6 +430,8 @@ SUBMIT = Op(
 
 The gradient is applied only if the table of a ``step`` lists it.
 """
+UNUSED_PULL = Op("unused_pull", (_OWNER,), messages=1, sends=(OpMessage(SERVER, 0),))
+"""The op that marks parameters which a server has sent but which lead to no ``submit``, because of a loss or a crash."""
 WORK = Op("work", (_OWNER,), computes="before")
 """The op that marks the computation of a gradient, which is discarded unless the table of a ``step`` lists it."""
 HOP = Op("hop", (_OWNER, _OWNER), messages=1, sends=(OpMessage(0, 1),))
@@ -473,6 +475,7 @@ OPS = {
         COPY,
         RESET,
         SUBMIT,
+        UNUSED_PULL,
         WORK,
         REQUEST,
         SERVE,
@@ -667,6 +670,11 @@ def op_of(name: str | Op) -> Op:
     if name not in OPS:
         raise InvalidInput("ops", name, "the name of a built-in event type", suggest(str(name), OPS))
     return OPS[name]
+
+
+def has_collectives(ops: Sequence[Op]) -> bool:
+    """Return whether ops communicate by all-reduces or all-gathers, rather than by single messages or by mixing."""
+    return any(op.is_group and op.pattern != MIX.pattern for op in ops) and not any(op.sends for op in ops)
 
 
 def group_position(op: Op) -> int:

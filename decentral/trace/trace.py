@@ -332,7 +332,7 @@ class Trace:
 
     def _check_indices(self) -> None:
         """Check the ranges of the workers in group tables, and of the codes of ops."""
-        for name, lowest in (("sender", 0), ("receiver", LOST)):
+        for name, lowest in (("sender", 0), ("addressee", -1)):
             column = getattr(self.groups, name)
             if column.size and (column.max() >= self.n_workers or column.min() < lowest):
                 bad = int(column.max() if column.max() >= self.n_workers else column.min())
@@ -477,17 +477,19 @@ class Trace:
         for first in range(0, max(1, len(self)), events):
             yield self.part(first, first + events)
 
-    def cut(self, events: int) -> Trace:
-        """Return the beginning of a trace that has a single seed.
+    def cut(self, events: int, horizons_s: Sequence[float] | None = None) -> Trace:
+        """Return the beginning of a trace.
 
         Args:
             events: The number of events to keep.
-
-        Returns:
-            A new trace whose end time is the time of the last event that is kept.
+            horizons_s: The new end time of each seed. For a single seed, the default is the time of the last event that is kept.
         """
-        last_s = float(self.time_s[events - 1]) if events else 0.0
-        seed_runs = (dataclasses.replace(self.seed_runs[0], horizon_s=last_s),)
+        if horizons_s is None:
+            horizons_s = [self.time_s[events - 1] if events else 0.0]
+        seed_runs = tuple(
+            dataclasses.replace(seed_run, horizon_s=float(horizon_s))
+            for seed_run, horizon_s in zip(self.seed_runs, horizons_s, strict=True)
+        )
         return dataclasses.replace(self.part(0, events), seed_runs=seed_runs)
 
     def up_to(self, gradients: int, *, completes_round: bool = False) -> tuple[int, Trace]:
@@ -883,7 +885,7 @@ def _mixing_exchanges(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.
     # Tables number the workers within a seed, but pairs number them across all seeds.
     worker_pairs += np.repeat(seed_index * trace.n_workers, sizes)[:, None]
     # A worker's weight for its own model needs no message, and a lost message mixes nothing.
-    is_message = (worker_pairs[:, 0] != worker_pairs[:, 1]) & (groups.receiver[entry] != LOST)
+    is_message = (worker_pairs[:, 0] != worker_pairs[:, 1]) & (groups.receiver[entry] > LOST)
     return _pair_codes(worker_pairs)[is_message], np.repeat(uses / 2, sizes)[is_message]
 
 

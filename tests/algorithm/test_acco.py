@@ -14,10 +14,11 @@ from decentral.cluster import Cluster, Faults, Links
 from decentral.cluster.compute import Constant, LogNormal
 from decentral.errors import DivergenceWarning, RunFailed
 from decentral.problem import Quadratic
-from decentral.protocol import Requirements, StepCosts, StopAtGradients, StopAtTime, rounds_of_counts
+from decentral.protocol import Requirements, StepCosts, StopAtGradients, StopAtTime
 from decentral.topology import named
 from tests.helpers.cases import durations_ns, unfolded
 from tests.helpers.errors import raises_invalid, raises_with
+from tests.helpers.example_traces import rounds_of_counts
 from tests.helpers.paths import DATA
 from tests.helpers.rounds import CLUSTERS, check_timeline
 
@@ -90,21 +91,6 @@ def test_recorded_runs_are_reached(recorded, name, algorithm, released):
         assert used == recorded[f"{name}_count_round"].tolist()
     updates = result.metrics["updates"][0]
     assert updates.tolist() == [r // 2 if name == "acco" else r for r in range(1, 13)]
-
-
-def test_imposed_counts():
-    counts = np.array([[1, 1, 1], [3, 3, 1], [2, 4, 1]])
-    trace = rounds_of_counts(counts, seed=3)
-    np.testing.assert_array_equal(counts_of(trace), counts)
-    np.testing.assert_array_equal(trace.gradients_of_workers, counts.sum(0))
-    assert [trace.ops[code].name for code in trace.op] == ["load", *["load", "reduce"] * 3]
-    # The parameters that are loaded when a collective starts give the gradients that the next one reduces.
-    assert trace.operands[events(trace, "reduce"), 2].tolist() == [0, 1, 2]
-    assert trace.operands[events(trace, "load"), 2].tolist() == [0, 1, 2, 3]
-    assert len(rounds_of_counts(np.ones((0, 3), int))) == 1
-    for bad in ([[1, 0], [1, 1]], [1, 1], [[1.0, 1.0]], [[1], [1]]):
-        with raises_invalid("counts"):
-            rounds_of_counts(bad)
 
 
 # -- stability on quadratics (A2, A3) ----------------------------------------------------------------------------------

@@ -139,6 +139,7 @@ EVERY = {
     "back": COME_BACK,
     "ideal": IDEAL,
     "submitted": SUBMITTED,
+    "unused": trace_of((1.0, 0.0, "unused_pull", 0)),
     "overlapped": OVERLAPPED,
     "asked": ASKED,
     "answered": ANSWERED,

@@ -8,10 +8,11 @@ import pytest
 import decentral
 from decentral import Record, problem, topology
 from decentral.optimizer.base import Optimizer
-from decentral.protocol import PROTOCOLS, StopAtGradients, rounds_of_counts
+from decentral.protocol import PROTOCOLS, StopAtGradients
 from decentral.trace.merging import merge
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid
+from tests.helpers.example_traces import rounds_of_counts
 
 N, STEPS, BATCH, SEEDS = 4, 200, 16, 3
 LEARNED = Optimizer("learned", meta_parameters="hand_made", step_multiplier=0.1, parametrization="mup")

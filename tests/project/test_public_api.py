@@ -29,7 +29,7 @@ STABLE = """
     Topology DirectedTopology Cluster Links Faults Record StopAtTime StopAtGradients Devices
     StopAtRounds StopAtSamples StopAtEpochs StopAtTokens
     Algorithm Optimizer Problem Protocol Node NodeProtocol Environment PerWorker pytree static
-    DecentralError InvalidInput RunFailed Diverged ProtocolError RunWarning
+    DecentralError InvalidInput RunFailed Diverged ProtocolError RunWarning StopRun
     algorithm analysis cluster cost errors loggers optical plotting problem protocol ranks testing topology
 """
 """The top-level names other than the algorithm and protocol classes."""

@@ -73,7 +73,7 @@ def table(trace, g, n):
     """Return group table ``g`` as a matrix that is indexed by (receiver, sender)."""
     groups, dense = trace.groups, np.zeros((n, n))
     entries = slice(groups.start[g], groups.start[g + 1])
-    np.add.at(dense, (groups.receiver[entries], groups.sender[entries]), groups.weight[entries])
+    np.add.at(dense, (groups.addressee[entries], groups.sender[entries]), groups.weight[entries])
     return dense
 
 

@@ -128,3 +128,10 @@ def test_a_continuation_never_starts_again(change):
     first = run(decentral.Gossip(0.1), stop=2.0)
     with pytest.raises(InvalidInput, match="omit resume_from"):
         run(**{"algorithm": decentral.Gossip(0.1)} | change, resume_from=first)
+
+
+def test_the_trace_and_the_totals_of_a_stopped_run_end_with_its_metrics():
+    result = run(decentral.DPSGD(0.01), callback=stop_at_2_s)
+    assert result.trace.horizon_s == result.metrics["time_s"][0, -1] == 2.0
+    assert result.trace.gradients_of_workers.sum() == result.metrics["gradients"][:, -1].sum()
+    assert result.info["counts"]["mix"] == result.metrics["rounds"][:, -1].sum()

@@ -235,7 +235,7 @@ class Collective:
         self._bytes = message_bytes
         self._seed = seed
         self._replicas = environment.costs.replicas  # the data-parallel devices within one worker
-        self._attempts = 1 / (1 - cluster.faults.mean_loss)
+        self._attempts = cluster.faults.mean_attempts
         self._fixed_ns = None if collective_s is None else round(collective_s * 1e9)
         self._identical_links = has_identical_links(cluster.links)
         self._cache: dict[int | bytes, int] = {}  # durations in nanoseconds, by set of workers

@@ -87,7 +87,7 @@ class Mixing(NamedTuple):
         present = np.flatnonzero(members)
         keeps_lost_weight = self.source if self.push_sum else self.target
         np.add.at(diagonal, keeps_lost_weight[~arrived], self.weight[~arrived])
-        receiver = np.where(arrived, self.target, LOST)
+        receiver = np.where(arrived, self.target, LOST - self.target)
         weight = self.weight * arrived
         return (
             np.concatenate([receiver[sent], present]),

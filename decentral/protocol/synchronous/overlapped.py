@@ -7,9 +7,8 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import numpy as np
-from numpy.typing import ArrayLike
 
-from decentral.errors import Conflict, InvalidInput, Needs, check_choice, check_integer, checks_keywords
+from decentral.errors import InvalidInput, Needs, check_choice, check_integer, checks_keywords
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import ClusterProtocol, Pieces
 from decentral.protocol.stop import Stop, StopAtGradients
@@ -24,9 +23,8 @@ from decentral.protocol.synchronous.collectives import (
 )
 from decentral.protocol.synchronous.compute_times import StartedGradients
 from decentral.protocol.synchronous.outages import NEVER
-from decentral.trace.groups import Groups
 from decentral.trace.ops import FETCH, LOAD, REDUCE
-from decentral.trace.trace import SeedRun, Trace
+from decentral.trace.trace import Trace
 
 
 @checks_keywords
@@ -273,61 +271,3 @@ class _OverlappedRun(SynchronousRun):
             parts.append(self.compute_times.compute(workers, clock_ns, remaining, until_ns))
         posts = (remaining == 0) & (clock_ns >= reduced_ns)
         return StartedGradients.joined(parts), np.where(posts, clock_ns, NEVER)
-
-
-def rounds_of_counts(counts: ArrayLike, *, seed: int | None = None) -> Trace:
-    """Return a trace of overlapped all-reduces in which each worker contributes a given number of micro-batches.
-
-    Use it to reproduce a recorded run or a worked example of the protocol :class:`Overlapped`. All-reduce number r averages the
-    gradients that the workers have computed since all-reduce r - 1. These gradients are stale, because they were computed at the
-    parameters that resulted from all-reduce r - 2. The gradients of the first two all-reduces are computed at the initial
-    parameters. The times in the trace are artificial, with one all-reduce per second.
-
-    Args:
-        counts: The number of micro-batches (gradients) that each worker contributes to each all-reduce, as integers of at least 1
-            with shape ``(all-reduces, workers)``. In ACCO, the first row is all ones.
-        seed: The seed of the random draws, such as mini-batches, when the trace is replayed.
-
-    Raises:
-        InvalidInput: ``counts`` is not a two-dimensional array of positive integers, or it has fewer than two workers.
-
-    Example:
-        >>> from decentral.protocol import rounds_of_counts
-        >>> trace = rounds_of_counts([[1, 1, 1], [3, 3, 1], [2, 4, 1]])
-        >>> trace.counts
-        {'load': 4, 'reduce': 3}
-    """
-    counts = np.asarray(counts)
-    if counts.ndim != 2 or counts.shape[1] < 2 or counts.dtype.kind not in "iu":
-        got = f"{counts.dtype} of shape {counts.shape}"
-        raise InvalidInput(
-            "counts", got, "an integer array of shape (collectives, workers) with at least two workers"
-        )
-    if counts.size and counts.min() < 1:
-        collective, worker = np.argwhere(counts < 1)[0]
-        raise Conflict(
-            "counts",
-            f"Every worker must contribute at least one micro-batch to every collective, but worker {worker} has "
-            f"{counts[collective, worker]} in collective {collective}. Each row of counts is one collective (all-reduce). "
-            "Make every entry at least 1.",
-        )
-    rounds, n = counts.shape
-    number = np.arange(2 * rounds + 1)  # load 0, load 1, reduce 0, load 2, reduce 1, ...
-    reduces = (number > 0) & (number % 2 == 0)
-    # The operands are (worker, server, slot, group). Collective r uses slot r and group r, and a load has no group.
-    operands = np.zeros((len(number), 4), np.int32)
-    operands[:, 2] = np.where(reduces, number // 2 - 1, (number + 1) // 2)
-    operands[:, 3] = np.where(reduces, operands[:, 2], -1)
-    sender = np.repeat(np.tile(np.arange(n), rounds), counts.ravel())
-    groups = Groups.means(counts.sum(1), sender, np.zeros(len(sender)))
-    seed_run = SeedRun(seed, float(rounds))
-    return Trace(
-        time_s=number / 2,
-        op=reduces.astype(np.uint8),
-        operands=operands,
-        ops=(LOAD, REDUCE),
-        n_workers=n,
-        seed_runs=(seed_run,),
-        groups=groups,
-        duration_s=reduces / 2,
-    )
