@@ -37,12 +37,15 @@ from .algorithm import DiLoCo as DiLoCo
 from .algorithm import FedBuff as FedBuff
 from .algorithm import GASLoC as GASLoC
 from .algorithm import Gossip as Gossip
+from .algorithm import GPipe as GPipe
 from .algorithm import GradientTracking as GradientTracking
 from .algorithm import HALoS as HALoS
 from .algorithm import LocalSGD as LocalSGD
 from .algorithm import MomentumLookAhead as MomentumLookAhead
 from .algorithm import NoLoCo as NoLoCo
+from .algorithm import OneFOneB as OneFOneB
 from .algorithm import Optimizer as Optimizer
+from .algorithm import PipeDream as PipeDream
 from .algorithm import Ringleader as Ringleader
 from .algorithm import SparseLoCo as SparseLoCo
 from .algorithm import StreamingDiLoCo as StreamingDiLoCo

@@ -194,11 +194,6 @@ def fused_cpu_attention() -> dict[Any, Any]:
     }
 
 
-def attention_implementation(model: Any) -> str:
-    """Return the kind of attention of a Hugging Face model, such as ``"sdpa"`` or ``"eager"``."""
-    return model.config._attn_implementation
-
-
 def in_place_changes(tensor: Any) -> int:
     """Return how often a tensor has been changed in place."""
     return tensor._version
@@ -236,11 +231,6 @@ def uncompiled_name(name: str) -> str:
 def has_gradient_hooks(tensor: Any) -> bool:
     """Return whether ``register_hook`` or ``register_post_accumulate_grad_hook`` has added a hook to a tensor."""
     return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
-
-
-def has_backward_hooks(layer: Any) -> bool:
-    """Return whether a module has hooks that run before or after its backward pass."""
-    return bool(layer._backward_pre_hooks or layer._backward_hooks)
 
 
 def call_hooks(layer: Any) -> list[Any]:

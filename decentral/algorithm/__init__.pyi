@@ -6,6 +6,9 @@ from .adom import ADOM as ADOM
 from .adom import ADOMState as ADOMState
 from .adpsgd import ADPSGD as ADPSGD
 from .async_local_sgd import AsyncLocalSGD as AsyncLocalSGD
+from .backpropagation import GPipe as GPipe
+from .backpropagation import OneFOneB as OneFOneB
+from .backpropagation import PipeDream as PipeDream
 from .base import ALGORITHMS as ALGORITHMS
 from .base import Algorithm as Algorithm
 from .base import Optimizer as Optimizer

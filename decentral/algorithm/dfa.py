@@ -77,7 +77,7 @@ class DFA(StageAlgorithm):
             raise Conflict(
                 "algorithm.feedback",
                 "DFA has no backward pass, so it cannot use feedback = 'backprop'. For backpropagation in a pipeline, use the "
-                "algorithm petra with the schedule gpipe, 1f1b or backprop.",
+                "algorithm gpipe, 1f1b, pipedream or petra.",
                 "backprop",
             )
         return super().resolve(problem, environment)

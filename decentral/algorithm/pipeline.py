@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 import jax
@@ -25,7 +26,8 @@ class StageState(NamedTuple):
     Attributes:
         x: The stage's parameters.
         optimizer: The state of the stage's optimizer.
-        total: The sum of the gradients since the last update, each times the weight of its loss. None if ``accumulate`` is 1.
+        total: The sum of the gradients since the last update, each times the weight of its loss. None if
+            every gradient is applied at once.
         weight: The sum of these weights, or None.
     """
 
@@ -59,11 +61,14 @@ class StageAlgorithm(WithOptimizer):
         optimizer: The optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax transformation. Its
             learning rate must be given. Each stage has a separate optimizer state.
         accumulate: k, the number of gradients that are averaged for one update.
+        steps_jointly: Whether a stage waits for other stages before it updates, which is taken from the problem and the
+            optimizer. Replicas, tied weights and clipping need this.
     """
 
     broadcasts_error: ClassVar[bool] = False
     """Whether the stages learn from the broadcast output error (:meth:`feedback_update`) instead of a backward pass."""
     accumulate: int = static(default=1)
+    steps_jointly: bool = static(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -75,12 +80,21 @@ class StageAlgorithm(WithOptimizer):
 
     def resolve(self: Own, problem: Any, environment: Environment | None) -> Own:
         resolved = super().resolve(problem, environment)
-        if problem is not None and resolved.optimizer.clips:
+        if problem is None or problem.workers_per_model == 1:
+            return resolved
+        if resolved.optimizer.clips and self.clip is None:
             warn(
-                "optimizer.clip limits the norm of each stage's gradient and not of the whole model's, because the stages "
-                "of a pipeline have separate optimizers."
+                "optax.clip_by_global_norm limits the norm of each stage's gradient, because the stages of a pipeline have "
+                "separate optimizers. For the whole model's norm, name the optimizer and set optimizer.clip."
             )
-        return resolved
+        has_replicas = problem.n_workers > problem.workers_per_model
+        is_coupled = bool(problem.stages.params.tied) or self.clip is not None
+        return replace(resolved, steps_jointly=has_replicas or is_coupled)
+
+    @property
+    def clip(self) -> float | None:
+        """The limit on the norm of the whole model's gradient, if there is one."""
+        return self.optimizer.arguments.get("clip")
 
     def _bypasses_optimizer(self, problem: Any) -> bool:
         return problem.n_workers > problem.workers_per_model  # Several pipelines average their stages.
@@ -97,11 +111,15 @@ class StageAlgorithm(WithOptimizer):
         if not leaves:  # The stage is frozen.
             return StageState(params, None)
         state = StageState(params, self.optimizer.transformation().init(params))
-        if self.accumulate == 1:
+        if self._steps_at_once:
             return state
         return state._replace(
             total=jax.tree.map(jnp.zeros_like, params), weight=jnp.zeros((), leaves[0].dtype)
         )
+
+    @property
+    def _steps_at_once(self) -> bool:
+        return self.accumulate == 1 and not self.steps_jointly
 
     def eval_params(self, state):
         """Return the parameters of the stage whose state is ``state``."""
@@ -182,23 +200,37 @@ class StageAlgorithm(WithOptimizer):
         """
         if not jax.tree.leaves(state.x):  # The stage is frozen.
             return state
-        if self.accumulate == 1:
+        if self._steps_at_once:
             return StageState(*self.optimizer.descend(state.x, gradient, state.optimizer))
-        # stage.weight is the weight of this batch's loss.
-        gradient_sum = add_weighted(state.total, gradient, stage.weight)
-        weight_sum = state.weight + stage.weight
-        mean_gradient = jax.tree.map(lambda leaf: share_of(leaf, weight_sum), gradient_sum)
-        x, optimizer = self.optimizer.descend(state.x, mean_gradient, state.optimizer)
-        stepped = StageState(x, optimizer, *jax.tree.map(jnp.zeros_like, (gradient_sum, weight_sum)))
+        total = add_weighted(state.total, gradient, stage.weight)
+        state = state._replace(total=total, weight=state.weight + stage.weight)
+        if self.steps_jointly:  # The step is an event of its own, which follows the messages.
+            return state
         # The batch index stage.count is traced, so the step is always computed, and kept only if it is due.
         is_due = (stage.count + 1) % self.accumulate == 0
-        return choose(is_due, stepped, state._replace(total=gradient_sum, weight=weight_sum))
+        return choose(is_due, self.step(state), state)
+
+    def step(self, state: StageState, total_norm: jax.Array | None = None) -> StageState:
+        """Take one optimizer step with the weighted mean of the collected gradients, and return the new state.
+
+        Args:
+            state: The stage's state.
+            total_norm: The norm of ``state.total`` over all stages, if they have computed it.
+        """
+        if state.weight is None:  # The stage is frozen.
+            return state
+        weight = state.weight
+        if total_norm is not None and self.clip is not None:
+            # No stage's part of this mean exceeds the limit, so its own optimizer does not clip it again.
+            weight = jnp.maximum(weight, total_norm / self.clip)
+        mean_gradient = jax.tree.map(lambda leaf: share_of(leaf, weight), state.total)
+        x, optimizer = self.optimizer.descend(state.x, mean_gradient, state.optimizer)
+        return StageState(x, optimizer, *jax.tree.map(jnp.zeros_like, (state.total, state.weight)))
 
     def message(self, state, local, key) -> tuple[PyTree, PyTree]:
         """Return the parameters as the message to send, together with the unchanged state.
 
-        These messages are used in data-parallel training, in which several pipelines each train a copy of the model. A stage then
-        averages its parameters with the corresponding stage of other pipelines.
+        If the replicas of a pipeline gossip, a stage averages its parameters with the same stage of another replica.
         """
         return state.x, state
 

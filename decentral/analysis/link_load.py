@@ -43,7 +43,7 @@ class LinkLoad(NamedTuple):
         nic_utilization: The utilization of each node's network interface (NIC), shape ``(nodes,)``. It is the larger of the
             values for sending and for receiving.
         omitted_messages: The number of messages that are not included because the trace does not give their route or size.
-            These are the messages of collectives, the exchanges between pipelines, and downloads after outages.
+            These are the messages of collectives, and downloads after outages.
     """
 
     source: np.ndarray
@@ -62,7 +62,7 @@ def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> Lin
     seed = trace.seed_runs[0].seed or 0
     is_mix = where(trace, lambda op: op.pattern == MIX.pattern)
     # Messages on no known link, such as those of collectives and state downloads, are only counted.
-    n_omitted = int(trace.messages_of_events[where(trace, lambda op: op.is_group) & ~is_mix].sum())
+    n_omitted = int(trace.messages_of_events[where(trace, lambda op: not op.sends) & ~is_mix].sum())
     n_omitted += trace.counts.get(FETCH.name, 0)
     # Single messages are listed one by one, and those of mixing steps as counts per link.
     sent = activity(trace).messages
@@ -105,9 +105,8 @@ def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> Lin
 
 def _distinct_links(table: LinkTable) -> tuple[np.ndarray, np.ndarray]:
     """Return the sorted keys of the links between different nodes, and their rows in the table."""
-    # If two nodes have several channels, the trace contains only the one with the largest payload.
-    rows = np.argsort(-table.message_bytes, kind="stable")
-    rows = rows[table.source[rows] != table.target[rows]]
+    # If two nodes have several channels, the trace lists only the messages of the first.
+    rows = np.flatnonzero(table.source != table.target)
     keys, first = np.unique(table.source[rows] << 32 | table.target[rows], return_index=True)
     return keys, rows[first]
 

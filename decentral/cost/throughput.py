@@ -442,28 +442,27 @@ def _exchanges_of_events(trace: Trace, environment: Environment) -> np.ndarray:
     is_group = where(trace, lambda op: op.is_group)
     messages = trace.messages_of_events
     if environment.costs.stages:
-        return messages * _is_pairwise(trace)
+        # An all-reduce has one event "pool" for each replica but the first.
+        replicas = trace.n_workers // len(environment.costs.stages)
+        is_pool = where(trace, lambda op: op.instruction == "pool")
+        return messages * where(trace, lambda op: op.pattern == EXCHANGE.pattern) + is_pool * replicas / max(
+            replicas - 1, 1
+        )
     if is_group.any():
         return is_group * trace.n_workers
     return messages / 2 if environment.has_server else messages
 
 
 def _bytes_of_events(trace: Trace, environment: Environment) -> np.ndarray:
-    """Return the bytes of each event. A pipeline's activations are counted when their batch is complete."""
+    """Return the bytes of each event."""
     costs = environment.costs
     attempts = environment.cluster_or_default.faults.mean_attempts
     messages = trace.messages_of_events * (attempts if has_collectives(trace.ops) else 1)
     if costs.stages:
-        batch_bytes = np.sum(costs.activation_bytes) + (len(costs.stages) - 1) * costs.error_bytes
-        exchanged_bytes = messages * _is_pairwise(trace) * float(costs.message_bytes)
-        return trace.gradients_of_events * float(batch_bytes) + exchanged_bytes
+        return np.array([costs.pipeline_bytes(op) for op in trace.ops])[trace.op]
     message_bytes = np.array([_message_bytes(op, costs) for op in trace.ops])
     state_bytes = np.array([costs.state_bytes * (op == FETCH) for op in trace.ops], float)
     return messages * message_bytes[trace.op] + attempts * state_bytes[trace.op]
-
-
-def _is_pairwise(trace: Trace) -> np.ndarray:
-    return where(trace, lambda op: op.pattern == EXCHANGE.pattern)
 
 
 def _message_bytes(op: Op, costs: StepCosts) -> float:

@@ -37,9 +37,6 @@ def choose_executor(requested: str, problems: Sequence[Problem], devices: Device
     if reason:
         return "sequential"
     problem = problems[0]
-    is_pipeline = problem.workers_per_model > 1
-    if is_pipeline:
-        return "batched"
     is_large = parameters_of(problem) >= LARGE_PARAMETERS or problem.has_costly_gradient
     return "sequential" if is_large else "batched"
 

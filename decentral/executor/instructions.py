@@ -29,6 +29,7 @@ from decentral.problem.model_state import (
     with_start,
     without_start,
 )
+from decentral.problem.stage_pass import pooled
 
 __all__ = ["INSTRUCTIONS"]
 
@@ -480,8 +481,31 @@ def update(worker: Actor, stage: Actor, error, stash) -> tuple[PyTree, ...]:
     return None, stage.stage.finish(state), None, None
 
 
+def pool(worker: Actor, stage: Actor, replica: Actor) -> tuple[None, PyTree, None]:
+    """Add a replica's gradients to those of a stage, which is one term of their all-reduce."""
+    return None, pooled(stage.state, replica.state), None
+
+
+def copy_stage(worker: Actor, stage: Actor, replica: Actor) -> tuple[None, PyTree, None]:
+    """Give a stage the result of an all-reduce, which a replica holds."""
+    return None, replica.state, None
+
+
+def report(worker: Actor, stage: Actor, joint) -> tuple[None, None, PyTree]:
+    """Add a stage's part to the norm of the gradient and to the gradients of tied weights."""
+    return None, None, stage.stage.report(stage.state.algorithm.total, joint)
+
+
+def step_stage(worker: Actor, stage: Actor, *joint) -> tuple[PyTree, ...]:
+    """Update a stage with the gradients that it has collected, and with the sums over all stages if there are any."""
+    state = stage.state.algorithm
+    total, norm = stage.stage.joined(state.total, *joint) if joint else (state.total, None)
+    state = stage.algorithm.step(state._replace(total=total), norm)
+    return None, stage.stage.finish(state), *(None,) * len(joint)
+
+
 def exchange_stages(worker: Actor, first: Actor, second: Actor) -> tuple[None, PyTree, PyTree]:
-    """Execute an instantaneous gossip exchange between the same stage of two data-parallel pipelines."""
+    """Average the same stage of two replicas, which have both waited for the messages."""
     return None, *exchange(exchanging_stage(first, 0), exchanging_stage(second, 1))
 
 
@@ -498,6 +522,11 @@ STAGE_INSTRUCTIONS: dict[str, Callable] = {
     "error": error,
     "update": update,
     "release": nothing,
+    "pool": pool,
+    "copy": copy_stage,
+    "report": report,
+    "step": step_stage,
+    "joint_step": step_stage,
 }
 """The function that computes each type of pipeline event, by the name of the op without the kind of stage."""
 

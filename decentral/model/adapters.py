@@ -65,8 +65,9 @@ def from_loss(
         mup_base: A narrower copy of the model's ``params``. It puts the model in the maximal update
             parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
         stages: The layers, for pipelines and direct feedback alignment (see :doc:`/models`). They are a list or a dictionary of
-            functions ``stage(params, x)`` from input to output. Each takes its own entry of ``params``, or each takes all of
-            ``params``. They must reproduce ``loss``, which is checked on one batch.
+            functions ``stage(params, x)`` from input to output. A dictionary gives each the entry of ``params`` with its name. A
+            list gives each the entry at its position if ``params`` is a list, and otherwise all of ``params``. They must
+            reproduce ``loss``, which is checked on one batch.
         output_loss: The function ``(output of the last stage, batch) -> mean loss``. By default it is derived from ``loss``,
             which is impossible if stages have auxiliary losses.
         **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.
@@ -98,7 +99,7 @@ def from_loss(
             loss, mup_base, state=state, frozen=frozen, evaluate=evaluate, dtype=dtype
         )
     if stages is not None or output_loss is not None:
-        declare_stages(model, stages, params, output_loss)
+        declare_stages(model, stages, output_loss)
     return ModelProblem(model, data, **options)
 
 
@@ -145,8 +146,9 @@ def from_torch(
             in float32. This is the default for a module with bfloat16 parameters.
         state_buffers: The names, or shell-style patterns, of further buffers that belong to each worker's non-trainable state.
             Buffers that change in the first batch are detected automatically, so list only those that change later.
-        stages: The steps of the forward pass, for pipelines and direct feedback alignment. Each is a submodule, its name, a new
-            module around submodules, or a function. A ``Sequential`` container needs no list.
+        stages: The blocks between which pipelines and direct feedback alignment cut the forward pass, as a list of submodules or
+            their names, or as the name of such a list. The default is the ``Sequential`` or ``ModuleList`` with the most
+            parameters. The blocks must run once and in order, and take the activations as their first argument.
         mup_base: A narrower copy of the model. It puts the model in the maximal update
             parametrization (µP), which rescales some initial weights (see :doc:`/learned`).
         **options: The keyword arguments of :class:`ModelProblem`, such as ``n``, ``batch_size`` and ``validation``.

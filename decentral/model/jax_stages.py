@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -31,10 +31,12 @@ from decentral.model.stages import (
     StageOutput,
     Stages,
     among_zeros,
+    check_inverses,
     check_same_loss,
     floats,
     is_float,
     key_shape,
+    relative_error,
     reporting_errors,
     shown,
     warn_of_stale_state,
@@ -134,17 +136,10 @@ def traced_stages(
     entries: list[Any] = [0] if isinstance(batch, tuple | list) else []
     if isinstance(batch, Mapping):
         entries = sorted(batch, key=lambda name: name not in _INPUT_NAMES)
-    return first_success(
-        partial(_traced_stages, model, functions, batch, entry, output_loss) for entry in (*entries, None)
-    )
-
-
-def first_success(attempts: Iterable[Callable[[], Stages]]) -> Stages:
-    """Return the first result. If all attempts fail, raise the error of the one that got through the most stages."""
     errors = []
-    for attempt in attempts:
+    for entry in (*entries, None):
         try:
-            return attempt()
+            return _traced_stages(model, functions, batch, entry, output_loss)
         except InvalidInput as error:
             errors.append(error)
 
@@ -152,7 +147,7 @@ def first_success(attempts: Iterable[Callable[[], Stages]]) -> Stages:
         position = re.fullmatch(r"stages\[(\d+)\]", error.name)
         return int(position[1]) if position else np.inf
 
-    raise max(errors, key=progress)
+    raise max(errors, key=progress)  # This attempt got through the most stages.
 
 
 def _traced_stages(
@@ -282,7 +277,7 @@ def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: C
     activations, auxiliary_loss, new_state = _run(stages.forward, *arguments)
     dtype = model.compute_dtype or model.dtype
     tolerance = float(jnp.finfo(dtype).eps) ** 0.5
-    _check_inverses(stages, activations, arguments, tolerance)
+    check_inverses(stages, activations, arguments, tolerance, _run)
     if output_loss is None:
         # Cut the model's loss at the intermediate array whose value equals the last stage's output.
         candidates = _output_candidates(loss, arguments, output_size)
@@ -292,7 +287,8 @@ def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: C
     ):
         staged_loss = _run(partial(output_error, output_loss), activations[-1], batch).loss
     model_loss, expected_state = _run(model._training_loss, *arguments, model.frozen)
-    check_same_loss(staged_loss + auxiliary_loss, model_loss.value, dtype)
+    advice = "List every step of the forward pass in stages, in order, including activation functions and skip connections."
+    check_same_loss(staged_loss + auxiliary_loss, model_loss.value, dtype, advice)
     warn_of_stale_state(model.initial_state(), new_state, expected_state)
     return output_loss
 
@@ -301,7 +297,7 @@ def _matching_loss(
     candidates: list[tuple[jax.Array, Callable]], output: jax.Array, tolerance: float
 ) -> Callable:
     """Return the loss function of the candidate whose value equals the last stage's output."""
-    errors = [_relative_error(value.ravel(), output.ravel()) for value, _ in candidates]
+    errors = [relative_error(value.ravel(), output.ravel()) for value, _ in candidates]
     if not min(errors, default=np.inf) <= tolerance:
         raise Conflict(
             "stages",
@@ -357,30 +353,6 @@ def _output_candidates(loss: Callable, arguments: tuple, size: int) -> list[tupl
     # Run the whole program once, with the candidates as its outputs.
     values = _run(partial(evaluate, jaxpr.invars, jaxpr.eqns, list(tails)), *arguments)
     return list(zip(values, tails.values(), strict=True))
-
-
-def _check_inverses(stages: Stages, activations: list[PyTree], arguments: tuple, tolerance: float) -> None:
-    params, state, _, key = arguments
-    for j, stage_arrays in enumerate(
-        zip(stages.params.split(params), stages.state.split(state), strict=True)
-    ):
-        if not stages[j].is_reversible:
-            continue
-        with reporting_errors(f"stages[{j}]", "The inverse must return the stage's input, but it failed"):
-            inputs = _run(stages[j].inverse, *stage_arrays, activations[j + 1], jax.random.fold_in(key, j))
-            error = np.max(jax.tree.leaves(jax.tree.map(_relative_error, inputs, activations[j])))
-        if not error <= tolerance:  # The negation also catches NaN.
-            raise Conflict(
-                "stages",
-                f"The inverse of stage {j} reconstructs its input with a relative error of {error:.2g}, but at most "
-                f"{tolerance:.2g} is allowed. Correct the inverse, or remove it so that the stage stores its inputs.",
-            )
-
-
-def _relative_error(actual: Any, expected: Any) -> float:
-    actual = np.nan_to_num(np.asarray(actual, float), nan=np.inf)
-    expected = np.nan_to_num(np.asarray(expected, float))
-    return float(np.abs(actual - expected).max() / (np.abs(expected).max() or 1))
 
 
 def _run(function: Callable, *arguments: Any) -> Any:

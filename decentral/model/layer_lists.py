@@ -69,11 +69,11 @@ def call_layer(layer: Callable, x: Any, **keywords: Any) -> Any:
         positional = x if isinstance(x, tuple) else ()
         named = keywords | x if isinstance(x, dict) else keywords
         try:
-            bound = inspect.signature(getattr(layer, "forward", layer)).bind(*positional, **named)
+            bound = inspect.signature(layer).bind(*positional, **named)
         except (TypeError, ValueError):
             return layer(x, **keywords)
         # The optional second argument of an Equinox layer is not an activation.
-        if "state" in named or "state" not in bound.arguments or hasattr(layer, "forward"):
+        if "state" in named or "state" not in bound.arguments:
             return layer(*positional, **named)
     return layer(x, **keywords)
 
@@ -130,24 +130,15 @@ def moved(layers: Sequence[Any], model: Any, copy: Any, module_type: type) -> li
             for name, child in _children(original, module_type).items()
             if name in copied_children
         ]
-    return redirected(layers, copy_by_id, module_type)
-
-
-def redirected(layers: Sequence[Any], replacements: Mapping[int, Any], module_type: type) -> list[Any]:
-    """Return layers that refer to a copy of the model, leaving the given ones unchanged.
-
-    ``replacements`` holds the parts of the copy, by the ``id`` of the original part.
-    """
-    known = dict(replacements)
 
     def visit(value: Any) -> Any:
-        if id(value) not in known:
-            known[id(value)] = value  # A reference cycle ends here.
+        if id(value) not in copy_by_id:
+            copy_by_id[id(value)] = value  # A reference cycle ends here.
             old = _children(value, module_type)
             new = {name: visit(child) for name, child in old.items()}
             if any(new[name] is not old[name] for name in old):
-                known[id(value)] = _with_children(value, new)
-        return known[id(value)]
+                copy_by_id[id(value)] = _with_children(value, new)
+        return copy_by_id[id(value)]
 
     return [visit(layer) for layer in layers]
 

@@ -140,7 +140,8 @@ def revnet(
     - Global average pooling and a dense layer.
 
     Batch normalization keeps running statistics, which are averaged along with the model and used for evaluation. For
-    RevNet18, set ``widths=(64, 128, 256, 512)`` and ``blocks=(2, 2, 2, 2)``, which gives 10 pipeline stages.
+    RevNet18, set ``widths=(64, 128, 256, 512)`` and ``blocks=(2, 2, 2, 2)``, which gives 10 pipeline stages. Its blocks are those
+    of ``models_RevNet.py`` in https://github.com/stephane-rivaud/PETRA.
 
     Further arguments, such as ``partition`` and ``batch_size``, are described in :func:`mlp`.
 

@@ -56,6 +56,7 @@ def network_problem(kind: str, network: Network, dataset: DataSet, options: Trai
         weights=options.weights,
         eval_batch_size=EVAL_BATCH_SIZE,
         exact_loss=True,
+        transposed_activations=False,
         initial_per_worker=options.initial == "per_worker",
         tokens_per_sample=dataset.shape[0] if dataset.language else None,
         best_loss=dataset.language.entropy_rate if dataset.language else None,

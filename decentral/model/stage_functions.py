@@ -14,8 +14,8 @@ import jax.numpy as jnp
 from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput
 from decentral.model.jax_adapter import JaxModel
-from decentral.model.jax_stages import JaxStage, first_success, traced_stages
-from decentral.model.stages import StageOutput, Stages
+from decentral.model.jax_stages import JaxStage, traced_stages
+from decentral.model.stages import StageOutput, Stages, key_shape
 
 _OPTIONAL_ARGUMENTS = ("state", "key", "rng", "frozen", "train")
 
@@ -73,8 +73,8 @@ def reversible(branch: Callable, init: Callable[[jax.Array], PyTree] | None = No
     return Stage(init, apply, inverse)
 
 
-def declare_stages(model: JaxModel, functions: Any, params: Any, output_loss: Callable | None) -> None:
-    """Give a model the stages that a user has passed to ``from_loss`` together with ``params``.
+def declare_stages(model: JaxModel, functions: Any, output_loss: Callable | None) -> None:
+    """Give a model the stages that a user has passed to ``from_loss``.
 
     The stages are traced later, when ``model.find_stages`` is called with an example batch.
     """
@@ -83,30 +83,19 @@ def declare_stages(model: JaxModel, functions: Any, params: Any, output_loss: Ca
         raise InvalidInput("stages", functions, "a list or a dictionary of functions stage(params, x)")
 
     def find_stages(batch: PyTree) -> Stages:
-        # JAX sorts dictionaries, so their order must be read from the user's own object.
-        is_init_function = callable(params) and jax.tree.leaves(params) == [params]
-        initial_params = params(jax.random.key(0)) if is_init_function else params
-        functions_and_paths = list(_with_paths(functions, initial_params, ()))
-        # A function may expect its own entry of the parameters or all of them, so both forms are tried.
-        on_entries = [
-            _whole_model_stage(function, path, model.frozen) for function, path in functions_and_paths
-        ]
-        on_all_params = [
-            _whole_model_stage(function, (), model.frozen) for function, _ in functions_and_paths
-        ]
-        return first_success(
-            partial(traced_stages, model, form, batch, output_loss) for form in (on_entries, on_all_params)
-        )
+        params = jax.eval_shape(model.initial_params, key_shape())
+        stages = [_whole_model_stage(*pair, model.frozen) for pair in _with_paths(functions, params, ())]
+        return traced_stages(model, stages, batch, output_loss)
 
     model.find_stages = find_stages
     model.declares_stages = True
 
 
 def _with_paths(functions: Any, params: PyTree, path: tuple) -> Iterator[tuple[Callable, tuple]]:
-    """Pair each function with the path of its parameters, by name in a dictionary and by position in a list.
+    """Pair each function with the path of its parameters.
 
-    ``functions`` is a stage function, or a nested list or dictionary of them. ``params`` is the matching
-    subtree of the parameters, to which the keys in ``path`` lead. Entries are the children of that subtree.
+    ``functions`` is a stage function, or a nested list or dictionary of them, and ``path`` leads to the subtree ``params``.
+    A dictionary selects entries by name. A list selects those of a list by position, and otherwise passes on the whole subtree.
     """
     if callable(functions):
         yield functions, path
@@ -115,29 +104,15 @@ def _with_paths(functions: Any, params: PyTree, path: tuple) -> Iterator[tuple[C
         for name, function in functions.items():
             yield from _with_paths(function, _entry(params, (name,)), (*path, name))
         return
-    entry_paths = [(name,) for name in _names(params)]
-    # A nested container and a function of (params, x) need an entry, unlike a function of x alone.
-    takes_params = [not callable(function) or len(_data_arguments(function)) > 1 for function in functions]
-    # With too few entries for the functions, lists are expanded. For example, the four functions
-    # [stem, block, block, head] match the parameters {"stem": ..., "blocks": [..., ...], "head": ...}.
-    if len(entry_paths) < sum(takes_params):
-        entry_paths = list(_paths_of_blocks(params))
-    unassigned_paths = iter(entry_paths)
-    for function, needs_entry in zip(functions, takes_params, strict=True):
+    positions = _names(params) if isinstance(params, list | tuple) else []
+    unassigned = ((position,) for position in positions)
+    for function in functions:
         # A function of x alone consumes an entry only if there is exactly one entry per function.
-        consumes_entry = needs_entry or len(entry_paths) == len(functions)
-        # Without an entry, the empty path leaves the function with the whole subtree.
-        entry_path = next(unassigned_paths, ()) if consumes_entry else ()
+        has_entry = (
+            not callable(function) or len(_data_arguments(function)) > 1 or len(positions) == len(functions)
+        )
+        entry_path = next(unassigned, ()) if has_entry else ()
         yield from _with_paths(function, _entry(params, entry_path), (*path, *entry_path))
-
-
-def _paths_of_blocks(params: PyTree) -> Iterator[tuple]:
-    """Yield the path of each entry, where a list of blocks counts as one entry per block."""
-    for name in _names(params):
-        if isinstance(params[name], list):
-            yield from ((name, index) for index in range(len(params[name])))
-        else:
-            yield (name,)
 
 
 def _names(tree: PyTree) -> list:

@@ -6,6 +6,8 @@ import abc
 import dataclasses
 import itertools
 import math
+import operator
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
@@ -202,6 +204,13 @@ class Partition:
         values = dict(enumerate(jax.tree.leaves(rest))) | values
         return jax.tree.structure(self.shapes).unflatten(values[index] for index in range(len(values)))
 
+    @cached_property
+    def tied(self) -> dict[int, jax.ShapeDtypeStruct]:
+        """The shapes of the arrays that several stages use, by their indices."""
+        shapes = jax.tree.leaves(self.shapes)
+        uses = Counter(jax.tree.leaves(self.indices))
+        return {index: shapes[index] for index, count in uses.items() if count > 1}
+
     def owners(self) -> dict[str, list[int]]:
         """Return the stages that use each array, by the array's dotted name."""
         paths = [path for path, _ in jax.tree.leaves_with_path(self.shapes)]
@@ -231,6 +240,8 @@ class Stages:
             The default is the stage's position.
         labels: For each stage, a value that stages of one kind must share, such as their µP roles.
         takes_any_batch_size: Whether the stages and the loss also accept batches of other sizes than the example.
+        transposed: Whether the activations have their first two axes in the opposite order to the model's output, or None if
+            the user has not said so.
 
     Raises:
         InvalidInput: A trainable parameter belongs to no stage.
@@ -245,6 +256,7 @@ class Stages:
     streams: Sequence[PyTree] = ()
     labels: Sequence[Hashable] = ()
     takes_any_batch_size: bool = False
+    transposed: bool | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "batch", jax.eval_shape(lambda batch: batch, self.batch))
@@ -318,7 +330,16 @@ class Stages:
     @property
     def widths(self) -> list[int]:
         """For each stage but the last, the length of the feedback signal that it receives for one error vector."""
-        return [sum(feedback_widths(output, self.scores)) for output in self.boundaries]
+        return [
+            sum(feedback_widths(jax.eval_shape(self.like_scores, output), self.scores))
+            for output in self.boundaries
+        ]
+
+    def like_scores(self, activations: PyTree) -> PyTree:
+        """Bring the axes of activations into the order of the model's output, or back."""
+        return jax.tree.map(
+            lambda leaf: leaf.swapaxes(0, 1) if self.transposed and leaf.ndim > 1 else leaf, activations
+        )
 
     @cached_property
     def arguments(self) -> list[tuple[PyTree, PyTree, PyTree]]:
@@ -431,15 +452,44 @@ class Stages:
         return self.grouped(starts)
 
 
-def check_same_loss(of_stages: Any, of_model: Any, compute_dtype: Any) -> None:
+def check_same_loss(of_stages: Any, of_model: Any, compute_dtype: Any, advice: str) -> None:
     """Raise :class:`~decentral.InvalidInput` unless the stages' loss equals the model's up to rounding in ``compute_dtype``."""
     tolerance = max(1e-5, 2 * float(jnp.finfo(compute_dtype).eps))
     if not math.isclose(float(of_stages), float(of_model), rel_tol=tolerance, abs_tol=1e-7):
         raise Conflict(
             "stages",
-            f"The stages give the loss {float(of_stages):.7g} on a batch, but the model gives {float(of_model):.7g}. List "
-            "every step of the forward pass in stages, in order, including activation functions and skip connections.",
+            f"The stages give the loss {float(of_stages):.7g} on a batch, but the model gives {float(of_model):.7g}. {advice}",
         )
+
+
+def check_inverses(
+    stages: Stages,
+    activations: list[PyTree],
+    arguments: tuple,
+    tolerance: float,
+    run: Callable = operator.call,
+) -> None:
+    """Check each inverse on the results of ``stages.forward(*arguments)``. ``run(function, *values)`` may compile it."""
+    params, state, _, key = arguments
+    for j, arrays in enumerate(zip(stages.params.split(params), stages.state.split(state), strict=True)):
+        if not stages[j].is_reversible:
+            continue
+        with reporting_errors(f"stages[{j}]", "The inverse must return the stage's input, but it failed"):
+            inputs = run(stages[j].inverse, *arrays, activations[j + 1], stage_key(key, stages.streams[j]))
+            error = np.max(jax.tree.leaves(jax.tree.map(relative_error, inputs, activations[j])))
+        if not error <= tolerance:  # The negation also catches NaN.
+            raise Conflict(
+                "stages",
+                f"The inverse of stage {j} reconstructs its input with a relative error of {error:.2g}, but at most "
+                f"{tolerance:.2g} is allowed. Correct the inverse, or remove it so that the stage stores its inputs.",
+            )
+
+
+def relative_error(actual: Any, expected: Any) -> float:
+    """Return the largest difference of two arrays, relative to the largest expected magnitude."""
+    actual = np.nan_to_num(np.asarray(actual, float), nan=np.inf)
+    expected = np.nan_to_num(np.asarray(expected, float))
+    return float(np.abs(actual - expected).max() / (np.abs(expected).max() or 1))
 
 
 def warn_of_stale_state(initial: PyTree, of_stages: PyTree, of_model: PyTree) -> None:

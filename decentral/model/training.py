@@ -7,6 +7,7 @@ parameters and the model state at which a gradient is computed.
 from __future__ import annotations
 
 import copy
+import dataclasses
 import hashlib
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -114,6 +115,8 @@ class ModelProblem(Problem):
         tokens_per_sample: The number of tokens in a sample. If it is known, results also report the perplexity and can be plotted
             against the number of tokens. It is inferred for a :class:`Tokens` data set, and for data with a field ``input_ids``
             whose sequences all have the same length.
+        transposed_activations: For feedback alignment, whether the activations between stages have their first two axes in the
+            opposite order to the model's output, such as ``(length, batch, width)`` for logits ``(batch, length, classes)``.
         roles: A pytree with one :class:`Role` per parameter tensor, for a model that is already written in the maximal update
             parametrization (µP). Its initialization, output multiplier and attention scale are left as they are.
         mup_base: A function that builds a narrower model from an example batch, relative to which ``model`` is converted to µP.
@@ -160,6 +163,7 @@ class ModelProblem(Problem):
         eval_samples: int | None = None,
         evaluate_training: bool | None = None,
         tokens_per_sample: int | None = None,
+        transposed_activations: bool | None = None,
         roles: PyTree = None,
         mup_base: Callable[[PyTree], Model] | None = None,
         exact_loss: bool = False,
@@ -170,6 +174,7 @@ class ModelProblem(Problem):
         name: str = "model",
     ) -> None:
         self.model = model
+        self._transposed = transposed_activations
         self.name = name
         self.dtype = model.dtype
         self.model_state = check_choice("problem.model_state", model_state, MODEL_STATES)
@@ -339,7 +344,9 @@ class ModelProblem(Problem):
     def _model_stages(self) -> Stages | None:
         with jax.core.eval_context():
             stages = self.model.stages(self._example_batch)
-            return None if stages is None else stages.without_parameter_free()
+            if stages is None:
+                return None
+            return dataclasses.replace(stages, transposed=self._transposed).without_parameter_free()
 
     def pipelined(self, stages: int | None = None, *, distinct: bool = False) -> ModelProblem:
         """Return the problem as pipeline algorithms train it. A run calls this method itself.
@@ -353,7 +360,7 @@ class ModelProblem(Problem):
             distinct: Whether every stage is compiled separately, so that equal stages can have different optimizer settings.
 
         Raises:
-            InvalidInput: The model has no stages, two stages share a tensor, or the workers cannot form such pipelines.
+            InvalidInput: The model has no stages, two stages share running statistics, or the workers cannot form such pipelines.
         """
         if self.workers_per_model > 1 and stages in (None, self.workers_per_model):
             # The pipelines already have this length, and change only if equal stages must be separated.

@@ -34,7 +34,7 @@ from decentral._internal.config.kinds import made
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import micro_batch_key, stage_key
 from decentral.cluster import optical_unit
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number, warn
 from decentral.model.stages import Stages, feedback_widths, floats, is_float, shown
 from decentral.optical.projection import Dense, fold, words_of
 from decentral.optical.unit import OpticalUnit
@@ -419,7 +419,8 @@ class Feedback:
         for layer in reversed(range(len(stages))):
             # For a hidden layer, the feedback signal replaces the gradient from the layer above.
             if self.kind != "backprop" and layer < len(stages) - 1:
-                cotangent = self.cotangent(error, activations[layer + 1], layer, unit_key, noise_key)
+                outputs = stages.like_scores(activations[layer + 1])
+                cotangent = stages.like_scores(self.cotangent(error, outputs, layer, unit_key, noise_key))
             dropout_key = stage_key(key, stages.streams[layer])
             gradient, cotangent, _ = stages[layer].backward(
                 layer_params[layer],
@@ -546,10 +547,16 @@ def _checked_stages(feedback: Feedback, problem: Problem) -> Stages:
         if feedback.is_random and not widths[layer]:
             message = (
                 f"This layer returns {shown(outputs)}. Feedback alignment needs a floating-point output whose shape starts "
-                f"with {list(leading_shape)}, like that of the network's final output. Change the layer's output, "
-                "or remove the feedback setting."
+                f"with {list(leading_shape)}, like that of the network's final output. If its first two axes are in "
+                "the opposite order, such as (length, batch), create the problem with transposed_activations=True."
             )
             raise Conflict(f"stages[{layer}]", message)
+    sequences = [leaf.shape for leaf in jax.tree.leaves(stages.boundaries) if leaf.ndim == 3]
+    if feedback.is_random and stages.transposed is None and any(shape[0] == shape[1] for shape in sequences):
+        warn(
+            "The first two axes of the activations have the same size, so feedback alignment cannot check that they are in the "
+            "order of the model's output. Create the problem with transposed_activations=False if they are, or else with True."
+        )
     return stages
 
 

@@ -55,10 +55,10 @@ _PREFERRED = {
         _LINES,
         (
             "gossip a2cid2 dadao adpsgd dpsgd sgd localsgd diloco",
-            "continuized _ noloco msda adom gradienttracking sgp choco",
+            "continuized pipedream noloco msda adom gradienttracking sgp choco",
             "dpu petra wp acco dfa demo asynclocalsgd streamingdiloco",
             "halos decoupleddiloco sparseloco fedbuff momentumlookahead ringleader extra d2",
-            "gasloc quasiglobalmomentum relaysgd clippedgossip ltadmm sparta",
+            "gasloc quasiglobalmomentum relaysgd clippedgossip ltadmm sparta gpipe onefoneb",
         ),
         strict=True,
     )

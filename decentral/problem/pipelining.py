@@ -62,30 +62,22 @@ def pipeline_lengths(problem: Any) -> list[int]:
 def pipeline_stages(problem: Any, count: int, *, distinct: bool) -> Stages:
     """Group the stages of a ``ModelProblem`` into one stage for each of a pipeline's ``count`` workers.
 
-    Equal stages share their compiled code unless their ``labels`` differ. With ``distinct``, none share it.
+    Equal stages share their compiled code unless their ``labels`` differ. With ``distinct`` or tied weights, none do.
     """
-    _check_no_shared_tensors(problem.stages)
+    for name, owners in problem.stages.state.owners().items():
+        if len(owners) > 1:
+            message = (
+                f"The stages {owners[0]} and {owners[-1]} both update {name}. Give each stage its own layer."
+            )
+            raise Conflict("stages", message)
     stages = problem.stages.balanced(count)
-    if distinct:
+    if distinct or stages.params.tied:
         return dataclasses.replace(stages, labels=range(count))
     if problem.roles is None:
         return stages
     # The µP roles of a stage's tensors scale its updates, so stages with other roles need their own code.
     roles_by_stage = [tuple(jax.tree.leaves(roles)) for roles in stages.params.split(problem.roles)]
     return dataclasses.replace(stages, labels=roles_by_stage)
-
-
-def _check_no_shared_tensors(stages: Stages) -> None:
-    """Raise an error if a parameter or an array of the state belongs to several stages."""
-    for partition in (stages.params, stages.state):
-        for name, owners in partition.owners().items():
-            if len(owners) > 1:
-                raise Conflict(
-                    "stages",
-                    f"The stages {owners[0]} and {owners[-1]} share the tensor {name}, but each stage of a pipeline updates its "
-                    "own. Untie the weights (in PyTorch, head.weight = nn.Parameter(head.weight.detach().clone())), "
-                    "or use a method without a pipeline.",
-                )
 
 
 def check_same_stages(problems: Sequence[Any]) -> None:

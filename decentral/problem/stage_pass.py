@@ -18,7 +18,7 @@ from decentral._internal.arrays import share_of, zero_if_weightless
 from decentral._internal.jaxpr.external import external_call
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import micro_batch_key, stage_key
-from decentral.problem.model_state import BatchLog, TrainingState
+from decentral.problem.model_state import BatchLog, TrainingState, is_floating
 from decentral.problem.pipelining import Stages
 
 
@@ -31,6 +31,18 @@ class WithLoss(NamedTuple):
     message: Any
     weights: jax.Array
     loss: jax.Array
+
+
+class JointGradient(NamedTuple):
+    """What the stages of a pipeline add up before they update together.
+
+    Attributes:
+        tied: The gradients of the tied weights, by their indices among the model's arrays.
+        squared_norm: The squared norm of all other gradients.
+    """
+
+    tied: dict[int, jax.Array]
+    squared_norm: jax.Array
 
 
 def scan_batches(
@@ -78,6 +90,7 @@ class StagePass:
     Attributes:
         is_first: Whether this is the first stage.
         is_reversible: Whether :meth:`inverse` is available.
+        has_reversible_stages: Whether any stage of the pipeline is reversible.
         count: The index of the batch.
     """
 
@@ -109,6 +122,7 @@ class StagePass:
         self._stage = self._stages[self._first_of_kind]
         self.is_first = self._first_of_kind == 0  # The first stage is the only one of its kind.
         self.is_reversible = self._stage.is_reversible and not self.is_first
+        self.has_reversible_stages = any(stage.is_reversible for stage in self._stages.stages[1:-1])
         self.count = count
         self._position = position
         self._state = state
@@ -168,12 +182,13 @@ class StagePass:
         if self._first_of_kind == len(self._stages) - 1:
             return error
         noise_key = feedback.noise_key(self._worker_key, self.count)
-        shapes = self._stages.boundaries[self._first_of_kind]
+        shapes = jax.eval_shape(self._stages.like_scores, self._stages.boundaries[self._first_of_kind])
 
         def project(error, index):
-            return feedback.cotangent(
+            signal = feedback.cotangent(
                 error, shapes, self._position, self._feedback_key, micro_batch_key(noise_key, index)
             )
+            return self._stages.like_scores(signal)
 
         return self._map(project, error, self._micro_batch_indices)
 
@@ -218,6 +233,27 @@ class StagePass:
         self._log(loss=sent.loss)
         return sent.message
 
+    def report(self, total: PyTree, joint: JointGradient | None) -> JointGradient:
+        """Add the stage's gradient to those of the earlier stages, if there are any. The simulator calls this method."""
+        zeros = JointGradient(jax.tree.map(jnp.zeros_like, self._stages.params.tied), 0 * self.weight)
+        tied, squared_norm = joint or zeros
+        for index, leaf in zip(self._indices, jax.tree.leaves(total), strict=True):
+            if index in tied:
+                tied = tied | {index: tied[index] + leaf}
+            else:
+                squared_norm += jnp.vdot(leaf, leaf)
+        return JointGradient(tied, squared_norm)
+
+    def joined(self, total: PyTree, joint: JointGradient) -> tuple[PyTree, jax.Array]:
+        """Return the stage's gradient with the sums for its tied weights, and the whole model's norm, for the simulator."""
+        leaves, structure = jax.tree.flatten(total)
+        squared_norm = joint.squared_norm + sum(jnp.vdot(leaf, leaf) for leaf in joint.tied.values())
+        return structure.unflatten(map(joint.tied.get, self._indices, leaves)), jnp.sqrt(squared_norm)
+
+    @property
+    def _indices(self) -> list[int]:
+        return jax.tree.leaves(self._stages.params.indices[self._first_of_kind])
+
     def finish(self, algorithm_state: Any) -> TrainingState:
         """Return all that the stage stores after this pass. The simulator calls this method."""
         return self._state._replace(algorithm=algorithm_state)
@@ -236,6 +272,22 @@ class StagePass:
         log = self._state.log
         values = {name: jnp.asarray(value, getattr(log, name).dtype) for name, value in values.items()}
         self._state = self._state._replace(log=log._replace(**values))
+
+
+def pooled(ours: TrainingState, theirs: TrainingState) -> TrainingState:
+    """Add the gradients that another replica of a stage has collected, and average the running statistics and losses."""
+    state = ours.algorithm
+    if state.weight is None:  # The stage is frozen.
+        return ours
+    weight = state.weight + theirs.algorithm.weight
+    share = share_of(theirs.algorithm.weight, weight)
+
+    def mean(own, other):
+        return own + (share * (other - own)).astype(own.dtype) if is_floating(own) else own
+
+    total = jax.tree.map(jnp.add, state.total, theirs.algorithm.total)
+    statistics = jax.tree.map(mean, (ours.model_state, ours.log), (theirs.model_state, theirs.log))
+    return TrainingState(state._replace(total=total, weight=weight), *statistics)
 
 
 def add_weighted(total: PyTree, term: PyTree, weight: jax.Array) -> PyTree:

@@ -26,7 +26,7 @@ from decentral.protocol.delays import DelayedGossip
 from decentral.protocol.service import Service
 from decentral.protocol.stop import Stop
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
-from decentral.trace.ops import StageShape
+from decentral.trace.ops import Op, StageShape
 from decentral.trace.trace import SeedRun, Trace
 
 COMMUNICATION_PATTERNS = {
@@ -101,6 +101,7 @@ _AFFECTED_PATTERNS = {
     "restarts": {"sync", "quorum"},
     "steps_rounding": {"sync", "quorum"},
     "one_server": {"sync", "quorum"},
+    "schedule": {"stages"},
 }
 """The communication patterns on which a requirement has an effect."""
 _MESSAGE_FORMATS = ("per_neighbor", "periods", "gradients_per_batch")
@@ -156,6 +157,7 @@ class Requirements:
             The shortest period must be 1. In the other averages, ``receive`` gets the worker's own part.
         gradients_per_batch: The number of consecutive gradients that use the same mini-batch and noise, as variance reduction
             needs. Each takes its own time. It needs ``exact_rounds``, and must divide ``local_steps``.
+        schedule: The schedule of :class:`~decentral.Pipeline` that defines the algorithm, or None if any will do.
         algorithm_name: The name of the algorithm, with which error messages begin. It is ignored in comparisons.
     """
 
@@ -180,6 +182,7 @@ class Requirements:
     per_neighbor: bool = False
     periods: tuple[int, ...] = ()
     gradients_per_batch: int = 1
+    schedule: str | None = None
     algorithm_name: str = dataclasses.field(default="The algorithm", compare=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -345,6 +348,9 @@ class StepCosts:
         model_bytes: The size of the parameters in bytes, which is also the size of a gradient.
         stages: The stages of a pipelined model. Each worker holds one of them.
         activation_bytes: For each pair of consecutive stages, the bytes sent forward and the bytes sent backward per batch.
+        stage_bytes: For each stage, the size of the parameters or gradients that it sends to a replica.
+        joint_bytes: For each stage, the bytes of the norm and of tied gradients that it exchanges with the first stage before an
+            update. It is empty without clipping and tied weights.
         stage_scales: For each stage, the factor by which its workload scales the compute time. If it is empty, all are 1.
         error_bytes: The size in bytes of the error that the last stage sends to each other stage in direct feedback alignment.
         service: The request that each gradient sends to an optical processing unit (OPU), or None.
@@ -374,6 +380,23 @@ class StepCosts:
     replicas: Communicator | None = None
     stage_scales: tuple[float, ...] = ()
     message_shares: tuple[float, ...] = (1.0,)
+    stage_bytes: tuple[int, ...] = ()
+    joint_bytes: tuple[int, ...] = ()
+
+    def pipeline_bytes(self, op: Op) -> float:
+        """Return the bytes that one event of a pipeline sends, as the mean over the stages of its kind."""
+        forward, backward = zip((0, 0), *self.activation_bytes, (0, 0), strict=True)
+        message_bytes = {
+            "forward": forward[1:],
+            "error": [self.error_bytes] * len(self.stages),
+            "report": self.joint_bytes,
+            "pool": self.stage_bytes,
+            "exchange": self.stage_bytes,
+        }.get(op.instruction, backward)
+        sizes = [
+            size for size, stage in zip(message_bytes, self.stages, strict=False) if stage.kind == op.kind
+        ]
+        return op.messages * sum(sizes) / max(len(sizes), 1)
 
 
 @dataclass(frozen=True)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar
 
+import networkx as nx
 import numpy as np
 
 from decentral.cluster import Cluster, Faults
@@ -28,14 +30,25 @@ from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import Context
 from decentral.protocol.feedback_times import dfa_times
 from decentral.protocol.node import Node, NodeProtocol
+from decentral.protocol.overlap import message_s
 from decentral.protocol.service import optical_loads
-from decentral.protocol.stage import BackpropagationStage, FeedbackStage, StagePlan
+from decentral.protocol.stage import BackpropagationStage, FeedbackStage, Meeting, StagePlan
 from decentral.topology import DirectedTopology, Topology
-from decentral.trace.ops import Op, StageShape, feedback_ops, pipeline_ops
+from decentral.topology.schedules import edge_matchings
+from decentral.trace.ops import Op, feedback_ops, pipeline_ops, synchronization_ops
 
-SCHEDULES = ("petra", "gpipe", "1f1b", "backprop", "dfa")
-MAX_WINDOW = 1_000_000_000
-"""The largest integer that is accepted as ``Pipeline.window``. Use ``"unlimited"`` for no limit."""
+SCHEDULES = ("petra", "pipedream", "gpipe", "1f1b", "backprop", "dfa")
+MAX_BATCHES = 1_000_000_000
+"""The largest number of batches that a setting of ``Pipeline`` may have."""
+_SCHEDULES_OF_SETTINGS = {
+    "window": ("petra", "pipedream", "dfa"),
+    "micro_batches": ("gpipe", "1f1b", "dfa"),
+    "turn": SCHEDULES[:-1],
+    "feedback_s": ("dfa",),
+}
+"""The schedules to which a setting applies."""
+_MOST_OPS = 250
+"""The number of event types that a pipeline may have. A trace stores an event's type in one byte."""
 _NEVER = 1 << 62
 """A number of batches that no run reaches, which stands for no limit."""
 _LONG_RUN_BATCHES = 1 << 62
@@ -47,54 +60,14 @@ def _forwarding_workers(n: int, stages: int) -> np.ndarray:
     return np.flatnonzero(np.arange(n) % stages < stages - 1)
 
 
-def check_stages(stages: Sequence[StageShape]) -> None:
-    """Check that a sequence of stages forms a pipeline."""
-    if len(stages) < 2:
-        raise Conflict(
-            "stages",
-            f"A pipeline needs at least 2 stages, but the model has {len(stages)}. Split it into more stages.",
-        )
-    # `takes` and `gives` name a stage's input and output shapes. They are empty at the pipeline's ends.
-    previous_outputs = ("", *(stage.gives for stage in stages))
-    for j, (stage, previous_output) in enumerate(zip(stages, previous_outputs, strict=False)):
-        if stage.takes != previous_output:
-            if j == 0:
-                allowed = "an empty name, because the first stage reads samples"
-            else:
-                allowed = f"{previous_output!r}, which is the name of the output shape of stage {j - 1}"
-            raise InvalidInput(
-                f"stages[{j}].takes",
-                stage.takes,
-                allowed,
-                "A pipeline stage's input must match the output of the stage before it.",
-            )
-        needs_output = j < len(stages) - 1
-        if bool(stage.gives) != needs_output:
-            raise InvalidInput(
-                f"stages[{j}].gives",
-                stage.gives,
-                "a name for the shape of the stage's output, or an empty string if it is the last stage",
-                "Every stage of a pipeline except the last one sends an output to the next stage.",
-            )
-    first_of_kind: dict[str, StageShape] = {}
-    for stage in stages:
-        if first_of_kind.setdefault(stage.kind, stage) != stage:
-            raise Conflict(
-                "stages",
-                f"Two stages of the kind {stage.kind!r} have different input or output shapes. Pipeline stages with the same "
-                "value of 'kind' must compute the same function, so give these two stages different kinds.",
-            )
-
-
 @checks_keywords
 @dataclass(frozen=True)
 class Pipeline(NodeProtocol):
-    """Pipeline parallelism, in which each worker holds one stage of a model: PETRA, GPipe, 1F1B or direct feedback alignment.
+    """Pipeline parallelism, in which each worker holds one stage of a model.
 
     The workers form one or more pipelines of J stages each. Counting from zero, worker ``d * J + j`` holds stage j of pipeline d.
     A batch passes forward through the stages, and its gradients pass backward. The last stage runs the forward and the backward
-    pass as a single pass, which is called ``turn``. A stage begins a pass as soon as the input has arrived and the stage is free
-    (see ``streams``). Older batches go first.
+    pass as a single pass, which is called ``turn``.
 
     For each batch, a worker draws one random compute time from the cluster. The arguments ``forward``, ``backward`` and ``turn``
     give the durations of the passes as multiples of this time.
@@ -103,23 +76,25 @@ class Pipeline(NodeProtocol):
     updates the parameters when it ends, and the trace records it at its end. Simultaneous events are handled in this order:
     arrivals of messages, ends of passes, starts of passes.
 
-    A schedule may *flush* the pipeline: stage 0 then begins no new batch until all batches in flight have finished. The schedules
-    are:
+    *The order of passes.* Every stage has a fixed lead D. It begins the backward pass of batch b after it has begun the forward
+    pass of batch b + D, and the forward pass of batch b + D + 1 after it has finished that backward pass. A gradient is thus D
+    backward passes stale, whatever the durations. A schedule may also *flush* the pipeline after every m batches, so that all
+    passes of a batch see the same parameters.
 
-    * ``petra`` never flushes. Stage 0 begins a batch whenever fewer than ``window`` batches are in flight. With
-      ``window="unlimited"`` stage 0 runs ahead of the other stages, and the staleness of the gradients grows without bound.
-    * ``gpipe`` flushes after each group of ``micro_batches`` batches. If the parameters are updated once per group, all passes of
-      a batch see the same parameters. Every stage but the last runs all forward passes of a group before its first backward pass.
-      The last stage still combines the two passes, which does not change the duration of a group.
-    * ``1f1b`` flushes like ``gpipe``, so the passes of a batch again see the same parameters. However, a stage does not run all
-      forward passes first: stage j has at most J - j batches in progress.
-    * ``backprop`` processes one batch at a time, which is model parallelism without pipelining.
-    * ``dfa`` is direct feedback alignment, which is described next.
+    ============= ============== =======
+    schedule      D at stage j   flushes
+    ============= ============== =======
+    ``petra``     2 (J - 1 - j)  no
+    ``pipedream`` J - 1 - j      no
+    ``1f1b``      J - 1 - j      yes
+    ``gpipe``     m - 1          yes
+    ``backprop``  0              yes
+    ============= ============== =======
 
-    *Direct feedback alignment.* This schedule has no backward pass. The last stage computes the output error of a batch and sends
-    it directly to every other stage. Each stage updates its parameters when the error arrives. The topology must therefore link
-    the last stage to all others, as the topologies ``complete`` and ``pipelines`` (with ``broadcast = true``) do. There are two
-    variants:
+    *Direct feedback alignment.* The schedule ``dfa`` has no backward pass and no fixed order. The last stage computes the output
+    error of a batch and sends it directly to every other stage. Each stage updates its parameters when the error arrives. The
+    topology must therefore link the last stage to all others, as the topologies ``complete`` and ``pipelines`` (with
+    ``broadcast = true``) do. There are two variants:
 
     * With ``micro_batches``, each stage finishes the updates for one group of that many batches before it begins the next group.
       All passes of a batch then see the same parameters, even though the stages begin a group at different times.
@@ -129,18 +104,20 @@ class Pipeline(NodeProtocol):
     max-min fairness. Message sizes come from ``StepCosts.activation_bytes``, or from ``StepCosts.message_bytes`` if no
     activation sizes are given. In the message counts, the activations of a forward pass are counted when the pass starts.
 
-    *Gossip.* With ``gossip_every``, a stage exchanges messages with the same stage of other pipelines, if the topology links the
-    two workers. These exchanges are *atomic*: they happen at the end of a pass and take no time. If the algorithm's exchange
-    conserves a sum over the workers, this protocol conserves it too.
+    *Replicas.* Before each update, the replicas of a stage sum their gradients by a ring all-reduce, whatever the graph. With
+    ``gossip_every``, they average their parameters in pairs instead, and the pairs cycle through matchings of the graph's edges.
+    A stage waits for its partners and their messages before it continues.
+
+    *Clipping and tied weights* need flushes. Before each update, every stage exchanges its squared norm and the gradients of
+    its tied weights with the first stage.
 
     Args:
-        schedule: ``"petra"``, ``"gpipe"``, ``"1f1b"``, ``"backprop"`` or ``"dfa"``.
-        window: The limit on the number of batches in progress, for the schedules ``petra`` and ``dfa``. For ``petra``, it applies
-            to the whole pipeline, may be ``"unlimited"``, and defaults to 2 J - 1. For ``dfa``, it applies to each stage, and
-            defaults to ``micro_batches`` if that is set and to J + 1 otherwise. The values 2 J - 1 and J + 1 are the smallest
-            that keep equally fast stages busy.
+        schedule: One of the schedules above, or ``"dfa"``. The default is the algorithm's own.
+        window: The number of batches in flight, for the schedules without flushes. The leads then fall evenly from ``window - 1``
+            at the first stage to 0 at the last, rounded up. Equal steps, as with ``1 + k (J - 1)``, waste the least time. For
+            ``dfa``, it limits each stage, and defaults to ``micro_batches`` if that is set and to J + 1 otherwise.
         micro_batches: The number of batches between two flushes, which must equal the algorithm's number of batches per update.
-            It is required for ``gpipe`` and ``1f1b``, and optional for ``dfa``.
+            Only ``dfa`` needs it, to turn flushes on.
         forward: The duration of a forward pass, as a multiple of the cluster's compute time.
         backward: The duration of a backward pass, in the same unit as ``forward``. The default is 2. For ``dfa`` it is the
             duration of an update, 1 by default, because no gradient of the inputs is computed.
@@ -151,11 +128,9 @@ class Pipeline(NodeProtocol):
         turn: The duration of the last stage's combined forward and backward pass, in the same unit as ``forward``. The default is
             ``forward + backward``. It cannot be set for ``dfa``.
         streams: The number of passes that a stage can run at a time, like CUDA streams. The default is 2 for ``petra`` and 1
-            otherwise. With 2, a stage can run a forward and a backward pass at the same time. With 1, a forward pass goes first
-            if both are ready, provided that ``window`` allows another batch. This order keeps the later stages supplied with
-            input, and the opposite order would process a fifth fewer batches.
-        gossip_every: The number of backward passes between two gossip exchanges of a stage. A stage exchanges with its
-            counterparts in the other pipelines, one after the other. None disables gossip.
+            otherwise. With 2, a stage can run a forward and a backward pass at the same time.
+        gossip_every: The number of backward passes between two rounds of gossip among the replicas of a stage, or None for
+            all-reduces.
         feedback_s: For ``dfa``, the time in seconds that a separate device needs to compute the random projection of one batch's
             error. The error is sent to the other stages only after this time. Each pipeline has one device, which serves errors
             in order of arrival. For an optical processing unit, this is the frames per batch divided by the frame rate (see
@@ -175,8 +150,8 @@ class Pipeline(NodeProtocol):
     """
 
     runs_live: ClassVar = False
-    schedule: str = "petra"
-    window: int | str | None = None
+    schedule: str | None = None
+    window: int | None = None
     micro_batches: int | None = None
     forward: float = 1.0
     backward: float | None = None
@@ -187,66 +162,69 @@ class Pipeline(NodeProtocol):
     feedback_s: float = 0.0
 
     def __post_init__(self) -> None:
-        check_choice("protocol.schedule", self.schedule, SCHEDULES)
-        self._check_batch_limits()
+        if self.schedule is not None:
+            check_choice("protocol.schedule", self.schedule, SCHEDULES)
+            self._check_schedule()
+        for name in ("window", "micro_batches", "gossip_every"):
+            if getattr(self, name) is not None:
+                check_integer(f"protocol.{name}", getattr(self, name), 1, MAX_BATCHES)
         self._check_durations()
         if self.streams is not None:
             check_integer("protocol.streams", self.streams, 1, 2)
-        if self.gossip_every is not None:
-            check_integer("protocol.gossip_every", self.gossip_every, 1)
 
-    def _check_batch_limits(self) -> None:
-        """Check that ``window`` and ``micro_batches`` are valid and suit the schedule."""
-        if self.window is not None:
-            if self.schedule not in ("petra", "dfa"):
-                raise self._not_applicable("window", "'petra' or 'dfa'")
-            if isinstance(self.window, str) and not self._dfa:
-                check_choice("protocol.window", self.window, ("unlimited",))
-            else:
-                check_integer("protocol.window", self.window, 1, MAX_WINDOW)
-        flushes = self.schedule in ("gpipe", "1f1b") or (self._dfa and self.micro_batches is not None)
-        if flushes and self.micro_batches is None:
-            raise Conflict(
-                "protocol.micro_batches",
-                f"The schedule {self.schedule!r} flushes (drains) the pipeline after a fixed number of batches, but this number "
-                "is not set. Set protocol.micro_batches to the number of batches per update, which is algorithm.accumulate.",
+    def _check_schedule(self) -> None:
+        """Check that the settings apply to the schedule."""
+        for name, schedules in _SCHEDULES_OF_SETTINGS.items():
+            value = getattr(self, name)
+            if value and self.schedule not in schedules:
+                message = (
+                    f"This setting applies only to the schedules {', '.join(schedules)}, but the schedule is "
+                    f"{self.schedule!r}. Remove the setting."
+                )
+                raise Conflict(f"protocol.{name}", message, value)
+
+    def completed(self, requirements: Requirements) -> Pipeline:
+        """Return a copy with the schedule and the flushes of an algorithm.
+
+        Raises:
+            InvalidInput: The protocol's settings contradict the algorithm.
+        """
+        default = "dfa" if "feedback" in requirements.patterns else "petra"
+        schedule = self.schedule or requirements.schedule or default
+        if requirements.schedule not in (None, schedule):
+            message = f"{requirements.algorithm_name} has the schedule {requirements.schedule!r}. Remove this setting."
+            raise Conflict("protocol.schedule", message, schedule)
+        if self.micro_batches not in (None, requirements.local_steps):
+            message = (
+                f"{requirements.algorithm_name} must update once per flush of the pipeline, but algorithm.accumulate is "
+                f"{requirements.local_steps}. Set both to the same number."
             )
-        if flushes:
-            check_integer("protocol.micro_batches", self.micro_batches, 1)
-        elif self.micro_batches is not None:
-            raise self._not_applicable("micro_batches", "'gpipe', '1f1b' or 'dfa'")
+            raise Conflict("protocol.micro_batches", message, self.micro_batches)
+        micro_batches = requirements.local_steps if schedule in ("gpipe", "1f1b") else self.micro_batches
+        return dataclasses.replace(self, schedule=schedule, micro_batches=micro_batches)
+
+    @property
+    def has_flushes(self) -> bool:
+        """Whether no batch is in flight when the stages update."""
+        return self.micro_batches is not None or self.schedule == "backprop" or self.window == 1
 
     def _check_durations(self) -> None:
-        """Check that the durations of the passes are in range and apply to the schedule."""
+        """Check that the durations of the passes are in range."""
         for name in ("forward", "backward", "turn"):
             value = getattr(self, name)
             if name == "forward" or value is not None:
                 check_number(f"protocol.{name}", value, 0, math.inf, above=True)
-        if self._dfa and self.turn is not None:
-            raise Conflict(
-                "protocol.turn",
-                "In the schedule 'dfa', the last stage has no combined forward and backward pass, so this setting does not "
-                "apply. Remove it, and set protocol.forward and protocol.backward instead.",
-                got=self.turn,
-            )
         check_number("protocol.feedback_s", self.feedback_s, 0, math.inf)
-        if self.feedback_s and not self._dfa:
-            raise self._not_applicable("feedback_s", "'dfa'")
         if self.reconstruct is not None:
             check_number("protocol.reconstruct", self.reconstruct, 0, math.inf)
-
-    def _not_applicable(self, name: str, schedules: str) -> Conflict:
-        """Return the error for a setting that only other ``schedules`` use."""
-        return Conflict(
-            f"protocol.{name}",
-            f"This setting applies only to the schedule {schedules}, but protocol.schedule is {self.schedule!r}. "
-            "Remove the setting, or change the schedule.",
-            got=getattr(self, name),
-        )
 
     @property
     def _dfa(self) -> bool:
         return self.schedule == "dfa"
+
+    @property
+    def _petra(self) -> bool:
+        return self.schedule in (None, "petra")
 
     @property
     def costs(self) -> tuple[float, float, float]:
@@ -261,7 +239,7 @@ class Pipeline(NodeProtocol):
             backward = 1.0 if self._dfa else 2.0
         reconstruct = self.reconstruct
         if reconstruct is None:
-            reconstruct = self.forward if self.schedule == "petra" else 0.0
+            reconstruct = self.forward if self._petra else 0.0
         turn = self.forward + backward if self.turn is None else self.turn
         return self.forward, backward + reconstruct, turn
 
@@ -274,7 +252,7 @@ class Pipeline(NodeProtocol):
 
     @property
     def _two_streams(self) -> bool:
-        return (self.schedule == "petra") if self.streams is None else self.streams == 2
+        return self._petra if self.streams is None else self.streams == 2
 
     @property
     def occupancy(self) -> float:
@@ -286,12 +264,18 @@ class Pipeline(NodeProtocol):
     def most_in_flight(self, stages: int) -> int:
         """Return the largest number of batches that may be in flight in a pipeline with this number of stages."""
         if self.window is not None:
-            return _NEVER if self.window == "unlimited" else int(self.window)
-        if self.micro_batches is not None:
-            return stages if self.schedule == "1f1b" else self.micro_batches
-        if self.schedule == "backprop":
-            return 1
-        return stages + 1 if self._dfa else 2 * stages - 1
+            return self.window
+        if self.schedule == "1f1b":
+            return min(stages, self.micro_batches or stages)
+        windows = {"backprop": 1, "pipedream": stages, "dfa": stages + 1}
+        return self.micro_batches or windows.get(self.schedule or "", 2 * stages - 1)
+
+    def _limits(self, stages: int) -> list[int]:
+        """Return the number of batches that each stage admits, which is its lead plus 1."""
+        window = stages if self.schedule == "1f1b" else self.most_in_flight(stages)
+        if self.schedule in ("gpipe", "dfa"):
+            return [window] * stages
+        return [1 + math.ceil((window - 1) * later / (stages - 1)) for later in reversed(range(stages))]
 
     def throughput(self, stages: int, optimizer_share: float = 0.0) -> float:
         """Return the long-run number of batches that one pipeline completes per unit of the cluster's compute time.
@@ -344,7 +328,7 @@ class Pipeline(NodeProtocol):
 
         The algorithm and the graph must meet these conditions:
 
-        * The algorithm trains a model that is split into stages, and each stage's input matches the previous stage's output.
+        * The algorithm trains a model that is split into stages. Clipping and tied weights need flushes.
         * If the protocol sets ``micro_batches``, the algorithm has the same number of batches per update.
         * The number of workers is a multiple of the number of stages.
         * The graph is undirected, and has an edge between any two stages that communicate.
@@ -359,19 +343,18 @@ class Pipeline(NodeProtocol):
         Raises:
             InvalidInput: One of these conditions is not met, or the cluster has faults, which would stall a pipeline permanently.
         """
-        pattern = "feedback" if self._dfa else "stages"
-        requirements.choose("pipeline", (pattern,), f"with schedule = {self.schedule!r}")
-        check_stages(costs.stages)
+        pipeline = self.completed(requirements)
+        pattern = "feedback" if pipeline._dfa else "stages"
+        requirements.choose("pipeline", (pattern,), f"with schedule = {pipeline.schedule!r}")
         stages = len(costs.stages)
-        if self.micro_batches not in (None, requirements.local_steps):
+        pipeline._check_graph(topology, stages)
+        if costs.joint_bytes and not pipeline.has_flushes:
             raise Conflict(
-                "protocol.micro_batches",
-                f"{requirements.algorithm_name} must update once per flush of the pipeline, that is, after every "
-                "protocol.micro_batches batches. However, algorithm.accumulate (the number of batches per update) is "
-                f"{requirements.local_steps} and protocol.micro_batches is {self.micro_batches}. Set both to the same number.",
-                got=self.micro_batches,
+                "algorithm",
+                f"Clipping and tied weights need the stages to update together, but {requirements.algorithm_name} never empties "
+                "its pipeline. Use GPipe or OneFOneB, or remove optimizer.clip and untie the weights (in PyTorch, "
+                "head.weight = nn.Parameter(head.weight.detach().clone())).",
             )
-        self._check_graph(topology, stages)
         cluster = cluster or Cluster()
         if cluster.faults != Faults():
             raise Conflict(
@@ -380,9 +363,7 @@ class Pipeline(NodeProtocol):
                 "Remove cluster.faults.",
                 got=cluster.faults,
             )
-        rate = self._batches_per_s(cluster, costs, topology.n) / stages
-        # The number of batches per update does not affect the timing. Resetting it lets more algorithms share a trace.
-        requirements = dataclasses.replace(requirements, local_steps=1)
+        rate = pipeline._batches_per_s(cluster, costs, topology.n) / stages
         return Environment(topology, rate, 1 / rate, requirements, cluster, costs)
 
     def _check_graph(self, topology: Topology | DirectedTopology, stages: int) -> None:
@@ -398,6 +379,9 @@ class Pipeline(NodeProtocol):
         if n % stages:
             advice = "Each worker holds one stage of one pipeline."
             raise InvalidInput("topology.n", n, f"a multiple of {stages}, the number of stages", advice)
+        if self.gossip_every and not nx.is_connected(_replica_graph(topology, stages)):
+            message = "The graph does not connect the replicas of every stage. Use the topology 'pipelines' or 'complete'."
+            raise Conflict("protocol.gossip_every", message, self.gossip_every)
         edges = set(map(tuple, topology.edges.tolist()))
         # Each pipeline has consecutive ranks, and all its workers but the last send activations forward.
         for worker in _forwarding_workers(n, stages).tolist():
@@ -462,23 +446,40 @@ class Pipeline(NodeProtocol):
 
     def background_s(self, environment: Environment) -> float:
         """Return the seconds of a stage's two messages per batch, divided among its passes."""
-        return 2 * super().background_s(environment) / self.occupancy
+        table = _link_table(environment, _batch_links(environment), environment.seed)
+        return (
+            2 * message_s(table, environment.topology.n) / self.completed(environment.requirements).occupancy
+        )
 
     def events_per_gradient(self, environment: Environment) -> float:
-        """Return the expected number of trace events per batch, which is used to estimate memory.
-
-        The events are the forward and backward passes of all stages, and the gossip exchanges between pipelines.
-        """
+        """Return the expected number of trace events per batch, which is used to estimate memory."""
         stages = len(environment.costs.stages)
-        gossip = stages / self.gossip_every if self.gossip_every else 0
-        return 2 * stages + (1 if self._dfa else -1) + gossip
+        synchronizations = len(self._instructions(environment)) / environment.requirements.local_steps
+        return (2 + synchronizations) * stages + (1 if _broadcasts_errors(environment) else -1)
+
+    def _instructions(self, environment: Environment) -> list[str]:
+        """Return the names of the :func:`~decentral.trace.ops.synchronization_ops` that the run needs."""
+        costs = environment.costs
+        update = ["report", "joint_step"] if costs.joint_bytes else []
+        if environment.topology.n == len(costs.stages):
+            return update
+        replicas = ["exchange"] if self.gossip_every else ["pool", "copy"]
+        return replicas + (update or ["step"])
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the event types (ops) that the run's trace can contain, such as forward and backward passes.
 
         There is one set of event types for each kind of stage. Two stages are of the same kind if they compute the same function.
         """
-        return (feedback_ops if self._dfa else pipeline_ops)(environment.costs.stages)
+        stages = environment.costs.stages
+        instructions = self._instructions(environment)
+        ops = feedback_ops(stages) if _broadcasts_errors(environment) else pipeline_ops(stages)
+        ops += tuple(op for op in synchronization_ops(stages) if op.instruction in instructions)
+        if len(ops) > _MOST_OPS:
+            raise Conflict(
+                "stages", f"A pipeline of {len(stages)} different stages is too long to simulate. Use fewer."
+            )
+        return ops
 
     def banks(self, environment: Environment) -> tuple[tuple[str, int], ...]:
         """Return the name and size of each array that stores the states of pipeline stages.
@@ -491,45 +492,112 @@ class Pipeline(NodeProtocol):
         return tuple((f"stage:{kind}", pipelines * count) for kind, count in kinds.items())
 
     def links(self, environment: Environment, seed: int) -> LinkTable:
-        """Return the links that carry activations forward, followed by those that carry gradients or errors back."""
+        """Return the links of activations and their gradients or errors, followed by those of the meetings."""
+        meetings = itertools.chain(*self._meetings(environment))
+        links = itertools.chain(_batch_links(environment), *(meeting.links for meeting in meetings))
+        return _link_table(environment, list(links), seed)
+
+    def _meetings(self, environment: Environment) -> list[list[Meeting]]:
+        """Return the meetings before an update in their order, followed by the exchanges of each round of gossip."""
         costs = environment.costs
         n = environment.topology.n
         stages = len(costs.stages)
-        forward_senders = _forwarding_workers(n, stages)  # all but the last stage of each pipeline
-        stage = forward_senders % stages
-        # Each boundary between two stages has a pair (bytes forward, bytes backward).
-        boundary_bytes = costs.activation_bytes or [(costs.message_bytes, costs.message_bytes)] * (stages - 1)
-        forward_bytes, backward_bytes = np.array(boundary_bytes, float)[stage].T
-        if self._dfa:  # In direct feedback alignment, the last stage sends its error to all others.
-            first_of_pipeline = forward_senders - stage
-            backward_senders = first_of_pipeline + stages - 1
-            backward_bytes[:] = costs.error_bytes or costs.message_bytes
-        else:
-            backward_senders = forward_senders + 1
-        source = np.concatenate([forward_senders, backward_senders])
-        target = np.concatenate([forward_senders + 1, forward_senders])
-        sizes_bytes = np.concatenate([forward_bytes, backward_bytes])
-        return LinkTable.between(environment.cluster_or_default.links, source, target, sizes_bytes, seed)
+        stage_bytes = costs.stage_bytes or [costs.message_bytes] * stages
+        before_update = []
+        hops = 2 * (n // stages - 1)
+        if hops and not self.gossip_every:
+            for stage, size in enumerate(stage_bytes):
+                # One message stands for all the parts that a replica passes on to the next in the ring.
+                ring = [
+                    (worker, (worker + stages) % n, hops * size * stages / n)
+                    for worker in range(stage, n, stages)
+                ]
+                before_update.append(Meeting(ring, "pool", further_hops=hops - 1))
+        if costs.joint_bytes:
+            for first in range(0, n, stages):
+                star = [
+                    _both_ways(first, first + stage, costs.joint_bytes[stage]) for stage in range(1, stages)
+                ]
+                before_update.append(Meeting(list(itertools.chain(*star)), "report", further_hops=1))
+        if not hops or not self.gossip_every:
+            return [before_update]
+        # All stages of a pipeline have the same partner, so that tied weights stay equal.
+        replicas = _replica_graph(environment.undirected, stages)
+        gossip = [
+            [
+                Meeting(_both_ways(first * stages + stage, second * stages + stage, size), "exchange")
+                for (first, second), (stage, size) in itertools.product(
+                    pairs.tolist(), enumerate(stage_bytes)
+                )
+            ]
+            for pairs in edge_matchings(len(replicas), np.array(replicas.edges))
+        ]
+        return [before_update, *gossip]
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return a dictionary from each worker's rank to the function that creates its node, which runs one pipeline stage."""
+        pipeline = self.completed(environment.requirements)
         n = environment.topology.n
-        stages = len(environment.costs.stages)
-        if self.schedule == "1f1b":
-            limits = list(range(stages, 0, -1))
-        elif self._dfa:
-            limits = [self.most_in_flight(stages)] * stages
-        else:
-            limits = [self.most_in_flight(stages)] + [_NEVER] * (stages - 1)
+        before_update, *gossip = self._meetings(environment)
+        row = len(_batch_links(environment))
+        for meeting in itertools.chain(before_update, *gossip):
+            meeting.first_row = row
+            row += len(meeting.links)
+        meetings_of_workers: list[list[Meeting]] = [[] for _ in range(n)]
+        for meeting in before_update:
+            for worker in meeting.members:
+                meetings_of_workers[worker].append(meeting)
         plan = StagePlan(
             ops={op.name: op for op in self.ops(environment)},
             compute_times=ComputeTimes(environment.cluster_or_default, n, seed),
-            costs=self._costs_with_optimizer(environment.costs.optimizer_share),
-            two_streams=self._two_streams,
-            batches_per_flush=self.micro_batches or _NEVER,
-            forwards_first=self.schedule == "gpipe",
-            most_in_flight=limits,
+            costs=pipeline._costs_with_optimizer(environment.costs.optimizer_share),
+            two_streams=pipeline._two_streams,
+            batches_per_flush=pipeline.micro_batches or _NEVER,
+            is_ordered=not pipeline._dfa,
+            most_in_flight=pipeline._limits(len(environment.costs.stages)),
             feedback_ns=to_ns("protocol.feedback_s", self.feedback_s),
+            before_update=meetings_of_workers,
+            gossip=[{worker: pair for pair in pairs for worker in pair.members} for pairs in gossip],
         )
-        stage_class = FeedbackStage if self._dfa else BackpropagationStage
+        stage_class = FeedbackStage if pipeline._dfa else BackpropagationStage
         return dict.fromkeys(range(n), partial(stage_class, plan=plan))
+
+
+def _broadcasts_errors(environment: Environment) -> bool:
+    return "feedback" in environment.requirements.patterns
+
+
+def _replica_graph(topology: Topology, stages: int) -> nx.Graph:
+    """Return the graph of the pipelines, in which two are neighbors if all their equal stages are."""
+    pipelines, positions = np.divmod(topology.edges, stages)
+    pairs, counts = np.unique(pipelines[positions[:, 0] == positions[:, 1]], axis=0, return_counts=True)
+    graph = nx.empty_graph(topology.n // stages)
+    graph.add_edges_from(pairs[counts == stages].tolist())
+    return graph
+
+
+def _both_ways(first: int, second: int, size_bytes: float) -> list[tuple[int, int, float]]:
+    return [(first, second, size_bytes), (second, first, size_bytes)]
+
+
+def _batch_links(environment: Environment) -> list[tuple[int, int, float]]:
+    """Return the source, the target and the bytes of the messages that a batch causes, with the forward ones first."""
+    costs = environment.costs
+    stages = len(costs.stages)
+    boundary_bytes = costs.activation_bytes or [(costs.message_bytes, costs.message_bytes)] * (stages - 1)
+    forward = []
+    backward = []
+    for worker in _forwarding_workers(environment.topology.n, stages).tolist():
+        stage = worker % stages
+        forward_bytes, backward_bytes = boundary_bytes[stage]
+        forward.append((worker, worker + 1, forward_bytes))
+        if _broadcasts_errors(environment):
+            backward.append((worker - stage + stages - 1, worker, costs.error_bytes or costs.message_bytes))
+        else:
+            backward.append((worker + 1, worker, backward_bytes))
+    return forward + backward
+
+
+def _link_table(environment: Environment, links: list[tuple[int, int, float]], seed: int) -> LinkTable:
+    source, target, size_bytes = np.transpose(links)
+    return LinkTable.between(environment.cluster_or_default.links, source, target, size_bytes, seed)

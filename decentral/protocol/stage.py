@@ -11,7 +11,9 @@ from __future__ import annotations
 import itertools
 import math
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from decentral.cluster.durations import ComputeTimes
 from decentral.protocol.context import Context, Message
@@ -23,6 +25,58 @@ _BACKWARD, _FORWARD = range(2)
 """The positions of the passes in :meth:`StageNode.costs`."""
 
 
+@dataclass(eq=False)
+class Meeting:
+    """Stages that wait for each other, send one message on each of some links, and then continue together.
+
+    Attributes:
+        links: The source, the target and the bytes of each message.
+        instruction: What the stages do once the messages have arrived: ``"pool"``, ``"report"`` or ``"exchange"``.
+        further_hops: The latencies that a message adds to its own, because it stands for several consecutive ones.
+        first_row: The row of the first message in the run's table of links.
+    """
+
+    links: list[tuple[int, int, float]]
+    instruction: str
+    further_hops: int = 0
+    first_row: int = 0
+    _waiting: dict[int, StageNode] = field(default_factory=dict)
+    _arrived: int = 0
+
+    @cached_property
+    def members(self) -> list[int]:
+        """The workers that take part, in ascending order."""
+        return sorted({source for source, _, _ in self.links})
+
+    def join(self, stage: StageNode) -> None:
+        """Add a stage that is ready, and send the messages if it is the last one."""
+        self._waiting[stage.ctx.rank] = stage
+        if len(self._waiting) == len(self.members):
+            for row, (source, _, _) in enumerate(self.links, self.first_row):
+                ctx = self._waiting[source].ctx
+                link = ctx.shared.transport.link_at(row)
+                ctx.transmit(link, None, (self, self.further_hops * link.empty_latency_ns))
+
+    def on_arrival(self, sent_ns: int) -> None:
+        """Count a message. After the last one, record the events and let the stages continue."""
+        self._arrived += 1
+        if self._arrived < len(self.links):
+            return
+        self._arrived = 0
+        first, *others = stages = [self._waiting.pop(worker) for worker in self.members]
+        if self.instruction == "report":
+            for instruction, stage in itertools.product(("report", "joint_step"), stages):
+                stage.record(instruction, first.ctx.rank)
+        else:
+            for other in others:
+                first.record(self.instruction, other.element, took_ns=first.ctx.now_ns - sent_ns)
+        if self.instruction == "pool":
+            for other in others:
+                other.record("copy", first.element)
+        for stage in stages:
+            stage.resume()
+
+
 @dataclass(frozen=True, eq=False)
 class StagePlan:
     """The settings and bookkeeping that all stages of a run share.
@@ -30,9 +84,11 @@ class StagePlan:
     Attributes:
         costs: The durations of a forward pass, a backward pass and a turn, relative to a batch's compute time.
         batches_per_flush: The number of batches between two flushes.
-        forwards_first: Whether all forward passes between two flushes precede the backward passes, as in GPipe.
+        is_ordered: Whether a backward pass waits until its stage has admitted as many batches as it may.
         most_in_flight: The largest number of batches in flight at each stage.
         feedback_ns: The time for the projection of one batch's error.
+        before_update: The meetings of each worker before every update.
+        gossip: For each round of a cycle, the exchange of each worker that has a partner.
         error_readers: For the slot of each error, the number of stages that have read it.
     """
 
@@ -41,9 +97,11 @@ class StagePlan:
     costs: tuple[float, float, float]
     two_streams: bool
     batches_per_flush: int
-    forwards_first: bool
+    is_ordered: bool
     most_in_flight: list[int]
     feedback_ns: int
+    before_update: list[list[Meeting]]
+    gossip: list[dict[int, Meeting]]
     error_readers: Counter[int] = field(default_factory=Counter)
 
 
@@ -66,7 +124,9 @@ class StageNode(Node):
         self.index = ctx.rank % len(self.kinds)
         self.is_first = self.index == 0
         self.is_last = self.index == len(self.kinds) - 1
-        self.element = self._element_of(ctx.rank)
+        kind = self.kinds[self.index]
+        pipeline = ctx.rank // len(self.kinds)
+        self.element = pipeline * self.kinds.count(kind) + self.kinds[: self.index].count(kind)
         self.forward_inputs = math.inf if self.is_first else 0
         self.backward_inputs = 0
         self.forwards = self.done = 0
@@ -84,15 +144,7 @@ class StageNode(Node):
             plan.compute_times.scaled_ns(ctx.rank, draws, cost * scale)
             for cost, draws in zip(pass_costs, draws_of_passes, strict=True)
         ]
-
-        # A stage gossips in turn with the neighbors that hold the same stage of other pipelines.
-        peers = [other for other in ctx.neighbors if other % len(self.kinds) == self.index]
-        self._gossip_partners = itertools.cycle(peers) if peers and self.protocol.gossip_every else None
-
-    def _element_of(self, worker: int) -> int:
-        kind = self.kinds[self.index]
-        pipeline = worker // len(self.kinds)
-        return pipeline * self.kinds.count(kind) + self.kinds[: self.index].count(kind)
+        self._meetings: Iterator[Meeting] = iter(())  # what remains to be done after the latest backward pass
 
     def record(self, instruction: str, *slots: int, took_ns: int = 0) -> None:
         """Execute an event of this stage, such as ``"forward"``."""
@@ -141,8 +193,9 @@ class StageNode(Node):
 
         is_backward_free = not self._in_backward and (plan.two_streams or not self._in_forward)
         batches_at_next_flush = (self.done // plan.batches_per_flush + 1) * plan.batches_per_flush
-        # In GPipe, backward passes wait until all forward passes before the next flush have begun.
-        is_filling = plan.forwards_first and not self.is_last and self.forwards < batches_at_next_flush
+        # This wait fixes the order of the passes, and with it the staleness.
+        batches_to_admit = min(self.done + plan.most_in_flight[self.index], batches_at_next_flush)
+        is_filling = plan.is_ordered and not self.is_last and self.forwards < batches_to_admit
         if self.done < self.backward_inputs and is_backward_free and not is_filling:
             took_ns = next(self._durations_ns[_BACKWARD])
             ctx.call_at(ctx.now_ns + took_ns, self._end_backward, took_ns, order=2 * ctx.rank + 1)
@@ -155,14 +208,37 @@ class StageNode(Node):
 
     def _end_backward(self, took_ns: int) -> None:
         self.finish_backward(self.done * self.ctx.n_workers + self.ctx.rank, took_ns)
+        self._meetings = self._synchronize(self.done + 1)
+        self.resume()
+
+    def _synchronize(self, passes: int) -> Iterator[Meeting]:
+        """Yield the meetings that follow a number of backward passes, and record the update among them."""
+        rank = self.ctx.rank
+        if passes % self.ctx.environment.requirements.local_steps == 0:
+            yield from self.plan.before_update[rank]
+            if f"step:{self.kinds[self.index]}" in self.plan.ops:
+                self.record("step")
+        if self.plan.gossip and passes % self.protocol.gossip_every == 0:
+            exchanges = self.plan.gossip[passes // self.protocol.gossip_every % len(self.plan.gossip)]
+            if rank in exchanges:
+                yield exchanges[rank]
+
+    def resume(self) -> None:
+        """Join the next meeting. The backward pass counts as done once there is none left."""
+        meeting = next(self._meetings, None)
+        if meeting is not None:
+            meeting.join(self)
+            return
         self._in_backward = False
         self.done += 1
-        if self._gossip_partners is not None and self.done % self.protocol.gossip_every == 0:
-            self.record("exchange", self._element_of(next(self._gossip_partners)))
         self.wake()
 
     def on_arrival(self, message: Message) -> None:
-        """Count the input of a forward or backward pass."""
+        """Count the input of a forward or backward pass, or the message of a meeting."""
+        if message.tag is not None:
+            meeting, delay_ns = message.tag
+            self.ctx.call_at(self.ctx.now_ns + delay_ns, meeting.on_arrival, message.sent_ns)
+            return
         if message.sender < self.ctx.rank and self._has_forward:
             self.forward_inputs += 1
         else:

@@ -17,10 +17,10 @@ from decentral.problem import Problem
 from decentral.protocol import Environment, Protocol, Recorded, Requirements, StepCosts
 from decentral.simulation.pipelines import arranged_for
 from decentral.simulation.shapes import (
-    activation_bytes,
     check_hyperparameter_shapes,
     check_trains_model,
     message_shares,
+    pipeline_costs,
     shapes_of,
     slot_shapes,
     wire_bytes,
@@ -142,11 +142,7 @@ class Steps:
         if self.is_pipeline:
             resolved = bound_to(self.algorithm.resolve(problem, None), problem)
             elements = slot_shapes(problem, resolved, shapes_of(problem, resolved))
-            self.costs = StepCosts(
-                stages=problem.stages.shapes,
-                activation_bytes=activation_bytes(problem, elements),
-                error_bytes=size_of(elements.get("error")),
-            )
+            self.costs = pipeline_costs(problem, resolved, elements)
 
     def add_sizes(self, environment: Environment) -> None:
         """Set the sizes of the messages, for which JAX traces the algorithm with the step sizes that the rates determine."""

@@ -25,7 +25,8 @@ from decentral.executor.memory import size_of
 from decentral.executor.program import of_first_worker
 from decentral.problem import Problem
 from decentral.problem.model_state import StateMessage, with_start
-from decentral.problem.stage_pass import StagePass, for_problem, read_batches, stage_banks
+from decentral.problem.stage_pass import JointGradient, StagePass, for_problem, read_batches, stage_banks
+from decentral.protocol import StepCosts
 
 
 class Shapes(NamedTuple):
@@ -235,6 +236,7 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
     }
     if problem.workers_per_model > 1:
         elements["stage"] = shapes.state
+        elements["joint"] = JointGradient(problem.stages.params.tied, jax.ShapeDtypeStruct((), problem.dtype))
         elements |= jax.eval_shape(partial(_pipeline_elements, problem, algorithm), shapes.state)
     return elements
 
@@ -297,9 +299,22 @@ def _pipeline_elements(problem: Any, algorithm: Any, state: PyTree) -> dict[str,
     return elements
 
 
-def activation_bytes(problem: Problem, elements: dict[str, Any]) -> tuple[tuple[int, int], ...]:
-    """Return the bytes that each pair of adjacent stages sends forward and backward."""
-    shapes = [shape.gives for shape in problem.stages.shapes if shape.gives]
-    return tuple(
-        (size_of(elements[f"token:{name}"]), size_of(elements.get(f"cotoken:{name}"))) for name in shapes
+def pipeline_costs(problem: Problem, algorithm: Any, elements: dict[str, Any]) -> StepCosts:
+    """Return the stages of a pipeline and the sizes of their messages, given its :func:`slot_shapes`."""
+    stages = problem.stages
+    boundaries = [shape.gives for shape in stages.shapes if shape.gives]
+    norm_bytes = 0 if algorithm.clip is None else problem.dtype.itemsize
+    joint_bytes = tuple(
+        norm_bytes + size_of(jax.tree.map(stages.params.tied.get, indices))
+        for indices in stages.params.indices
+    )
+    return StepCosts(
+        stages=stages.shapes,
+        activation_bytes=tuple(
+            (size_of(elements[f"token:{name}"]), size_of(elements.get(f"cotoken:{name}")))
+            for name in boundaries
+        ),
+        error_bytes=size_of(elements.get("error")),
+        stage_bytes=tuple(size_of(elements[f"message:{kind}"]) for kind in stages.kinds),
+        joint_bytes=joint_bytes if any(joint_bytes) else (),
     )

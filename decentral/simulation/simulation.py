@@ -34,7 +34,7 @@ from decentral.simulation.agreement import require_same_on_ranks
 from decentral.simulation.feedback import feedback_keys
 from decentral.simulation.fingerprint import Fingerprint
 from decentral.simulation.setup import Setup, check_workers
-from decentral.simulation.shapes import Shapes, slot_shapes
+from decentral.simulation.shapes import Shapes, pipeline_costs, slot_shapes
 from decentral.simulation.trace_checks import check_neighbors, checked_shapes
 from decentral.simulation.weights import (
     exchange_weights,
@@ -224,15 +224,18 @@ class Simulation:
                 "pair": costs.message_bytes,
                 "message": costs.message_bytes,
                 "reply": costs.reply_bytes,
-                "error": costs.error_bytes,
             }
-            for stage, (forward_bytes, backward_bytes) in zip(
-                costs.stages, costs.activation_bytes, strict=False
-            ):
-                # A token is an activation, and a cotoken is its gradient.
-                sent_bytes_by_bank[f"token:{stage.gives}"] = forward_bytes
-                sent_bytes_by_bank[f"cotoken:{stage.gives}"] = backward_bytes
-        self.op_bytes = [_wire_bytes(op, self.element_bytes | sent_bytes_by_bank) for op in self.trace.ops]
+        if self.holder != "stage":
+            self.op_bytes = [
+                _wire_bytes(op, self.element_bytes | sent_bytes_by_bank) for op in self.trace.ops
+            ]
+            return
+        costs = (
+            environment.costs
+            if environment
+            else pipeline_costs(self.problems[0], self.algorithms[0], self.elements)
+        )
+        self.op_bytes = [costs.pipeline_bytes(op) for op in self.trace.ops]
 
     def _shards(self, is_batched: bool) -> PyTree:
         if not is_batched and self.program.model_state is not None:
@@ -582,6 +585,6 @@ def _wire_bytes(op: Op, element_bytes: dict[str, int]) -> int:
         elif message.sender == SERVER:
             bank = "reply"
         else:
-            bank = f"message:{op.kind}" if op.is_of_pipeline else "message"
+            bank = "message"
         total += element_bytes.get(bank, 0) * op.messages // len(op.sends)
     return total

@@ -17,7 +17,7 @@ from decentral.errors import Conflict
 from decentral.executor.program import Program
 from decentral.problem import Problem
 from decentral.simulation.shapes import Shapes, shapes_of
-from decentral.trace.ops import COLLECT, COPY, SEND, SYNC, Op, feedback_ops, pipeline_ops
+from decentral.trace.ops import COLLECT, COPY, SEND, SYNC, Op, feedback_ops, pipeline_ops, synchronization_ops
 from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
 
@@ -102,10 +102,13 @@ def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> Non
         workers_per_kind[f"stage:{stage.kind}"] += trace.n_workers // len(stages)
     # Markers change no state, so they need to match only if they name a kind of stage.
     required_ops = {op for op in trace.ops if op.is_of_pipeline or not op.is_mark}
-    available_ops = {*pipeline_ops(stages), *feedback_ops(stages)}
+    available_ops = {*pipeline_ops(stages), *feedback_ops(stages), *synchronization_ops(stages)}
     if dict(trace.banks) != workers_per_kind or not required_ops <= available_ops:
         message = (
             f"The event types of the trace ({', '.join(op.name for op in trace.ops)}) do not match the {len(stages)} pipeline "
             "stages of the problem. Use a trace that was generated for the same kinds, shapes and number of stages."
         )
+        raise Conflict("trace", message)
+    if algorithm.steps_jointly != any(op.instruction.endswith("step") for op in trace.ops):
+        message = "Either the trace or the algorithm has clipping or tied weights, but not both. Use a trace of this algorithm."
         raise Conflict("trace", message)

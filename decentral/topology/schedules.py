@@ -388,12 +388,11 @@ def push_sum(topology: Topology | DirectedTopology) -> Schedule:
     return Schedule("push_sum", topology.n, (push_sum_weights(topology.n, arcs_of(topology)),))
 
 
-def _matchings(topology: Topology) -> list[np.ndarray]:
-    """Partition the edges in use into matchings by edge coloring."""
-    edges = _edges(topology)
-    n_colors = int(topology.degrees.max())
+def edge_matchings(n: int, edges: np.ndarray) -> list[np.ndarray]:
+    """Partition edges between n workers into matchings by edge coloring."""
+    n_colors = int(np.bincount(edges.ravel(), minlength=1).max())
     # partner[worker][color] is the other end of that edge.
-    partner: list[dict[int, int]] = [{} for _ in range(topology.n)]
+    partner: list[dict[int, int]] = [{} for _ in range(n)]
     for u, v in edges.tolist():
         color = _free_color(partner, u, v, n_colors)
         n_colors = max(n_colors, color + 1)
@@ -401,7 +400,7 @@ def _matchings(topology: Topology) -> list[np.ndarray]:
         partner[v][color] = u
 
     by_color = [[] for _ in range(n_colors)]
-    for u in range(topology.n):
+    for u in range(n):
         for color, v in partner[u].items():
             if u < v:
                 by_color[color].append((u, v))
@@ -447,7 +446,8 @@ def matchings(topology: Topology) -> Schedule:
     Matched workers average their parameters with weights 1/2. For a bipartite graph, the period equals the largest degree, so a
     ring with an even number of workers has two rounds. For other graphs, it rarely exceeds the largest degree by more than one.
     """
-    parts = _matchings(topology)
+    edges = _edges(topology)
+    parts = edge_matchings(topology.n, edges)
     return Schedule("matchings", topology.n, tuple(spectra.metropolis(topology.n, pairs) for pairs in parts))
 
 

@@ -504,7 +504,9 @@ OPS = {
 """All event types (ops) that the executors implement, by name, except those that :func:`pipeline_ops` creates for pipelines."""
 
 
-STAGE_INSTRUCTIONS = ("forward", "turn", "backward", "exchange", "error", "update", "release")
+_PASSES = {"forward": "after", "error": "after", "turn": "before", "backward": "before", "update": "before"}
+"""The pipeline ops that compute, with their values of ``Op.computes``."""
+STAGE_INSTRUCTIONS = (*_PASSES, "release", "exchange", "pool", "copy", "report", "step", "joint_step")
 """The names of the pipeline ops, without the kind of stage."""
 
 
@@ -524,7 +526,7 @@ class StageShape(NamedTuple):
 
 
 def pipeline_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
-    """Return the event types (ops) of a pipeline: a forward pass, a backward pass and an exchange for each kind of stage.
+    """Return the event types (ops) of a pipeline: a forward and a backward pass for each kind of stage.
 
     Each event type is listed below with its operands, which are the worker, the stages and the stored values that it involves.
     ``KIND`` is the type of a stage, ``token`` is an activation, ``cotoken`` is an activation gradient, and ``stash`` holds the
@@ -559,7 +561,6 @@ def pipeline_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
         else:
             operands = (_OWNER, stage, _closes(f"token:{input_shape}"), _opens(f"cotoken:{input_shape}"))
             ops.append(_stage_op(f"turn:{kind}", operands, gradients=1, messages=1))
-        ops.append(_stage_exchange(kind))
     return tuple(ops)
 
 
@@ -605,7 +606,6 @@ def feedback_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
         operands = (_OWNER, Operand(f"stage:{kind}"), *update_inputs)
         is_last_stage = not output_shape
         ops.append(_stage_op(f"update:{kind}", operands, gradients=int(is_last_stage)))
-        ops.append(_stage_exchange(kind))
     return tuple(ops)
 
 
@@ -617,13 +617,33 @@ def _forward(stage: StageShape) -> Op:
     return _stage_op(f"forward:{kind}", operands, messages=1)
 
 
-def _stage_exchange(kind: str) -> Op:
-    stage = Operand(f"stage:{kind}")
-    return _stage_op(f"exchange:{kind}", (_OWNER, stage, stage), messages=2)
+def synchronization_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
+    """Return the event types (ops) with which the stages of pipelines share their parameters or gradients.
+
+    Two replicas of a stage gossip in an ``exchange``. An all-reduce of replicas consists of a ``pool`` into the first one and a
+    ``copy`` back, for each of the others. A ``step`` then updates a stage. For clipping and tied weights, every stage
+    makes a ``report`` and then a ``joint_step`` instead. A ``pool`` or a ``report`` counts the messages in both directions.
+    """
+    ops = []
+    for kind, takes, gives in dict.fromkeys(stages):
+        stage = Operand(f"stage:{kind}")
+        source = Operand(stage.bank, writes=False)
+        # The first stage opens the slot of the sums, and the last one closes it.
+        new_sums = Operand("joint") if takes else _opens("joint")
+        sums = Operand("joint", writes=False) if gives else _closes("joint")
+        ops += [
+            _stage_op(f"exchange:{kind}", (_OWNER, stage, stage), messages=2),
+            _stage_op(f"pool:{kind}", (_OWNER, stage, source), messages=2),
+            _stage_op(f"copy:{kind}", (_OWNER, Operand(stage.bank, reads=False), source)),
+            _stage_op(f"report:{kind}", (_OWNER, source, new_sums), messages=2 if takes else 0),
+            _stage_op(f"step:{kind}", (_OWNER, stage)),
+            _stage_op(f"joint_step:{kind}", (_OWNER, stage, sums)),
+        ]
+    return tuple(ops)
 
 
 def _stage_op(name: str, operands: tuple[Operand, ...], gradients: int = 0, messages: int = 0) -> Op:
-    """Create an op of a pipeline stage. Every slot that it opens is a message, except the stash."""
+    """Create an op of a pipeline stage. Every slot that a pass opens is a message, except the stash."""
     instruction = name.partition(":")[0]
     if instruction == "exchange":
         return Op(
@@ -634,11 +654,11 @@ def _stage_op(name: str, operands: tuple[Operand, ...], gradients: int = 0, mess
             sends=(OpMessage(1, 2), OpMessage(2, 1)),
             pattern="exchange",
         )
-    computes = {"forward": "after", "error": "after", "release": ""}.get(instruction, "before")
+    computes = _PASSES.get(instruction, "")
     outgoing = [
         slot
         for slot, operand in enumerate(operands)
-        if operand.opens and not operand.bank.startswith("stash:")
+        if computes and operand.opens and not operand.bank.startswith("stash:")
     ]
     return Op(
         name, operands, gradients, messages, computes, tuple(OpMessage(0, UNKNOWN, slot) for slot in outgoing)

@@ -14,8 +14,8 @@ import math
 from collections.abc import Callable, Sequence
 
 from decentral.algorithm import SGD, Algorithm, Optimizer, StageAlgorithm
+from decentral.algorithm.backpropagation import Backpropagation
 from decentral.algorithm.base import optimizers_of, settings_of
-from decentral.algorithm.petra import PETRA, VARIANTS
 from decentral.cluster import Cluster, Job
 from decentral.cluster.communicator import Communicator
 from decentral.cluster.compute import IndependentTimes
@@ -38,6 +38,8 @@ from decentral.workload.step.optimizers import OptimizerCost, learned
 from decentral.workload.step.stragglers import SlowestReplica
 from decentral.workload.step.worker import WorkerStep, worker_step
 
+NORM_BYTES = 4
+"""The size of the squared norm that a stage of a pipeline sends for clipping."""
 STATE_BYTES = 4
 """The size of one value of an algorithm's state, which is float32."""
 LEARNED_STATE_BYTES = 8
@@ -121,7 +123,9 @@ def on_devices(
     stages: Sequence[StageWorkload] = ()
     if costs.stages:  # Each worker holds one stage of a pipeline.
         stages = model.stages(len(costs.stages)) if job.model else stage_workloads(problem)
-        pipeline = protocol if isinstance(protocol, Pipeline) else Pipeline()
+        pipeline = (protocol if isinstance(protocol, Pipeline) else Pipeline()).completed(
+            environment.requirements
+        )
         method, job = _as_stage(method, job, model, pipeline, algorithm, stages)
         if job.model is None and not all(stage.is_reversible for stage in problem.stages.stages[1:-1]):
             method = dataclasses.replace(method, is_reversible=False)
@@ -306,8 +310,8 @@ def _as_stage(
         recomputes = protocol.reconstruct > 0
     # With weight stashing, a stage keeps every version of its weights that a batch in flight has used.
     keeps_weights = settings_of(algorithm).get("keep_weights", False)
-    if isinstance(algorithm, PETRA):
-        keeps_weights = VARIANTS[algorithm.variant].weights != "none" and protocol.schedule == "petra"
+    if isinstance(algorithm, Backpropagation):
+        keeps_weights = algorithm.stash_policy.weights != "none" and not protocol.has_flushes
     weight_versions = math.ceil(batches_in_flight / algorithm.events_per_update) if keeps_weights else 0
     method = dataclasses.replace(
         method,
@@ -337,7 +341,7 @@ def _stage_scales(stages: Sequence[StageWorkload], largest: Estimate) -> tuple[f
 
 
 def _rebuilds_inputs(algorithm: Algorithm) -> bool:
-    return isinstance(algorithm, PETRA) and VARIANTS[algorithm.variant].inputs == "rebuilt"
+    return isinstance(algorithm, Backpropagation) and algorithm.stash_policy.inputs == "rebuilt"
 
 
 def _with_stage_sizes(
@@ -352,8 +356,15 @@ def _with_stage_sizes(
     if isinstance(algorithm, StageAlgorithm) and algorithm.broadcasts_error and model.projection is not None:
         backward_copies = 0
         error_bytes = round(batch * model.projection.vectors * model.projection.inputs * bits / 8)
+    joint_bytes = costs.joint_bytes
+    if joint_bytes and isinstance(model, Transformer):  # Only the last stage shares weights with the first.
+        tied_bytes = round(model.tied * model.vocab * model.hidden * bits / 8)
+        joint_bytes = (*[NORM_BYTES] * (len(stages) - 1), NORM_BYTES + tied_bytes)
+    trainable_share = float(model.trainable_parameters / model.parameters)
     return dataclasses.replace(
         costs,
+        joint_bytes=joint_bytes,
+        stage_bytes=tuple(round(stage.parameters * trainable_share * bits / 8) for stage in stages),
         activation_bytes=tuple((size, backward_copies * size) for size in forward_bytes),
         error_bytes=error_bytes,
         message_bytes=round(model.trainable_parameters * bits / 8 / len(stages)),

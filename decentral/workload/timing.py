@@ -9,13 +9,13 @@ import dataclasses
 from functools import lru_cache
 
 from decentral.algorithm import Algorithm, Optimizer
-from decentral.algorithm.base import settings_of
+from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.cluster import Cluster, Constant, DeviceTime, Hardware, Job, MeasuredTime, device
 from decentral.errors import Conflict, collected_warnings
 from decentral.executor.memory import parameters_of, size_of
 from decentral.optical.sketch import Sketch
 from decentral.problem import Problem, quadratic
-from decentral.protocol import Environment, Protocol, Recorded, StepCosts
+from decentral.protocol import Environment, Pipeline, Protocol, Recorded, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.overlap import slowdown
 from decentral.simulation.environment import Steps
@@ -37,6 +37,7 @@ from decentral.workload.device_costs import (
     with_optimizers,
 )
 from decentral.workload.gradient_timing import measured_gradient_s
+from decentral.workload.models import Transformer
 from decentral.workload.of_problem import stage_workloads
 
 
@@ -68,7 +69,7 @@ class ModeledSteps(Steps):
     def add_stages(self) -> None:  # noqa: D102
         if not self.has_problem:
             _check_needs_no_problem(self.algorithm, self.job, self.has_hardware)
-            self.costs = StepCosts(stages=_stage_shapes(self.stages) if self.is_pipeline else ())
+            self.costs = self._stand_in_stages() if self.is_pipeline else StepCosts()
             self.traced = _for_stand_in(self.algorithm)
             return
         super().add_stages()
@@ -76,6 +77,18 @@ class ModeledSteps(Steps):
             # The time is that of the whole model's gradient, which counts as three forward passes.
             scales = tuple(stage.share / 3 for stage in stage_workloads(self.problem))
             self.costs = dataclasses.replace(self.costs, stage_scales=scales)
+
+    def _stand_in_stages(self) -> StepCosts:
+        """Return the stages of the job's model, with placeholders for the sizes that they exchange before an update."""
+        has_flushes = (
+            isinstance(self.protocol, Pipeline) and self.protocol.completed(self.requirements).has_flushes
+        )
+        # Without flushes, a model can only be trained with untied weights, so it is priced like that.
+        is_tied = has_flushes and isinstance(self.job.model, Transformer) and self.job.model.tied
+        is_coupled = is_tied or optimizers_of(self.algorithm)["optimizer"].clips
+        return StepCosts(
+            stages=_stage_shapes(self.stages), joint_bytes=(0,) * self.stages if is_coupled else ()
+        )
 
     def prepare(self) -> None:  # noqa: D102
         cluster = self.cluster

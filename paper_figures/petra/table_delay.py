@@ -1,4 +1,4 @@
-"""PETRA, table of delays: the updates between a batch's two passes, the batches in flight, and the effect of the window."""
+"""PETRA, table of delays: the updates between a batch's two passes, and the batches in flight."""
 
 from functools import cache
 
@@ -9,18 +9,11 @@ from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, GRAY, PURPLE, RED, SILVER, YELLOW
 from decentral.protocol import Pipeline, StopAtGradients, StopAtTime
 from paper_figures._lib.claims import Claims
-from paper_figures._lib.helpers import LOCKSTEP, pipeline_trace, ticks
+from paper_figures._lib.helpers import pipeline_trace, ticks
 
 EXPERIMENTS = ()
-DEPTHS = {  # J -> color, and the reference mean delay of the first stage over batches 20 J to 40 J without a window.
-    2: (GRAY, 41),
-    4: (YELLOW, 84),
-    8: (BLUE, 169),
-    16: (PURPLE, 340),
-    32: (RED, 681),
-}
+DEPTHS = {2: GRAY, 4: YELLOW, 8: BLUE, 16: PURPLE, 32: RED}
 ACCUMULATED = {1: RED, 2: PURPLE, 4: BLUE}
-ENDLESS = Pipeline(window="unlimited")
 
 
 @cache
@@ -29,20 +22,14 @@ def delays(protocol: Pipeline, stages: int, batches: int, k: int = 1) -> pipelin
 
 
 def by_stage(stages: int, k: int = 1) -> np.ndarray:
-    """Return each stage's mean number of updates between a batch's two passes, over 2 k J batches of a full lockstep pipeline."""
-    measured = delays(LOCKSTEP, stages, 8 * k * stages, k)
+    """Return each stage's mean number of updates between a batch's two passes, over 2 k J batches of a full pipeline."""
+    measured = delays(Pipeline(), stages, 8 * k * stages, k)
     full = (measured.batch >= 2 * k * stages) & (measured.batch < 4 * k * stages)
     return np.array([measured.updates[full & (measured.worker == j)].mean() for j in range(stages)])
 
 
-def of_first_stage(protocol: Pipeline, stages: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return the batch indices and their delays in updates at the first stage, without gradient accumulation."""
-    measured = delays(protocol, stages, 65 * stages)
-    return measured.batch[measured.worker == 0], measured.updates[measured.worker == 0]
-
-
 def in_flight(stages: int) -> np.ndarray:
-    return pipeline.in_flight(pipeline_trace(LOCKSTEP, stages, StopAtTime(10.0 * stages))).batches[0]
+    return pipeline.in_flight(pipeline_trace(Pipeline(), stages, StopAtTime(30.0 * stages))).batches[0]
 
 
 def behind(stages: int) -> np.ndarray:
@@ -52,35 +39,26 @@ def behind(stages: int) -> np.ndarray:
 
 def draw(runs):
     note = (
-        "Simulated delays. In the first, second and fourth panels, the pipeline runs in lockstep with one tick per pass and a "
-        "window of 2J - 1 batches, and lines show the formulas. In the third, a forward pass takes 1, a backward pass with "
-        "reconstruction takes 3, and links are instant. After division by J, all depths fall on one line. Without a window, "
-        "the first stage starts batches three times as fast as they return. Delayed-gradient methods store all batches in "
+        "Simulated delays with the default protocol, in which a forward pass takes 1 and a backward pass with reconstruction "
+        "takes 3. Lines show the formulas. Delayed-gradient methods store all batches in "
         "flight, whereas PETRA stores them only at non-reversible stages, here the stem (red)."
     )
-    with canvas("Staleness of PETRA's gradients", columns=4, panel=(3.2, 3.1), note=note) as (figure, (row,)):
-        depth, accumulation, growth, flight = row
-        lines = [(depth, J, 1, color, f"J = {J}") for J, (color, _) in DEPTHS.items()]
+    with canvas("Staleness of PETRA's gradients", columns=3, panel=(3.2, 3.1), note=note) as (figure, (row,)):
+        depth, accumulation, flight = row
+        lines = [(depth, J, 1, color, f"J = {J}") for J, color in DEPTHS.items()]
         lines += [(accumulation, 16, k, color, f"k = {k}") for k, color in ACCUMULATED.items()]
         for axes, stages, k, color, label in lines:
             j = np.arange(1, stages + 1)
             axes.plot(j, 2 * behind(stages) / k, color=color, linewidth=1)
             axes.plot(j, by_stage(stages, k), "o", color=color, markersize=3, label=label)
-        for protocol, line, label in ((ENDLESS, "-", "no window"), (Pipeline(), ":", "window 2J - 1")):
-            for stages, (color, _) in DEPTHS.items():
-                batch, updates = of_first_stage(protocol, stages)
-                style = {"color": color, "linestyle": line, "linewidth": 1.2}
-                growth.plot(batch / stages, updates / stages, label=label if stages == 32 else "", **style)
         flight.bar_label(flight.bar(range(1, 7), in_flight(6), color=[RED, *[SILVER] * 5]), padding=2)
         depth.set(title="Delay, k = 1: 2 (J - j)", xlabel="stage j", ylabel="updates")
         accumulation.set(title="Delay, J = 16: 2 (J - j) / k", xlabel="stage j", ylabel="updates")
-        growth.set(title="Unbounded without a window", xlabel="batch / J", xlim=(0, 60))
-        growth.set(ylabel="delay of the first stage / J (updates)", ylim=(0, 45))
         flight.set(
             title="In flight, J = 6: 2 (J - j) + 1", xlabel="stage j", ylabel="batches", ylim=(0, 12.5)
         )
         ticks(accumulation, (1, 4, 8, 12, 16))
-        for axes in (depth, accumulation, growth):
+        for axes in (depth, accumulation):
             axes.legend()
     return figure
 
@@ -100,11 +78,6 @@ def claims(runs):
     checked.check(
         "P4", statement, (0, 0), max(abs(found - (stages - 1)) for stages, found in first_stage.items())
     )
-    for stages, (_, listed) in DEPTHS.items():
-        batch, updates = of_first_stage(ENDLESS, stages)
-        grown = updates[(batch >= 20 * stages) & (batch < 40 * stages)].mean()
-        text = "mean delay of the first stage from batch 20 J to 40 J (updates)"
-        checked.check("P4", f"No window, J = {stages}: {text}", (listed, listed + 1), grown)
     error = max(np.abs(in_flight(stages) - (2 * behind(stages) + 1)).max() for stages in DEPTHS)
     statement = "Batches in flight are 2 (J - j) + 1 (J = 6: 11, 9, 7, 5, 3, 1): largest error, J = 2 to 32"
     checked.check("P5", statement, (0, 0), error)

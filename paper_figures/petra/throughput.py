@@ -33,7 +33,7 @@ PIPES = {4: BLUE, 8: PURPLE, 16: YELLOW}
 def rate(protocol: Pipeline, stages: int, latency: float = 0, slow: int = -1, factor: float = 1) -> float:
     """Return the simulated number of batches per forward-pass time, measured over complete windows or flushes."""
     speeds = tuple(1 / factor if j == slow else 1.0 for j in range(stages))
-    window = 2 * stages - 1 if protocol.window in (None, "unlimited") else int(protocol.window)
+    window = protocol.window or 2 * stages - 1
     cycle = protocol.micro_batches or window
     cluster = Cluster(speeds=speeds, links=Links(latency_s=latency))
     trace = pipeline_trace(protocol, stages, StopAtGradients(1 + 12 * max(cycle, stages)), cluster)
@@ -83,7 +83,7 @@ def draw(runs):
         ticks(baselines, MICRO_BATCHES, (0.75, 1, 2, 4, 8))
 
         fine = np.linspace(0, 8, 200)
-        for window, color, label in ((15, RED, "window 15 = 2J - 1"), (40, PURPLE, "window 40")):
+        for window, color, label in ((15, RED, "window 15 = 2J - 1"), (43, PURPLE, "window 43")):
             # The rate is limited by the slowest pass, and by the window divided by a batch's round-trip time.
             latency.plot(fine, np.minimum(1 / 3, window / (31 + 14 * fine)), color=color, label=label)
             found = [rate(Pipeline(window=window), 8, latency_s) for latency_s in range(9)]
@@ -126,9 +126,7 @@ def claims(runs):
         found = [speed_up(SCHEDULES[text][0](stages), stages) / stages for stages in DEPTHS]
         for name, value in (("smallest", min(found)), ("largest", max(found))):
             checked.check("P4", f"{PARALLEL} over J, {text}: {name}, J = 2 to 32", (0.745, most), value)
-    statement = "Without a window the rate is the same: largest relative error, J = 2, 4, 8"
-    same(statement, (3 * rate(Pipeline(window="unlimited"), stages) for stages in (2, 4, 8)))
-    for latency_s, window, listed in ((1.0, 15, 1 / 3), (3.0, 15, 0.207), (6.0, 15, 0.132), (6.0, 40, 0.333)):
+    for latency_s, window, listed in ((1.0, 15, 1 / 3), (3.0, 15, 0.207), (6.0, 15, 0.132), (6.0, 43, 0.333)):
         statement = f"Rate with a latency of {latency_s:g}, J = 8, window {window}"
         checked.check("P4", statement, near(listed, 0.002), rate(Pipeline(window=window), 8, latency_s))
     statement = "One stage two times slower: rate 1/6: largest relative error"

@@ -251,7 +251,7 @@ def test_what_does_not_fit_together():
             simulate(task, on, algorithm, protocol, stop=20.0)
 
     rejected(raises_invalid("problem", got="quadratic"), task=problem.quadratic(n=4, d=2))
-    rejected(raises_invalid("protocol", "'dfa'", got="pipeline"), protocol=Pipeline())
+    rejected(raises_invalid("protocol", "'dfa'", got="pipeline"), protocol=Pipeline("petra"))
     rejected(raises_invalid("protocol", "dfa", "Pipeline"), algorithm=PETRA(optimizer=SGD))
     gossip, down = decentral.Gossip(optimizer=SGD), PETRA(optimizer=SGD, feedback=Feedback())
     rejected(raises_invalid("protocol", "dfa", "Poisson()"), algorithm=gossip)

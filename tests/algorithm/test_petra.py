@@ -1,5 +1,6 @@
 """Tests of PETRA and its variants: replays of the authors' code, exact cases, gossip between pipelines and invalid input."""
 
+import dataclasses
 import itertools
 
 import jax
@@ -17,9 +18,10 @@ from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from tests.helpers.cases import mostly_slow
 from tests.helpers.chains import model, reversible_mlp
-from tests.helpers.engine_stages import ENGINE, NAMES, engine_problem, pack
+from tests.helpers.engine_stages import ENGINE, NAMES, engine_problem, layout, pack
 from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.paths import DATA
+from tests.helpers.pipelines import rows as rows_of
 
 RECORDED = np.load(ENGINE)
 TICKS = 40
@@ -64,9 +66,26 @@ def every_tick(protocol, algorithm):
     mostly_slow(itertools.product(ENGINE_MODES, (1, 2)), [("petra", 2)]),
 )
 def test_the_authors_engine_replayed(variant, accumulate):
+    """The default protocol has unequal durations. After pass b, stage j is as in the authors' tick b + 2 (J - 1) - j."""
+    task = engine_problem()
     algorithm = PETRA(optimizer=NESTEROV, accumulate=accumulate, variant=variant)
+    cluster = decentral.Cluster(speeds=(1.0, 0.4, 2.3), links=decentral.Links(latency_s=0.7))
+    trace = timeline(
+        task, algorithm.default_protocol(6), StopAtGradients(TICKS - 10), algorithm=algorithm, cluster=cluster
+    )
+    events = rows_of(trace, "backward", "turn")
+    record = Record(events=(0, *(1 + events).tolist()), states=True, evaluate=False)
+    actual = parameters(replay(trace, task, algorithm, record=record))[1:]
     expected = RECORDED[f"{ENGINE_MODES[variant]}_k{accumulate}_params"]
-    np.testing.assert_allclose(parameters(every_tick(LOCK_STEP, algorithm)), expected, rtol=0, atol=1e-12)
+    stage_of_entry = np.concatenate(
+        [np.full(np.prod(shape), NAMES.index(name)) for name, _, shape in layout(RECORDED)]
+    )
+    for stage in range(len(NAMES)):
+        after_passes = actual[np.flatnonzero(trace.operands[events, 0] == stage)]
+        ticks = 1 + np.arange(len(after_passes)) + 2 * (len(NAMES) - 1) - stage
+        assert len(ticks) > 20
+        is_own = stage_of_entry == stage
+        np.testing.assert_allclose(after_passes[:, is_own], expected[ticks][:, is_own], rtol=0, atol=1e-12)
 
 
 @pytest.mark.slow
@@ -190,11 +209,6 @@ def test_two_pipelines_that_gossip():
     assert run.metrics["consensus_distance"][0, 0] > 1
     assert run.metrics["consensus_distance"][0, -1] < 1e-12
     assert run.metrics["exchanges"][0, -1] > 0
-    with pytest.warns(decentral.RunWarning, match="separate models"):
-        alone = simulate(
-            task, graph, still, Pipeline(), stop=StopAtGradients(40), record=record, initial=start
-        )
-    assert alone.metrics["consensus_distance"][0, -1] == alone.metrics["consensus_distance"][0, 0]
 
 
 @pytest.mark.slow
@@ -202,8 +216,9 @@ def test_each_pipeline_has_data_of_its_own():
     task, graph = small(8), topology.named("pipelines", n=8, stages=4)
     algorithm = PETRA(optimizer=SGD)
     record = Record(count=2, states=True)
-    with pytest.warns(decentral.RunWarning, match="separate models"):
-        both = simulate(task, graph, algorithm, Pipeline(), stop=StopAtGradients(30), seeds=2, record=record)
+    both = simulate(
+        task, graph, algorithm, Pipeline(gossip_every=100), stop=StopAtGradients(30), seeds=2, record=record
+    )
     weights = both.states[-1].algorithm["block"].x["weight"]  # (seeds x pipelines, blocks, ...)
     assert weights.shape[:2] == (4, 2)
     assert len(np.unique(weights[:, 0, 0, 0])) == 4
@@ -214,7 +229,10 @@ def test_axes_of_a_pipeline():
     """Samples, updates, messages and bytes match a manual count for two pipelines with J = 4, k = 2 and five batches each."""
     task = small(8, dtype="float32")
     algorithm = PETRA(optimizer=SGD, accumulate=2)
-    trace = timeline(task, LOCK_STEP, StopAtGradients(10), algorithm=algorithm)
+    protocol = dataclasses.replace(LOCK_STEP, gossip_every=100)
+    trace = timeline(
+        task, protocol, StopAtGradients(10), algorithm=algorithm, graph=topology.named("complete", n=8)
+    )
     run = replay(trace, task, algorithm, record=Record(count=1))
     assert run.metrics["gradients"][0, -1] == 10
     assert run.metrics["samples"][0, -1] == 80

@@ -284,6 +284,9 @@ NOT_IN_THE_TABLE = {
     *("dadao", "msda", "adom", "continuized"),  # Their step sizes and dual variables need a graph with edges.
     *(
         "petra",
+        "gpipe",
+        "1f1b",
+        "pipedream",
         "dfa",
     ),  # test_petra.py and test_dfa_stages.py reduce them to backpropagation and to one worker.
     "wp",  # It predicts with a stale gradient even on one worker.

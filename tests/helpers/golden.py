@@ -69,13 +69,17 @@ from decentral.algorithm import (
     FedBuff,
     GASLoC,
     Gossip,
+    GPipe,
     GradientTracking,
     HALoS,
     LocalSGD,
     MomentumLookAhead,
     NoLoCo,
+    OneFOneB,
+    PipeDream,
     Ringleader,
     SparseLoCo,
+    StageAlgorithm,
     StreamingDiLoCo,
 )
 from decentral.cluster import Cluster, Faults, Links, NodeLinks, TableLinks, optical_units_from
@@ -495,6 +499,9 @@ ALGORITHMS: dict[str, Any] = {
     "dpu": DPU(MOMENTUM, released=True),
     "wp": WP(MOMENTUM),
     "petra": PETRA(MOMENTUM, accumulate=2),
+    "gpipe": GPipe(MOMENTUM, accumulate=2),
+    "pipedream": PipeDream(MOMENTUM),
+    "1f1b": OneFOneB(MOMENTUM, accumulate=3),
     "dfa": DFA(MOMENTUM, accumulate=2),
 }
 """Every registered algorithm. Each runs in all the ``WAYS`` that support it."""
@@ -656,7 +663,7 @@ def prepared(
 
 def numbers(result: Result) -> dict[str, np.ndarray]:
     """Return, for every seed, ten records of some metrics and the final parameters of the workers."""
-    states = result.final.algorithm["block"] if isinstance(result.algorithm, PETRA | DFA) else result.final
+    states = result.final.algorithm["block"] if isinstance(result.algorithm, StageAlgorithm) else result.final
     points = jax.vmap(result.algorithm.eval_params)(jax.tree.map(jnp.asarray, states))
     parameters = np.asarray(jax.tree.leaves(points)[0]).reshape(len(result.seeds), -1)[:, :12]
     names = "loss", "consensus_distance", "messages", "alarms", "statistic"
@@ -675,7 +682,7 @@ def reported_values(result: Result) -> dict[str, Any]:
     warnings = [message for message in result.warnings if " is not used: " not in message]
     if "warnings" in facts:
         facts["warnings"] = warnings
-    has_float32_draws = isinstance(result.algorithm, PETRA | DFA | Monitored)
+    has_float32_draws = isinstance(result.algorithm, StageAlgorithm | Monitored)
     names = ["gradients", "updates", "messages", "bytes"] if has_float32_draws else sorted(result.metrics)
     names = [name for name in names if name != "rounds"]  # test_stop_at_rounds.py checks it.
     return {

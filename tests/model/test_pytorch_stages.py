@@ -6,7 +6,7 @@ import pytest
 
 import decentral as dc
 from decentral.optical.feedback import Feedback
-from decentral.problem import Reversible, StageOutput, Tokens
+from decentral.problem import Reversible, Tokens
 from tests.helpers.staged_models import (
     DATA,
     X,
@@ -74,10 +74,7 @@ class Transformer(nn.Module):
 
 
 def transformer_problem(dropout=0.0, **options):
-    net = Transformer(dropout)
-    blocks = [lambda x, block=block: block(x, net.mask) for block in net.blocks]
-    stages = [net.embed, *blocks, nn.Sequential(net.norm, net.head)]
-    return problem_of(net, Tokens(TEXT, 8), n=4, stages=stages, **options)
+    return problem_of(Transformer(dropout), Tokens(TEXT, 8), n=4, transposed_activations=False, **options)
 
 
 @pytest.mark.parametrize("compute_dtype", [None, "bfloat16"])
@@ -87,8 +84,10 @@ def test_a_sequential_needs_no_list(compute_dtype):
     assert sum(operations.flops for operations in stages.operations) == problem.gradient_flops
 
 
-def test_methods_functions_and_wrappers_are_stages():
-    assert_stages_equal_model(transformer_problem(), 4)
+def test_the_blocks_are_found_or_named():
+    for stages in (None, "blocks", ["blocks.0", "blocks.1"]):
+        assert_stages_equal_model(transformer_problem(stages=stages), 4)
+    assert_stages_equal_model(transformer_problem(stages=["blocks.1"]), 3)
 
 
 def test_frozen_parameters_and_a_custom_loss():
@@ -101,19 +100,41 @@ def test_frozen_parameters_and_a_custom_loss():
     assert_stages_equal_model(problem_of(net, {"signal": X, "level": X[:, 0]}, loss=loss), 3)
 
 
-def test_a_stage_adds_an_auxiliary_loss():
-    class Penalized(nn.Sequential):
-        def forward(self, x):
-            hidden = self[0](x)
-            return self[1](hidden), hidden.square().mean()
+class Irregular(nn.Module):
+    """Three layers, which ``forward`` may use in a way that no pipeline can."""
 
-    def loss(module, batch):
-        logits, penalty = module(batch[0])
-        return F.cross_entropy(logits, batch[1]) + 0.1 * penalty
+    def __init__(self, forward):
+        super().__init__()
+        self.layers = nn.ModuleList(nn.Linear(6, 6) for _ in range(3))
+        self.function = forward
 
-    net = Penalized(nn.Linear(6, 4), nn.Linear(4, 3))
-    stages = ["0", lambda x: StageOutput(x, 0.1 * x.square().mean()), "1"]
-    assert_stages_equal_model(problem_of(net, loss=loss, stages=stages), 2)
+    def forward(self, x):
+        return self.function(*self.layers, x)
+
+
+@pytest.mark.parametrize(
+    ("forward", "message"),
+    [
+        (lambda a, b, c, x: c(b(b(a(x)))), "once and in order"),
+        (lambda a, b, c, x: c(a(b(x))), "once and in order"),
+        (lambda a, b, c, x: c(a(x)), "once and in order"),
+        (lambda a, b, c, x: c(b(a(x)) + x), "first argument"),
+        (lambda a, b, c, x: c(b(hidden := a(x))) + hidden, "first argument"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:.*no gradient")
+def test_a_model_that_is_not_a_chain_is_rejected(forward, message):
+    with pytest.raises(dc.InvalidInput, match=message):
+        stages_of(problem_of(Irregular(forward)))
+
+
+def test_the_code_between_blocks_joins_the_earlier_stage():
+    problem = problem_of(Irregular(lambda a, b, c, x: 2 * c(b(a(x).relu()).tanh())))
+    stages = assert_stages_equal_model(problem, 3)
+    key = jax.random.key(0)
+    (hidden, integers) = stages.forward(problem.initial(key), None, (X[:8], DATA[1][:8]), key).output[1]
+    assert hidden.min() == 0
+    assert integers == []
 
 
 def test_inversion_and_recomputation_repeat_the_dropout_masks():
@@ -126,18 +147,17 @@ def test_inversion_and_recomputation_repeat_the_dropout_masks():
     problem = problem_of(nn.Sequential(nn.Linear(6, 8), nn.Dropout(0.5), nn.Linear(8, 3)))
     stages = stages_of(problem)
     key = jax.random.key(1)
-    arguments = (stages.params.split(problem.initial(key))[0], {}, X[:8], key)
-    y = stages[0].forward(*arguments).output
+    arguments = (stages.params.split(problem.initial(key))[0], {}, (X[:8], DATA[1][:8]), key)
+    y, _ = stages[0].forward(*arguments).output
     assert_close(stages[0].backward(*arguments, np.ones_like(y), 1.0).params["0.bias"], 2 * (y != 0).sum(0))
 
 
 @pytest.mark.parametrize(
     ("listed", "message"),
     [
-        (lambda net: [net[:5], net[6:]], "List every step"),
-        (lambda net: [net[:4], net[4:7]], "List every step"),
-        (lambda net: [net[:7], nn.Linear(8, 3)], "not the model's"),
-        (lambda net: [net[7], net[:7]], "failed for the input"),
+        (lambda net: [net[:4], net[4:]], "submodules"),
+        (lambda net: [net[1], torch.relu], "submodules"),
+        (lambda net: [net[7], net[1]], "once and in order"),
         (lambda net: ["stem"], "no submodule"),
         (lambda net: 3, "a list of"),
     ],
@@ -146,25 +166,6 @@ def test_wrong_stages_are_rejected(listed, message):
     net = normalized()
     with pytest.raises(dc.InvalidInput, match=message):
         stages_of(problem_of(net, stages=listed(net)))
-
-
-def test_a_missing_activation_is_rejected_in_bfloat16():
-    net = nn.Sequential(nn.Flatten(), nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 100, bias=False))
-    nn.init.normal_(net[3].weight, std=0.02)
-    with pytest.raises(dc.InvalidInput, match="output of the stages differs"):
-        problem_of(net, stages=["0", "1", "3"], compute_dtype="bfloat16")
-
-
-def test_a_buffer_that_no_stage_updates_is_reported():
-    class Counting(nn.Sequential):
-        def forward(self, x):
-            self.get_buffer("steps").add_(self.training)
-            return super().forward(x)
-
-    net = Counting(*normalized())
-    net.register_buffer("steps", torch.zeros(()))
-    with pytest.warns(UserWarning, match="updates steps, but no stage"):
-        problem_of(net, stages=list(net))
 
 
 def test_a_weight_penalty_is_rejected_only_when_stages_are_needed():
@@ -194,11 +195,46 @@ def padded_text():
 
 
 @pytest.mark.parametrize(
-    ("family", "attention"), [("gpt2", "sdpa"), ("gpt2", "eager"), ("llama", "sdpa"), ("qwen2", "eager")]
+    ("family", "attention"), [("gpt2", "sdpa"), ("gemma", "eager"), ("llama", "sdpa"), ("gpt_neox", "eager")]
 )
 def test_hugging_face_decoders(family, attention):
     for data in (Tokens(TEXT, 8), padded_text()):
-        assert_stages_equal_model(problem_of(decoder(family, attn_implementation=attention), data), 4)
+        model = decoder(family, attn_implementation=attention)
+        if family == "llama":
+            model.gradient_checkpointing_enable()
+        assert_stages_equal_model(problem_of(model, data), 4)
+
+
+def test_a_hugging_face_classifier_of_images():
+    transformers = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 8, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 8}
+    config = transformers.ViTConfig(**sizes, image_size=2, patch_size=1, num_channels=1, num_labels=3)
+    data = {"pixel_values": X[:, :4].reshape(-1, 1, 2, 2), "labels": DATA[1]}
+    problem = problem_of(transformers.ViTForImageClassification(config), data)
+    stages = assert_stages_equal_model(problem, 4)
+    assert sum(operations.flops for operations in stages.operations) == problem.gradient_flops
+
+
+@pytest.mark.parametrize("method", [dc.SGD(0.3, feedback="dfa"), dc.DFA(0.3)])
+def test_feedback_does_not_depend_on_the_order_of_the_axes(method):
+    class Tagger(nn.Module):
+        def __init__(self, axis):
+            super().__init__()
+            torch.manual_seed(0)
+            self.axis = axis
+            self.layers = nn.ModuleList([nn.Embedding(16, 4), nn.Linear(4, 4), nn.Linear(4, 16)])
+
+        def forward(self, tokens):
+            hidden = self.layers[0](tokens.transpose(0, self.axis))
+            return self.layers[2](self.layers[1](hidden).tanh()).transpose(0, self.axis)
+
+    def trained(axis, **options):
+        problem = problem_of(Tagger(axis), Tokens(TEXT, 8), **options)
+        return dc.simulate(problem, "complete", method, stop=10.0, record=dc.Record(count=1)).model()
+
+    assert_close(trained(1, transposed_activations=True), trained(0, transposed_activations=False), 1e-6)
+    with pytest.warns(UserWarning, match="transposed_activations"):
+        trained(1)
 
 
 # -- training --------------------------------------------------------------------------------------------------------------
@@ -244,11 +280,8 @@ def test_pytorch_equals_jax(method):
 def test_a_flushed_pipeline_equals_a_pytorch_loop():
     net = reversible(0.0)
     problem = problem_of(net, n=2)
-    schedule = dc.Pipeline("gpipe", micro_batches=2)
     stop = 30.0  # The third flush has ended, and no later backward pass has.
-    result = dc.simulate(
-        problem, "path", dc.PETRA(0.1, accumulate=2), schedule, stop=stop, record=dc.Record(count=1)
-    )
+    result = dc.simulate(problem, "path", dc.GPipe(0.1, accumulate=2), stop=stop, record=dc.Record(count=1))
     optimizer = torch.optim.SGD(net.parameters(), 0.1)
     for step in range(6):
         ((x, labels),), _ = problem.pipelined().batch(0, step)
@@ -265,11 +298,13 @@ def test_a_transformer_learns_in_bfloat16():
     assert last < 0.7 * first
 
 
-def test_a_pipeline_needs_untied_embeddings():
+def test_a_pipeline_without_flushes_needs_untied_embeddings():
     model = decoder("gpt2")
-    with pytest.raises(dc.InvalidInput, match="Untie"):
+    with pytest.raises(dc.InvalidInput, match="untie"):
         train(problem_of(model, padded_text(), n=4), "petra")
     model.lm_head.weight = nn.Parameter(model.lm_head.weight.detach().clone())
     for method in ("petra", "optical"):
-        first, last = train(problem_of(model, padded_text(), n=4), method).metrics["loss"][0, [0, -1]]
+        first, last = train(
+            problem_of(model, padded_text(), n=4, transposed_activations=False), method
+        ).metrics["loss"][0, [0, -1]]
         assert last < first

@@ -212,16 +212,6 @@ def test_hooks_on_the_wrapper_of_torch_compile_are_rejected(net):
         problem_of(compiled)
 
 
-@pytest.mark.filterwarnings("ignore:Full backward hook is firing")
-def test_hooks_that_stages_would_bypass_are_rejected(net):
-    outer = torch.nn.Sequential(net)
-    net[2].register_full_backward_pre_hook(lambda *_: None)
-    assert dc.Problem.from_torch(outer, data(), n=2, batch_size=4, stages=list(net)).stages is not None
-    net.register_full_backward_pre_hook(lambda *_: None)
-    with raises_invalid("stages", "hooks"):
-        dc.Problem.from_torch(outer, data(), n=2, batch_size=4, stages=list(net))
-
-
 def test_a_hook_that_would_act_on_the_original_module_is_rejected(net):
     def mask(*_):
         net[0].weight.data[0] = 0

@@ -64,7 +64,7 @@ def token_problem(n, data=(TOKENS, LABELS), **options):
         batch_size=2,
         state=STATE,
         evaluate=lambda params, state, batch: token_loss(params, state, batch, jax.random.key(0))[0],
-        stages=[lambda table, tokens: table[tokens], block, block, linear],
+        stages={"embed": lambda table, tokens: table[tokens], "blocks": [block, block], "head": linear},
         **options,
     )
 
@@ -106,9 +106,7 @@ def test_one_batch_at_a_time_equals_a_single_worker(executor, n, method):
 @pytest.mark.slow
 def test_a_flush_weights_its_batches_by_their_labels():
     task = token_problem(2, list(zip(TOKENS, LABELS, strict=True)))  # Python reads these samples.
-    result = simulate(
-        task, "path", PETRA(0.3, accumulate=8), Pipeline("gpipe", micro_batches=8), stop=34.0, record=LAST
-    )
+    result = simulate(task, "path", decentral.GPipe(0.3, accumulate=8), stop=34.0, record=LAST)
     batches = [task.pipelined().batch(0, step) for step in range(8)]
 
     def loss(params):
@@ -130,8 +128,8 @@ def test_pipelines_average_their_running_statistics():
         result = simulate(task, "complete", PETRA(0.0), protocol, stop=60.0, record=LAST)
         return np.ptp(result.final.model_state["blocks"][0]["mean"], axis=0).max()
 
-    with pytest.warns(decentral.RunWarning, match="2 pipelines of 4 stages"):
-        assert gap(Pipeline()) > 1e-3
+    assert gap(Pipeline(gossip_every=100)) > 1e-3
+    assert gap(Pipeline()) < 1e-6
     assert gap(Pipeline(gossip_every=1)) < 1e-6
 
 
@@ -148,7 +146,6 @@ def test_each_seed_reads_its_own_data():
 @pytest.mark.parametrize(
     "stages",
     [
-        [linear, jnp.tanh, linear, linear],
         {"a": lambda weight, x: jnp.tanh(x @ weight), "b": linear, "c": linear},
         [lambda p, batch: jnp.tanh(batch[0] @ p["a"]), lambda p, x: x @ p["b"], lambda p, x: x @ p["c"]],
     ],
@@ -179,21 +176,21 @@ def test_pipelines_use_the_data_of_all_their_workers():
 
 @pytest.mark.slow
 def test_masks_frozen_stages_and_auxiliary_losses():
-    def first(params, x):
-        return StageOutput((x @ params[0], x > 0), jnp.sum(params[0] ** 2))
+    def first(weight, x):
+        return StageOutput((x @ weight, x > 0), jnp.sum(weight**2))
 
     def second(x, frozen):
         return x[0] @ frozen, x[1]
 
-    def third(params, x):
-        return (x[0] * x[1]) @ params[1]
+    def third(weight, x):
+        return (x[0] * x[1]) @ weight
 
     def output_loss(output, batch):
         return jnp.mean((output - batch[1]) ** 2)
 
     def loss(params, state, batch, key, frozen):
-        h, penalty, _ = first(params, batch[0])
-        return output_loss(third(params, second(h, frozen)), batch) + penalty, state
+        h, penalty, _ = first(params[0], batch[0])
+        return output_loss(third(params[1], second(h, frozen)), batch) + penalty, state
 
     params = LAYERS[:2]
     task = Problem.from_loss(
@@ -213,7 +210,7 @@ def test_tied_weights_are_summed_under_feedback_and_rejected_in_pipelines():
     task = Problem.from_loss(loss, LAYERS[0], PAIRS, n=2, stages=[linear, linear])
     arguments = (LAYERS[0], task.device_shards, 0, jax.random.key(0), 0)
     assert_close(jax.jit(task.oracle(Feedback("backprop")))(*arguments), jax.jit(task.gradient)(*arguments))
-    with raises_invalid("stages", "Untie"):
+    with raises_invalid("algorithm", "untie"):
         simulate(task, "path", PETRA(0.1), stop=9.0)
 
 

@@ -232,7 +232,6 @@ def test_torch_hook_dictionaries(torch):
         (compat.call_hooks, layer, layer.register_forward_pre_hook),
         (compat.call_hooks, layer, layer.register_forward_hook),
         (compat.call_hooks, layer, layer.register_full_backward_hook),
-        (compat.has_backward_hooks, layer, layer.register_full_backward_pre_hook),
         (compat.has_step_hooks, optimizer, optimizer.register_step_pre_hook),
         (compat.has_step_hooks, optimizer, optimizer.register_step_post_hook),
         (compat.has_step_hooks, optimizer, optimizers.register_optimizer_step_pre_hook),
@@ -242,11 +241,3 @@ def test_torch_hook_dictionaries(torch):
         assert not has_hooks(owner), register
         with register(print):
             assert has_hooks(owner), register
-
-
-@pytest.mark.slow
-def test_transformers_attn_implementation():
-    transformers = pytest.importorskip("transformers")
-    for kind in ("eager", "sdpa"):
-        config = transformers.GPT2Config(n_layer=1, n_embd=2, n_head=1, attn_implementation=kind)
-        assert compat.attention_implementation(transformers.GPT2Model(config)) == kind

@@ -292,9 +292,7 @@ def test_saved_read_and_merged(tmp_path):
     assert both.messages_of_events.sum() == sum(trace.messages_of_events.sum() for trace in traces)
     # A pipeline with a backward pass has none of the feedback ops.
     assert not {op.instruction for op in pipeline_ops(shapes(4))} & {"error", "update", "release"}
-    assert {op.instruction for op in feedback_ops(shapes(4))} == {
-        *("forward", "error", "update", "release", "exchange")
-    }
+    assert {op.instruction for op in feedback_ops(shapes(4))} == {*("forward", "error", "update", "release")}
 
 
 def test_charts_and_summaries():
@@ -328,7 +326,7 @@ def test_charts_and_summaries():
         ({"schedule": "dfa", "window": "unlimited"}, raises_invalid("protocol.window", got="unlimited")),
         ({"schedule": "dfa", "micro_batches": 0}, raises_invalid("protocol.micro_batches", got=0)),
         ({"schedule": "dfa", "feedback_s": -1.0}, raises_invalid("protocol.feedback_s", got=-1.0)),
-        ({"feedback_s": 1.0}, raises_invalid("protocol.feedback_s", got=1.0)),
+        ({"schedule": "petra", "feedback_s": 1.0}, raises_invalid("protocol.feedback_s", got=1.0)),
         ({"schedule": "dfa", "backward": 0.0}, raises_invalid("protocol.backward")),
     ],
 )
@@ -347,7 +345,7 @@ def test_unsuitable_environments_are_rejected():
     line = named("path", n=4)
     check_rejected(raises_invalid("topology", 0, 3), dfa(), line)
     check_rejected(raises_invalid("protocol", "dfa"), dfa(), line, "stages")
-    check_rejected(raises_invalid("protocol", "'dfa'", got="pipeline"), Pipeline(), line)
+    check_rejected(raises_invalid("protocol", "'dfa'", got="pipeline"), Pipeline("petra"), line)
     joined = named("pipelines", n=8, stages=4, broadcast=True)
     check_rejected(
         raises_invalid("protocol.micro_batches", 2, got=4), dfa(micro_batches=4), joined, local_steps=2

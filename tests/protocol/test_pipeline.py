@@ -1,7 +1,6 @@
 """Pipelines: delays, throughput and batches in flight against closed forms, invariants of the trace, and invalid settings."""
 
 import itertools
-import math
 
 import numpy as np
 import pytest
@@ -120,21 +119,6 @@ def test_p4_one_stream_and_a_window_of_j(stages):
     assert pipeline_analysis.delays(trace).steady()[0, 0] == stages - 1
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("stages", "delay"), list(zip(DEPTHS, (41, 84, 169, 340, 681), strict=True)))
-def test_p4_without_a_window_delays_grow_and_the_rate_does_not(stages, delay):
-    trace = run(Pipeline(window="unlimited"), stages, StopAtGradients(65 * stages))
-    assert steady_rate(trace) == pytest.approx(1 / 3, rel=1e-12)
-    late = pipeline_analysis.delays(trace)
-
-    def mean_delay(begin, end):
-        chosen = (late.worker == 0) & (late.batch >= begin * stages) & (late.batch < end * stages)
-        return late.updates[chosen].mean()
-
-    assert math.floor(mean_delay(20, 40)) == delay
-    assert mean_delay(40, 60) > 1.5 * mean_delay(20, 40)
-
-
 @pytest.mark.parametrize(("latency_s", "rate"), [(0.0, 1 / 3), (1.0, 1 / 3), (3.0, 0.207), (6.0, 0.132)])
 def test_p4_latency(latency_s, rate):
     """With latency c, a batch's round trip takes 31 + 14 c. Above 45, the window of 15 limits the rate to 15 / (31 + 14 c)."""
@@ -143,7 +127,7 @@ def test_p4_latency(latency_s, rate):
     assert steady_rate(trace, 15) == pytest.approx(min(1 / 3, 15 / (31 + 14 * latency_s)), rel=1e-12)
     turns = trace.time_s[rows(trace, "turn")]
     assert 320 / (turns[-1] - turns[160]) == pytest.approx(rate, abs=2e-3)
-    assert steady_rate(run(Pipeline(window=40), 8, StopAtGradients(480), cluster=cluster)) == pytest.approx(
+    assert steady_rate(run(Pipeline(window=43), 8, StopAtGradients(480), cluster=cluster)) == pytest.approx(
         1 / 3
     )
 
@@ -174,19 +158,12 @@ def test_flushes_have_the_bubble_of_the_papers(schedule, stages, micro_batches):
     assert (most == [*held, 1]).all()
 
 
-def test_gpipe_goes_forward_with_a_whole_flush_first():
-    """This holds even if stages wait for a slow first stage, when 1F1B would run backward passes instead."""
-    cluster = Cluster(speeds=(0.1, 1.0, 1.0, 1.0))
-    for schedule, most in (("gpipe", [5, 5, 5, 1]), ("1f1b", [4, 1, 1, 1])):
-        trace = run(Pipeline(schedule=schedule, micro_batches=5), 4, StopAtGradients(20), cluster=cluster)
-        assert pipeline_analysis.in_flight(trace).batches[0].tolist() == most
-
-
 def test_expected_rate_is_what_comes_about():
     """With equal stages and instant messages, every schedule reaches the expected rate that sizes runs and sets the time unit."""
     for protocol, cycle in (
         (Pipeline(), 1),
-        (Pipeline(window=3), 3),
+        (Pipeline(window=5), 5),
+        (Pipeline("pipedream"), 1),
         (Pipeline(streams=1, reconstruct=0.5), 1),
         (Pipeline(schedule="backprop"), 1),
         (Pipeline(schedule="gpipe", micro_batches=4), 4),
@@ -209,7 +186,7 @@ def test_expected_rate_is_what_comes_about():
 PROTOCOL = st.one_of(
     st.builds(
         Pipeline,
-        window=st.sampled_from([None, 1, 3, 50, "unlimited"]),
+        window=st.sampled_from([None, 1, 3, 50]),
         streams=st.sampled_from([1, 2]),
         gossip_every=st.sampled_from([None, 1, 3]),
     ),
@@ -236,7 +213,7 @@ def occupied(trace, stages, worker):
         )
         if instruction == "forward":
             forward.append((time_s, time_s + took_s))
-        elif instruction != "exchange":
+        elif instruction in ("turn", "backward"):
             backward.append((time_s - took_s, time_s))
     return forward, backward
 
@@ -263,7 +240,7 @@ def test_timelines_are_possible(protocol, links, stages, pipelines, seed):
     for d in range(pipelines):
         each = [occupied(trace, stages, d * stages + j) for j in range(stages)]
         for j, (forward, backward) in enumerate(each):
-            two = protocol.schedule == "petra" and protocol.streams == 2
+            two = protocol.streams == 2
             lists = [forward, backward] if two else [sorted(forward + backward)]
             for list_ in lists:
                 assert all(a[1] <= b[0] + instant for a, b in itertools.pairwise(list_))
@@ -276,7 +253,7 @@ def test_timelines_are_possible(protocol, links, stages, pipelines, seed):
                 assert all(a <= b[0] + instant for a, b in zip(arrives, each[j - 1][1], strict=False))
     most = pipeline_analysis.in_flight(trace).batches
     limit = {"gpipe": protocol.micro_batches, "1f1b": stages, "backprop": 1}.get(protocol.schedule)
-    limit = limit or {None: 2 * stages - 1, "unlimited": np.inf}.get(protocol.window, protocol.window)
+    limit = limit or protocol.window or 2 * stages - 1
     assert (most <= limit).all()
     assert len(rows(trace, "turn")) > 0
 
@@ -316,29 +293,24 @@ def test_a_longer_run_begins_like_a_shorter_one():
     np.testing.assert_array_equal(counted.operands, long.operands[: len(counted)])
 
 
-def test_two_pipelines_are_two_of_one_and_gossip_joins_equal_stages():
-    one, two = (run(LOCKSTEP, 4, 40.0, pipelines) for pipelines in (1, 2))
-    assert dict(two.banks) == {"stage:stem": 2, "stage:block": 4, "stage:head": 2}
-    assert two.counts == {name: 2 * number for name, number in one.counts.items()}
-    second = two.operands[:, 0] >= 4
-    np.testing.assert_array_equal(two.time_s[second], one.time_s)
-    gossip = run(Pipeline(gossip_every=5), 4, 200.0, 4)
-    events = rows(gossip, "exchange")
-    back = rows(gossip, "turn", "backward")
-    for event in events:  # An exchange with one of two neighbors follows the initiator's fifth pass.
-        worker, mine, other = gossip.operands[event, :3]
-        assert gossip.operands[event - 1, 0] == worker
-        assert (gossip.operands[back[back < event], 0] == worker).sum() % 5 == 0
-        per_pipeline = 2 if gossip.ops[gossip.op[event]].kind == "block" else 1
-        assert mine % per_pipeline == other % per_pipeline
-        assert (mine - other) // per_pipeline % 4 in (1, 3)
-    first_stages = gossip.operands[events[gossip.operands[events, 0] == 0], 2]
-    # The partner alternates between the same stage of pipelines 1 and 3.
-    assert first_stages[:4].tolist() == [1, 3, 1, 3]
-    assert len(events) == sum((gossip.operands[back, 0] == w).sum() // 5 for w in range(16))
-    assert Pipeline(gossip_every=5).events_per_gradient(
-        Pipeline().environment(named("pipelines", n=16, stages=4), requirements(), costs=step_costs(4))
-    ) == pytest.approx(len(gossip) / len(rows(gossip, "turn")), rel=0.05)
+def test_replicas_gossip_in_pairs_that_alternate():
+    trace = run(Pipeline(gossip_every=5), 4, 200.0, 4)
+    assert dict(trace.banks) == {"stage:stem": 4, "stage:block": 8, "stage:head": 4}
+    events = rows(trace, "exchange")
+    passes = rows(trace, "turn", "backward")
+    for event in events:
+        assert (trace.operands[passes[passes < event], 0] == trace.operands[event, 0]).sum() % 5 == 0
+    partners = trace.operands[events[trace.operands[events, 0] == 0], 2]
+    assert partners[:4].tolist() in ([1, 3, 1, 3], [3, 1, 3, 1])
+
+
+def test_the_all_reduce_of_replicas_takes_the_time_of_a_ring():
+    """Three replicas send 4 / 3 of 30 bytes at 10 bytes/s in four hops, after two passes of 3 s and two messages."""
+    cluster = Cluster(links=Links(latency_s=0.25, bandwidth_bytes_per_s=10.0))
+    sizes = {"activation_bytes": ((0, 0),), "stage_bytes": (30, 0)}
+    trace = run(Pipeline("gpipe"), 2, 30.0, 3, cluster, **sizes)
+    steps = rows(trace, "step")
+    assert trace.time_s[steps[trace.operands[steps, 0] == 0]].tolist() == [11.5, 23.0]
 
 
 def test_the_shape_is_known_before_a_batch_comes_through():
@@ -384,10 +356,9 @@ def test_a_slow_link_sets_the_rate():
         ({"window": 10**30}, raises_invalid("protocol.window", got=1000000000000000000000000000000)),
         ({"forward": None}, raises_invalid("protocol.forward", got=None)),
         ({"schedule": "petro"}, raises_invalid("protocol.schedule")),
-        ({"schedule": "gpipe"}, raises_invalid("protocol.micro_batches", got=None)),
         ({"schedule": "1f1b", "micro_batches": 0}, raises_invalid("protocol.micro_batches", got=0)),
         ({"schedule": "1f1b", "micro_batches": 4, "window": 3}, raises_invalid("protocol.window", got=3)),
-        ({"micro_batches": 4}, raises_invalid("protocol.micro_batches", got=4)),
+        ({"schedule": "petra", "micro_batches": 4}, raises_invalid("protocol.micro_batches", got=4)),
         ({"forward": 0.0}, raises_invalid("protocol.forward")),
         ({"reconstruct": -1.0}, raises_invalid("protocol.reconstruct")),
         ({"streams": 3}, raises_invalid("protocol.streams")),
@@ -419,18 +390,8 @@ def test_unsuitable_environments_are_rejected():
         Pipeline(schedule="1f1b", micro_batches=4).environment(
             named("path", n=4), requirements(local_steps=2), costs=step_costs(4)
         )
-    for stages, rejected in (
-        ((("a", "", ""),), raises_invalid("stages", 1, 2)),
-        ((("a", "", "x"), ("b", "y", "")), raises_invalid("stages[1].takes", got="y")),
-        ((("a", "z", "x"), ("b", "x", "")), raises_invalid("stages[0].takes", got="z")),
-        ((("a", "", "x"), ("b", "x", "x")), raises_invalid("stages[1].gives", got="x")),
-        ((("a", "", "x"), ("a", "x", "x"), ("b", "x", "")), raises_invalid("stages", "'a'")),
-    ):
-        check_rejected(
-            rejected,
-            named("path", n=4),
-            costs=StepCosts(stages=tuple(StageShape(*s) for s in stages)),
-        )
+    with raises_invalid("protocol.gossip_every", "connect"):
+        Pipeline(gossip_every=1).environment(named("path", n=8), requirements(), costs=step_costs(4))
 
 
 def test_the_topology_of_pipelines():

@@ -55,7 +55,7 @@ class RevNet(Network):
             state = {"norm_1": statistics, "norm_2": statistics}
             members = [residual(f"block_{group}", _branch, reversible=True, state=state)] * depth
             if group:
-                members[0] = Block(f"down_{group}", _downsample, state=state | {"shortcut": [statistics] * 2})
+                members[0] = Block(f"down_{group}", _downsample, state=state | {"shortcut": statistics})
             blocks += members
         return [*blocks, Block("head", _head)]
 
@@ -88,37 +88,35 @@ class RevNet(Network):
         return self._init_branch(inputs, outputs, branch_key) | {"shortcut": shortcut}
 
 
+def _layer(
+    kernel: PyTree, norm: PyTree, state: PyTree, x: jax.Array, key: jax.Array | None, stride: int = 1
+) -> tuple[jax.Array, PyTree]:
+    return batch_norm(norm, state, convolution(kernel, x, stride), training=key is not None)
+
+
 def _stem(params: PyTree, state: PyTree, images: jax.Array, key: jax.Array | None) -> Output:
-    x, state = batch_norm(
-        params["norm"], state, convolution(params["conv"], images), training=key is not None
-    )
+    x, state = _layer(params["conv"], params["norm"], state, images, key)
     return Output(split_streams(jax.nn.relu(x)), state)
 
 
-def _branch(params: PyTree, state: PyTree, x: jax.Array, key: jax.Array | None, stride: int = 1) -> Output:
-    x = convolution(params["conv_1"], x, stride)
-    x, first = batch_norm(params["norm_1"], state["norm_1"], x, training=key is not None)
-    x = convolution(params["conv_2"], jax.nn.relu(x))
-    x, second = batch_norm(params["norm_2"], state["norm_2"], x, training=key is not None)
-    return Output(jax.nn.relu(x), {"norm_1": first, "norm_2": second})
+def _branch(params: PyTree, state: PyTree, x: jax.Array, key: jax.Array | None) -> Output:
+    hidden, first = _layer(params["conv_1"], params["norm_1"], state["norm_1"], x, key)
+    y, second = _layer(params["conv_2"], params["norm_2"], state["norm_2"], jax.nn.relu(hidden), key)
+    return Output(jax.nn.relu(y), {"norm_1": first, "norm_2": second})
 
 
 def _downsample(params: PyTree, state: PyTree, streams: PyTree, key: jax.Array | None) -> Output:
-    """Map ``(x1, x2)`` to ``(S(x2) + F(x1), S(x1))``, where the shortcut ``S`` and the branch ``F`` have stride 2.
+    """Map ``(x1, x2)`` to ``(S(x2) + G(h), h)`` with ``h = F(x1)``, where the shortcut ``S`` and the layer ``F`` have stride 2.
 
-    The streams share the weights of ``S``, as in our reference runs of PETRA's code. Each stream is normalized separately, so it
-    has its own running statistics.
+    In PETRA's code, an in-place ReLU makes the second stream the rectified ``h``.
     """
-
-    def shortcut(stream: int) -> tuple[jax.Array, PyTree]:
-        x = convolution(params["shortcut"]["conv"], streams[stream], 2)
-        return batch_norm(params["shortcut"]["norm"], state["shortcut"][stream], x, training=key is not None)
-
-    first, first_statistics = shortcut(0)
-    second, second_statistics = shortcut(1)
-    change = _branch(params, state, streams[0], key, stride=2)
+    hidden, first = _layer(params["conv_1"], params["norm_1"], state["norm_1"], streams[0], key, stride=2)
+    hidden = jax.nn.relu(hidden)
+    change, second = _layer(params["conv_2"], params["norm_2"], state["norm_2"], hidden, key)
+    weights = params["shortcut"]
+    shortcut, third = _layer(weights["conv"], weights["norm"], state["shortcut"], streams[1], key, stride=2)
     return Output(
-        (second + change.value, first), change.state | {"shortcut": [first_statistics, second_statistics]}
+        (shortcut + jax.nn.relu(change), hidden), {"norm_1": first, "norm_2": second, "shortcut": third}
     )
 
 

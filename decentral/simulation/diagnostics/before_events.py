@@ -12,9 +12,7 @@ from decentral.algorithm.a2cid2 import A2CiD2
 from decentral.algorithm.compression import is_coarse
 from decentral.algorithm.gossip import Gossip
 from decentral.errors import Conflict
-from decentral.protocol.base import setting_of
 from decentral.protocol.mailbox import Mailbox
-from decentral.protocol.recorded import Recorded
 from decentral.simulation.setup import Setup
 from decentral.topology import Topology
 
@@ -33,24 +31,6 @@ def biased_rescaling(setup: Setup) -> Iterator[str]:
         raise Conflict("algorithm.rescale", f"{reason}. Set protocol.reply = true.", setup.given.rescale)
     if not environment.rates_are_known:
         yield f"{reason}. Check that they do not under {type(protocol).__name__}."
-
-
-def separate_pipelines(setup: Setup) -> Iterator[str]:
-    """Find several pipelines that never exchange their parameters."""
-    environment = setup.environments[0]
-    stages = len(environment.costs.stages)
-    n = environment.topology.n
-    if stages in (0, n) or isinstance(setup.protocol, Recorded):
-        return
-    ends = environment.undirected.edges % stages
-    if (
-        setting_of(setup.protocol, "gossip_every") is None
-        or len(set(ends[ends[:, 0] == ends[:, 1], 0])) < stages
-    ):
-        yield (
-            f"the {n} workers form {n // stages} pipelines of {stages} stages, which train separate models whose average is "
-            f"evaluated. Set protocol.gossip_every on the topology 'complete' or 'pipelines', or use {stages} workers."
-        )
 
 
 def float64_on_gpu(setup: Setup) -> Iterator[str]:
@@ -116,7 +96,6 @@ def _has_warm_start(setup: Setup) -> bool:
 
 CHECKS = (
     biased_rescaling,
-    separate_pipelines,
     float64_on_gpu,
     unknown_rates,
     coarse_compression,
