@@ -35,6 +35,8 @@ STEP_SIZES = {
     "DeMo": {"outer_optimizer": SGD | {"kind": "sign_sgd"}},
     "QuasiGlobalMomentum": {"learning_rate": 0.01},
     "LTADMM": {"learning_rate": 0.01},
+    "GPipe": {"accumulate": 2},
+    "OneFOneB": {"accumulate": 2},
 }
 """The step sizes without a default, other than the learning rate of ``optimizer``."""
 OWN_OPTIMIZER = ("A2CiD2", "DeMo", "Gossip")

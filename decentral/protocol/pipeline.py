@@ -347,6 +347,8 @@ class Pipeline(NodeProtocol):
         pattern = "feedback" if pipeline._dfa else "stages"
         requirements.choose("pipeline", (pattern,), f"with schedule = {pipeline.schedule!r}")
         stages = len(costs.stages)
+        if not stages:
+            raise Conflict("problem", "A pipeline needs a model that is split into stages. Set its stages.")
         pipeline._check_graph(topology, stages)
         if costs.joint_bytes and not pipeline.has_flushes:
             raise Conflict(

@@ -190,3 +190,16 @@ def test_clipping_and_tied_weights_need_flushes():
             environment_of(**Case(method, is_coupled=True).arguments())
     with raises_invalid("protocol.schedule", "gpipe"):
         environment_of(**Case(dc.GPipe).arguments() | {"protocol": dc.Pipeline("petra")})
+
+
+def test_a_spec_runs_a_pipeline():
+    spec = {
+        "name": "pipeline",
+        "topology": {"kind": "pipelines", "n": 3, "stages": 3},
+        "problem": {"kind": "mlp", "data": "clusters", "hidden": [4], "blocks": 1, "batch_size": 4},
+        "stop": {"kind": "time", "time_s": 30.0},
+        "algorithm": [
+            {"kind": "gpipe", "accumulate": 1, "optimizer": {"kind": "sgd", "learning_rate": 0.01}}
+        ],
+    }
+    assert dc.run(spec)["gpipe"].metrics["samples"][0, -1] > 0
