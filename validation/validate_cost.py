@@ -16,6 +16,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
+import plans
 import scipy  # SciPy loads its subpackages on first use.
 import timing
 from between_workers import Simulated, WideArea, fit_wide_area, measured_rows, read_row
@@ -23,6 +24,7 @@ from published import FIT_SCALE, REGIMES, Measurement, measurements, read
 from published_memory import estimate_memory, implementation
 
 from decentral.cost.trust import MEASURED_BY, gossip, known_errors, trust
+from decentral.workload.step.calibration import calibrated_speed
 from decentral.workload.step.kernels import PRIORS, Constants
 from decentral.workload.step.memory import Memory
 from decentral.workload.step.model import CONSTANTS, step
@@ -208,6 +210,31 @@ def constant_hfu(found: Sequence[tuple[str, Measurement]], regime: str) -> list[
     return result
 
 
+def calibration_scores(found: Sequence[tuple[str, Measurement]]) -> tuple[list[Score], list[Score]]:
+    """Return the errors without and with calibration on the first of the dense rows that describe the same job.
+
+    Such rows share their source, device, model, precision and sequence length. The first row is not scored.
+    """
+    jobs: dict[tuple, list[Measurement]] = {}
+    for source, one in found:
+        if one.regime.startswith("dense") and one.model is not None and one.layout is not None:
+            jobs.setdefault((source, one.cluster.device.name, one.model, one.layout.precision), []).append(
+                one
+            )
+    plain = []
+    calibrated = []
+    for (source, *_), (first, *others) in jobs.items():
+        if others and first.model is not None and first.layout is not None:
+            step_s = float(first.layout.global_batch * first.model.sequence) / first.published
+            speed = calibrated_speed(first.model, first.layout, first.cluster, step_s)
+            for one in others:
+                plain.append((source, replace(one, regime=DENSE)))
+                calibrated.append(
+                    (source, replace(one, regime=DENSE, cluster=replace(one.cluster, speed=speed)))
+                )
+    return scores(plain, DENSE), scores(calibrated, DENSE)
+
+
 ABLATIONS: dict[str, tuple[dict[str, Any], dict[str, float]]] = {
     "none (the full model)": ({}, {}),
     "slowdown of computation by FSDP's collectives": ({}, {"sharding": 0.0}),
@@ -295,6 +322,7 @@ def report(rows: Iterable[Mapping[str, Any]] | None = None) -> str:
         lines += _regime_section(found, regime, description, own)
         if regime == "memory":
             lines += _verdicts_section(rows)
+    lines += _calibration_section(found)
     if own:
         lines += [
             "## Ablations",
@@ -437,6 +465,28 @@ def _regime_section(
     return lines
 
 
+def _calibration_section(found: Sequence[tuple[str, Measurement]]) -> list[str]:
+    plain, calibrated = calibration_scores(found)
+    if not plain:
+        return []
+    return [
+        "## Calibration",
+        "",
+        "Among dense rows that share source, device, model, precision and sequence length, the first calibrates the compute time",
+        "and the others are scored. Errors are in %.",
+        "",
+        "| source | rows | without calibration | with calibration |",
+        "|---|---:|---:|---:|",
+        *(
+            f"| {before.source} | {len(before.errors)} | {_percent(before.mean)} | {_percent(after.mean)} |"
+            for before, after in zip(plain, calibrated, strict=True)
+        ),
+        f"| **mean over sources** | {sum(len(score.errors) for score in plain)} | **{_percent(mean_over_sources(plain))}** | "
+        f"**{_percent(mean_over_sources(calibrated))}** |",
+        "",
+    ]
+
+
 def _wide_area_constants(sources: Sequence[str]) -> list[str]:
     fits = {"nothing (the priors)": WideArea(), "all sources": fit_wide_area()}
     fits |= {f"all but {source}": fit_wide_area(source) for source in sources}
@@ -526,7 +576,7 @@ def write(folder: Path, rows_file: Path | None = None) -> str:
     (folder / "decentral" / "cost" / "errors.json").write_text(errors + "\n", "utf-8")
     known_errors.cache_clear()
     trust.cache_clear()
-    text = report() + timing.write_section(folder / "docs")
+    text = report() + plans.section() + timing.write_section(folder / "docs")
     (folder / "docs" / "validation.md").write_text(text, "utf-8")
     return text
 

@@ -87,6 +87,7 @@ NAMED_METHODS: dict[str, dict[str, Any]] = {
         "kind": "sgd",
         "optimizer": {"kind": "learned", "meta_parameters": "mulo_small", "parametrization": "mup"},
     },
+    "muloco": {"kind": "diloco", "optimizer": {"kind": "muon", "shape_scaling": "ratio"}},
     "optical_dfa": {
         "kind": "sgd",
         "feedback": {"kind": "dfa", "matrix": "optical", "error": "ternary"},

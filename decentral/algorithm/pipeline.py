@@ -14,6 +14,7 @@ from decentral._internal.arrays import share_of
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import WithOptimizer, choose, pytree, static
 from decentral.errors import check_integer, warn
+from decentral.optimizer.base import as_optimizer
 from decentral.problem.stage_pass import StagePass, add_weighted
 from decentral.protocol.base import Environment
 
@@ -94,7 +95,7 @@ class StageAlgorithm(WithOptimizer):
     @property
     def clip(self) -> float | None:
         """The limit on the norm of the whole model's gradient, if there is one."""
-        return self.optimizer.arguments.get("clip")
+        return as_optimizer(self.optimizer).arguments.get("clip")
 
     def _bypasses_optimizer(self, problem: Any) -> bool:
         return problem.n_workers > problem.workers_per_model  # Several pipelines average their stages.

@@ -1,6 +1,6 @@
-"""Tables of results as text, LaTeX, HTML, CSV or JSON.
+"""Tables of results as text, LaTeX, Markdown, HTML, CSV or JSON.
 
-In text, LaTeX and HTML, all numbers of a column share one format and one unit. CSV and JSON keep the raw values. This module does
+In the first four, all numbers of a column share one format and one unit. CSV and JSON keep the raw values. This module does
 not decide which value is best. A mean that the caller has marked with ``"best": True`` is bold in LaTeX and HTML.
 """
 
@@ -143,9 +143,10 @@ def comparison_table(
             - ``None``, for an unknown value.
             - A mean with its confidence interval, as ``{"mean": ..., "half_width": ...}``. Add ``"best": True`` to print it in
               bold.
-        format: One of ``"text"``, ``"latex"`` (which needs booktabs), ``"html"``, ``"csv"`` and ``"json"`` (a list of rows). CSV
-            and JSON keep the column keys and every digit. The other formats round all numbers of a column in the same way. They
-            also give standard metrics a descriptive heading and a readable unit, such as "sent (MB)" for ``"bytes"``.
+        format: One of ``"text"``, ``"latex"`` (which needs booktabs), ``"markdown"``, ``"html"``, ``"csv"`` and ``"json"``
+            (a list of rows). CSV and JSON keep the column keys and every digit. The other formats round all numbers of a
+            column in the same way. They also give standard metrics a descriptive heading and a readable unit,
+            such as "sent (MB)" for ``"bytes"``.
         first: The heading of the first column, which holds the names of the rows.
         columns: Custom headings and units for text, LaTeX and HTML, as a dictionary from column keys to
             ``Column(heading, quantity)`` objects. The quantity, such as ``"bytes"`` or ``"seconds"``, determines the unit.
@@ -319,6 +320,12 @@ def _latex(rows: Sequence[Sequence[_Cell]]) -> str:
     return "\n".join(lines) + "\n"
 
 
+def _markdown(rows: Sequence[Sequence[_Cell]]) -> str:
+    lines = [[cell.text.replace("|", r"\|") or "-" for cell in row] for row in rows]
+    lines.insert(1, [":--", *["--:"] * (len(rows[0]) - 1)])
+    return "".join(f"| {' | '.join(line)} |\n" for line in lines)
+
+
 def _html(rows: Sequence[Sequence[_Cell]]) -> str:
     def source(cell: _Cell, side: str, tag: str) -> str:
         text = escape(cell.text) or "-"
@@ -369,6 +376,6 @@ def _json(columns: Sequence[str], rows: Sequence[Row]) -> str:
     return json.dumps([{column: plain(row[column]) for column in columns} for row in rows], indent=2) + "\n"
 
 
-_PRINTED_FORMATS = {"text": _text, "latex": _latex, "html": _html}
+_PRINTED_FORMATS = {"text": _text, "latex": _latex, "markdown": _markdown, "html": _html}
 _RAW_FORMATS = {"csv": _csv, "json": _json}
 FORMATS = (*_PRINTED_FORMATS, *_RAW_FORMATS)

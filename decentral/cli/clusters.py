@@ -1,4 +1,4 @@
-"""Commands that analyze a cluster: ``topology`` and ``cost``."""
+"""Commands that analyze a cluster: ``topology``, ``cost`` and ``plan``."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ from decentral.errors import Conflict, InvalidInput, quoted, suggest
 
 
 def add_commands(commands: Commands) -> None:
-    """Add the subcommands ``topology`` and ``cost`` to the command-line parser."""
+    """Add the subcommands ``topology``, ``cost`` and ``plan`` to the command-line parser."""
     _add_topology(commands)
     _add_cost(commands)
+    _add_plan(commands)
 
 
 def _add_topology(commands: Commands) -> None:
@@ -51,9 +52,7 @@ def _add_cost(commands: Commands) -> None:
         estimate_cost,
         "estimate the cost of training methods on a real cluster: tokens/s, MFU, memory, energy, money",
     )
-    parser.set_defaults(compiles=False)
     _add_training_arguments(parser)
-    parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument("--why", action="store_true", help="break down the time of a step")
     parser.add_argument(
         "--search",
@@ -76,10 +75,39 @@ def _add_cost(commands: Commands) -> None:
     parser.add_argument(
         "--sensitivity", action="store_true", help="show how the result depends on each hardware parameter"
     )
-    parser.add_argument("--plot", metavar="FILE", help="draw the breakdown of the time (PNG, PDF, SVG)")
+    parser.add_argument(
+        "--utilization",
+        type=float,
+        metavar="SHARE",
+        help="find the bandwidth that each method needs for it, e.g. 0.9",
+    )
+    parser.add_argument(
+        "--plot",
+        metavar="FILE",
+        help="draw the breakdown of the time, or with --utilization that against bandwidth (PNG, PDF, SVG)",
+    )
+
+
+def _add_plan(commands: Commands) -> None:
+    parser = add_command(
+        commands,
+        "plan",
+        plan,
+        "estimate the hours in which each method reaches a loss, from published evidence",
+    )
+    _add_training_arguments(parser)
+    parser.add_argument(
+        "--factor",
+        metavar="METHOD=X",
+        nargs="+",
+        action="extend",
+        default=[],
+        help="a method's measured tokens over those of all-reduce, e.g. gossip=1.2, or the range gossip=[1.1,1.3]",
+    )
 
 
 def _add_training_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.set_defaults(compiles=False)
     parser.add_argument(
         "spec",
         metavar="CLUSTER|SPEC",
@@ -98,6 +126,14 @@ def _add_training_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add_overrides(parser, "cluster.global_batch=512 cluster.workers=4")
     add_imports(parser)
+    output = parser.add_mutually_exclusive_group()
+    output.add_argument("--json", action="store_true", help="print JSON")
+    output.add_argument(
+        "--format",
+        choices=("text", "latex", "markdown", "csv"),
+        default="text",
+        help="the format of the tables",
+    )
 
 
 def _overrides(options: argparse.Namespace) -> list[str]:
@@ -203,6 +239,7 @@ def _format_property(value: object) -> str:
 def estimate_cost(options: argparse.Namespace) -> None:
     """Run ``decentral cost``, which prints the tokens/s, MFU and memory of methods on a cluster."""
     from decentral.cost import what_if
+    from decentral.cost.bandwidth import needed_bandwidth
     from decentral.cost.report import compare_methods
 
     report = compare_methods(options.spec, algorithms=options.algorithms, overrides=_overrides(options))
@@ -213,19 +250,39 @@ def estimate_cost(options: argparse.Namespace) -> None:
         "most": lambda: what_if.most(report, options.most),
         "sensitivity": lambda: what_if.sensitivity(report),
     }
-    analyses = {option: analyze() for option, analyze in available.items() if getattr(options, option)}
+    sections = {option: analyze() for option, analyze in available.items() if getattr(options, option)}
+    if options.utilization is not None:
+        sections["utilization"] = needed_bandwidth(report, options.utilization)
     if options.json:
-        values = {option: analysis.values for option, analysis in analyses.items()}
+        values = {option: section.values for option, section in sections.items()}
         print(json.dumps(report.data() | values, indent=2, allow_nan=False))
-    elif analyses:
-        print(report.table(), *analyses.values(), sep="\n", end="")
     else:
-        print(report)
+        print(report.table(options.format, list(sections.values())), end="")
     if options.plot:
-        from decentral.plotting import breakdown_figure
+        from decentral.plotting.cost import breakdown_figure, utilization_figure
 
         if not report.prices:
             raise Conflict("--plot", "No method fits into memory, so there is nothing to draw.")
-        figure = breakdown_figure(report.methods.cluster.name, report.parts_s(), what_if.PART_LABELS)
+        name = report.methods.cluster.name
+        if "utilization" in sections:
+            curves = {method: values["curve"] for method, values in sections["utilization"].values.items()}
+            figure = utilization_figure(name, curves, options.utilization)
+        else:
+            figure = breakdown_figure(name, report.parts_s(), what_if.PART_LABELS)
         path = save_requested_figure("--plot", options.plot, figure)
-        print(path, file=sys.stderr if options.json else sys.stdout)
+        print(path, file=sys.stderr if options.json or options.format != "text" else sys.stdout)
+
+
+def plan(options: argparse.Namespace) -> None:
+    """Run ``decentral plan``, which prints the hours in which methods reach a loss on a cluster."""
+    from decentral import cost
+    from decentral._internal.config.overrides import parse_override
+
+    factors = dict(map(parse_override, options.factor))
+    result = cost.plan(
+        options.spec, algorithms=options.algorithms, overrides=_overrides(options), factors=factors
+    )
+    if options.json:
+        print(json.dumps(result.data(), indent=2, allow_nan=False))
+    else:
+        print(result.table(options.format), end="")

@@ -44,7 +44,10 @@ def _add_compare(commands: Commands) -> None:
         "--hours", action="store_true", help="add the wall time in hours (CSV and JSON always have it)"
     )
     parser.add_argument(
-        "--format", choices=("text", "latex", "csv", "json"), default="text", help="the format of the table"
+        "--format",
+        choices=("text", "latex", "markdown", "csv", "json"),
+        default="text",
+        help="the format of the table",
     )
     add_imports(parser)
 

@@ -368,6 +368,7 @@ def _job(tables: Table, problems: list[str]) -> Job:
         settings["failures"] = made("cluster.failures", tables["failures"], kinds, Failures, "failures")
     return Job(
         parallelism=tuple(tables["parallelism"].items()),
+        calibration=tuple(tables["calibration"].items()),
         has_stragglers="compute" in tables,
         notes=tuple(notes),
         **settings,
@@ -397,7 +398,7 @@ def _check_tables(merged: Table, problems: list[str]) -> Table:
     unchecked_keys = ("compute", "links", "faults", "optical_units", "model", *_SPEEDS, *_SERVER)
     unchecked = {key: merged.pop(key) for key in unchecked_keys if key in merged}
     tables = _check("cluster", merged, problems, schema="cluster") | unchecked
-    for key in ("hardware", "prices", "parallelism", "failures"):
+    for key in ("hardware", "prices", "parallelism", "calibration", "failures"):
         tables[key] = _check(f"cluster.{key}", tables.get(key, {}), problems, schema=key)
     tables["sites"] = {
         name: _check(f"cluster.sites.{name}", site, problems, schema="site")

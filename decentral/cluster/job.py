@@ -41,8 +41,9 @@ class Job:
         global_batch: The sequences or samples in one update of all workers together, instead of ``batch``.
         parallelism: Pairs of a field of :class:`~decentral.cost.Layout` and its value. The other fields are
             searched for each algorithm.
-        message_bits: The bits of an uncompressed value in a message. The default is 16 with ``model``, and
-            otherwise the precision of the problem.
+        calibration: Pairs that describe a measured step of this model: ``step_s``, and the fields of its layout.
+        message_bits: The bits of an uncompressed value in a message. With ``model``, the default is
+            :attr:`value_bits`, and otherwise the precision of the problem.
         optimizer_bytes: The optimizer's memory per trainable parameter, or None to derive it from the optimizer.
         tokens: The tokens or samples of the whole training, for which ``decentral cost`` gives totals.
         failures: The failures that restart the job, or None.
@@ -57,6 +58,7 @@ class Job:
     batch: int | None = None
     global_batch: int | None = None
     parallelism: tuple[tuple[str, float | str], ...] = ()
+    calibration: tuple[tuple[str, float | str], ...] = ()
     message_bits: float | None = None
     optimizer_bytes: float | None = None
     tokens: float | None = None
@@ -67,6 +69,11 @@ class Job:
     def __post_init__(self) -> None:
         if self.batch and self.global_batch:
             raise Conflict("cluster.batch", "Both batch and global_batch are set. Remove one of them.")
+
+    @property
+    def value_bits(self) -> int:
+        """The bits of a parameter or an activation: 32 for training in float32, and otherwise 16."""
+        return 32 if dict(self.parallelism).get("precision") in ("fp32", "tf32") else 16
 
     def gradient_batch(self, devices: int, gradients_per_update: int) -> int:
         """Return the sequences or samples in one gradient of a worker.

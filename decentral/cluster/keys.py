@@ -20,6 +20,7 @@ KEYS: dict[str, Any] = {
     **dict.fromkeys(("file", "name", "description"), str),
     **dict.fromkeys(("graph", "hardware", "sites", "prices", "sources", "parallelism", "failures"), Table),
     **dict.fromkeys(("compute", "links", "faults", "model"), Any),
+    "calibration": Table,
     "optical_units": Table | list[Table],
     **dict.fromkeys(("flops_per_gradient", "latency_factor", "bandwidth_factor", "tokens"), Positive),
     **dict.fromkeys(("slow_factor", "speed_sigma", "optimizer_bytes"), NotNegative),
@@ -68,6 +69,10 @@ def _table_type(name: str) -> type:
     if name == "parallelism":
         return schema.table_type(
             name, lazy_names.Layout, types={"workers": None, "global_batch": None}, number=NotNegative
+        )
+    if name == "calibration":
+        return schema.table_type(
+            name, lazy_names.Layout, types={"workers": None}, more={"step_s": Positive}, number=NotNegative
         )
     return schema.table_type(name, more=_TABLES[name])
 

@@ -421,6 +421,7 @@ class ClusterSpec:
         cost_keys = [
             "*batch",
             "parallelism.*",
+            "calibration.*",
             "optimizer_bytes",
             "failures.*",
             "tokens",

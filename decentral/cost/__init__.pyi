@@ -19,6 +19,8 @@ from .closed_forms import memory as memory
 from .closed_forms import model_from as model_from
 from .closed_forms import of_device as of_device
 from .closed_forms import search as search
+from .planning import Plan as Plan
+from .planning import plan as plan
 from .pricing import Price as Price
 from .pricing import price as price
 from .report import CostReport as CostReport

@@ -7,6 +7,7 @@ larger workers, with more memory each.
 from __future__ import annotations
 
 import dataclasses
+import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -34,10 +35,6 @@ from decentral.workload.step.worker import Performance, WorkerStep
 Source = str | os.PathLike | Mapping[str, Any]
 DEFAULT_METHODS = ("all_reduce", "a2cid2", "acco", "diloco")
 """The methods that are priced if the user names none."""
-MOST_WORKERS = 32
-"""The default number of workers on a cluster with more nodes, which then form larger workers."""
-MERGING_GAIN = 1.1
-"""The speedup for which a method gets fewer, larger workers."""
 
 
 def spec_tables(source: Source, algorithms: Sequence[str] = ()) -> dict[str, Any]:
@@ -100,6 +97,10 @@ class Methods:
         """Return a copy in which some dotted keys of the spec have other values."""
         return self.read(changed(self.tables, values))
 
+    def with_cluster(self, **changes: Any) -> Methods:
+        """Return a copy in which some fields of the cluster have other values."""
+        return dataclasses.replace(self, cluster=dataclasses.replace(self.cluster, **changes))
+
     @property
     def workers(self) -> int | None:
         """The number of workers if the spec determines it."""
@@ -116,7 +117,7 @@ class Methods:
         links = self.cluster.base.links
         names = ("tcp_window_bytes", "host_s_per_byte", "host_s_per_message", "duplex", "jitter", "handshake")
         keys = [f"cluster.links.{name}" for name in names if getattr(links, name) != getattr(Links, name)]
-        if self.cluster.job.message_bits not in (None, 16):
+        if self.cluster.job.message_bits not in (None, self.cluster.job.value_bits):
             keys.append("cluster.message_bits")
         return keys
 
@@ -145,7 +146,7 @@ class Methods:
         if self.workers is not None:
             return [self.workers]
         counts = self.cluster.worker_counts()
-        preferred = min(counts[0], MOST_WORKERS)
+        preferred = counts[0]
         fewer = sorted((count for count in counts if 1 < count <= preferred), reverse=True)
         more = sorted(count for count in counts if count > preferred)
         allows_one_worker = self._is_same_with_one_worker(name, preferred)
@@ -162,46 +163,40 @@ class Methods:
         is_plain_all_reduce = self.spec.protocol_of(name, workers, None) == AllReduce()
         return is_uniform and is_plain_all_reduce and not self.keys_between_workers
 
-    def best_price(self, name: str) -> Price | TooLarge:
-        """Price an algorithm with as many workers as is efficient, or return why it does not fit into memory.
+    def best_price(self, name: str) -> Price | InvalidInput:
+        """Price an algorithm with the most preferred number of workers that fits, or return why it cannot run.
 
-        The candidates start at the preferred number of workers and descend, which merges workers. Merging
-        goes on as long as it is needed for memory or is much faster. A single worker is a candidate for
-        methods whose updates it leaves unchanged (all-reduce), and wins if it is faster at all. Numbers above
-        the preferred one come last, and are tried only if all others were invalid.
+        A single worker also competes for methods whose updates it leaves unchanged (all-reduce).
         """
-        best = None
-        keeps_merging = True
-        other_errors: list[InvalidInput] = []
-        memory_errors: dict[int, TooLarge] = {}
+        prices: list[Price] = []
+        errors: list[InvalidInput] = []
+        too_many = math.inf
         for workers in self.worker_counts(name):
-            if memory_errors and workers > min(memory_errors):
-                break  # Even smaller workers cannot fit either.
-            if best is not None:
-                # Once merging has stopped paying off, only a single worker is still worth trying.
-                most_workers = best.workers if keeps_merging else 1
-                if workers > most_workers:
-                    continue
+            has_choice = any(on_devices(result)[0].memory.fits for result in prices)
+            if workers > too_many or (has_choice and workers > 1):
+                continue
             try:
-                result = self.price_with(name, workers)
-            except TooLarge as error:
-                memory_errors[workers] = error
+                prices.append(self.price_with(name, workers))
+            except TooLarge as error:  # More workers would have even less memory each.
+                too_many = workers
+                errors.insert(0, error)
             except InvalidInput as error:  # The batch, a fixed layout or the graph may suit another number.
-                other_errors.append(error)
-            else:
-                keeps_merging = best is None or _is_better(result, best)
-                if keeps_merging:
-                    best = result
-        if best is not None:
-            return best
-        if memory_errors:
-            # Report the error of the fewest workers, which have the most memory.
-            return memory_errors[min(memory_errors)]
-        raise other_errors[0]
+                errors.append(error)
+        if not prices:
+            return errors[0]
+        fitting = [result for result in prices if on_devices(result)[0].memory.fits]
+        return max(fitting or prices[:1], key=tokens_per_s)
 
-    def prices(self) -> dict[str, Price | TooLarge]:
-        """Price every algorithm, and issue the warnings about the cluster that apply to all of them."""
+    def prices(self) -> dict[str, Price | InvalidInput]:
+        """Price every algorithm, and issue the warnings about the cluster that apply to all of them.
+
+        Raises:
+            InvalidInput: No algorithm can run, for a reason other than memory.
+        """
         prices = {name: self.best_price(name) for name in self.spec.algorithm_names()}
+        invalid = [result for result in prices.values() if not isinstance(result, Price | TooLarge)]
+        if len(invalid) == len(prices):
+            raise invalid[0]
         messages = [
             set(result.environment.cluster_or_default.warnings)
             for result in prices.values()
@@ -220,11 +215,7 @@ def on_devices(result: Price) -> tuple[WorkerStep, Performance]:
     return result.environment.worker_step, result.performance
 
 
-def _is_better(merged: Price, best: Price) -> bool:
-    """Return whether fewer, larger workers are preferable to the best choice so far."""
-    merged_step, merged_performance = on_devices(merged)
-    best_step, best_performance = on_devices(best)
-    if not (merged_step.memory.fits and best_step.memory.fits):
-        return not best_step.memory.fits
-    gain = merged_performance.samples_per_s / best_performance.samples_per_s
-    return gain > (MERGING_GAIN if merged.workers > 1 else 1.0)
+def tokens_per_s(result: Price) -> float:
+    """Return the tokens per second of a method on real devices, or the samples if the model has no tokens."""
+    _, achieved = on_devices(result)
+    return achieved.tokens_per_s or achieved.samples_per_s

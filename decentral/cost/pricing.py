@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from dataclasses import dataclass
 
 from decentral.algorithm import Algorithm
+from decentral.algorithm.accelerated import Accelerated
 from decentral.algorithm.base import as_algorithm
 from decentral.cluster import Cluster, Faults, Job
 from decentral.cost.failures import restart_goodput
 from decentral.cost.throughput import measure, with_faults
 from decentral.errors import Conflict, InvalidInput, check_integer, check_number, collected_warnings
 from decentral.problem import Problem
-from decentral.protocol import Environment, Pipeline, Protocol, Recorded
+from decentral.protocol import AllReduce, Environment, Pipeline, Protocol, Recorded
 from decentral.protocol.base import traits_of
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.simulation.environment import environment_of
@@ -44,9 +46,13 @@ class Price:
         traffic_money: The price of that traffic in one step of all workers, or None if it is not known.
         exchanges: The pairwise exchanges, pushes or synchronizations of a worker per step. It is None for a
             single pipeline or device. Asynchronous gossip on slow links has fewer exchanges, not longer steps.
+        fewest_exchanges: The same for the worker that has the fewest. It equals ``exchanges`` if the workers
+            differ only by chance.
+        graph: The name of the graph on which workers communicate. It is "all" for an all-reduce, and "server" or
+            "pipeline" for methods that have one.
         requested_exchanges: The pairwise exchanges per step that the protocol asks for, or 0.
-        gradients_per_update: The gradients that each worker contributes to one update of the global model, or 1
-            if there is no global model. In ACCO, slow links increase this number.
+        gradients_per_update: The gradients that each worker contributes to one update of the global model or of
+            the pipelines, or 1 if every worker updates its own model. In ACCO, slow links increase this number.
         protocol: The protocol that was simulated.
         environment: The graph, the cluster and the sizes that were simulated.
         notes: Sentences about approximations and warnings of the protocol.
@@ -60,6 +66,8 @@ class Price:
     between_sites_bytes: float
     traffic_money: float | None
     exchanges: float | None
+    fewest_exchanges: float | None
+    graph: str
     requested_exchanges: float
     gradients_per_update: float
     protocol: Protocol
@@ -70,6 +78,16 @@ class Price:
     def workers(self) -> int:
         """The number of workers."""
         return self.environment.topology.n
+
+    @property
+    def update_s(self) -> float:
+        """The seconds from one update of the model to the next."""
+        return self.gradients_per_update * self.step_s
+
+    @property
+    def update_batch(self) -> float | None:
+        """The sequences or samples that all workers process per update, or None if the cluster has no hardware."""
+        return self.performance and self.performance.samples_per_s * self.update_s
 
     @property
     def useful_share(self) -> float:
@@ -153,8 +171,10 @@ def price(
     with collected_warnings() as caught:
         environment = environment_of(protocol, graph, algorithm, problem, cluster, stages=stages)
     result = _measured_price(protocol, environment.for_seed(seed), algorithm.events_per_update)
-    notes = dict.fromkeys([*(str(warning) for warning in caught), *result.notes])
-    return dataclasses.replace(result, notes=tuple(notes))
+    notes = [*(str(warning) for warning in caught), *result.notes]
+    if problem is None and isinstance(algorithm, Accelerated):
+        notes.append("This method needs a strongly convex problem, so it cannot train a neural network.")
+    return dataclasses.replace(result, notes=tuple(dict.fromkeys(notes)))
 
 
 def _with_model_size(cluster: Cluster, parameters: float | None, message_bits: float | None) -> Cluster:
@@ -217,6 +237,15 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
     requested_exchanges = 0.0
     if isinstance(protocol, ClusterProtocol):
         requested_exchanges = protocol.exchange_rate(requirements)
+    gradients_per_update = rates.gradients * events_per_update / rates.updates if rates.updates else 1.0
+    if environment.costs.stages:
+        gradients_per_update = events_per_update / len(environment.costs.stages)
+    if isinstance(protocol, AllReduce) and cluster.faults.crash_every_s < math.inf:
+        hit_share = 1 - math.exp(-workers * step_s / cluster.faults.crash_every_s)
+        notes.append(
+            f"The other workers are assumed to finish a step in which one crashes. If they discard it, as in torchft, "
+            f"up to {hit_share:.1%} of the steps are lost as well. To price restarts, use cluster.failures."
+        )
     return Price(
         step_s=step_s,
         fault_free_step_s=max(1 / fault_free.gradients, compute_s),
@@ -228,8 +257,10 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
         between_sites_bytes=sent_bytes * rates.between_sites,
         traffic_money=cluster.prices.of_traffic(workers * sent_bytes, rates.routes, cluster.server_site),
         exchanges=None if has_no_peers else rates.exchanges / rates.gradients,
+        fewest_exchanges=None if has_no_peers else rates.fewest_exchanges / rates.gradients,
+        graph=rates.graph,
         requested_exchanges=requested_exchanges,
-        gradients_per_update=rates.gradients * events_per_update / rates.updates if rates.updates else 1.0,
+        gradients_per_update=gradients_per_update,
         protocol=protocol,
         environment=environment,
         notes=(*notes, *rates.notes),

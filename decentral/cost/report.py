@@ -1,22 +1,22 @@
-"""The table of ``decentral cost``, as text and as JSON."""
+"""The table of ``decentral cost``, with its notes, as text, LaTeX, Markdown, CSV and JSON."""
 
 from __future__ import annotations
 
 import dataclasses
 import textwrap
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from decentral._internal.units import format_number
 from decentral.analysis.tables import comparison_table
 from decentral.cluster import Job
-from decentral.cost.methods import Methods, Source, on_devices, spec_tables
+from decentral.cost.methods import Methods, Source, on_devices, spec_tables, tokens_per_s
 from decentral.cost.pricing import Price
-from decentral.cost.scaling import LAWS
 from decentral.cost.trust import trust_of
+from decentral.errors import InvalidInput, check_choice
 from decentral.protocol.optical_balance import optical_balance
 from decentral.protocol.synchronous.collectives import all_reduce_caveat
 from decentral.workload.step.memory import MARGINAL
@@ -24,13 +24,14 @@ from decentral.workload.step.search import TooLarge
 from decentral.workload.step.worker import worker_step
 
 WIDTH = 110
-DOES_NOT_FIT = "does not fit"
+FORMATS = ("text", "latex", "markdown", "csv")
 _LEGEND = (
-    "A worker is a group of GPUs, and the method runs between workers. In one step, all workers "
-    "together process one batch. MFU is the share of the GPUs' 16-bit peak that the model's own FLOPs "
+    "A worker is a group of GPUs, and the method runs between workers. If each worker updates its own model, "
+    "the batch is that of one local step of all workers together. Exchanges are per worker and update, as the mean "
+    "and for the slowest worker. MFU is the share of the GPUs' 16-bit peak that the model's own FLOPs "
     "use. Within a worker, dp, tp and pp are the degrees of data, tensor and pipeline parallelism. "
-    "The memory includes Adam's state, unless a method has an optimizer other than plain SGD. "
-    "A method that exchanges rarely may need more data; compare losses with decentral run."
+    "The memory includes Adam's state wherever a method's optimizer is the default, plain SGD. "
+    "A larger batch or rarer exchanges may need more tokens, which decentral plan takes into account."
 )
 _TOTALS = {
     "hours": "hours",
@@ -41,12 +42,52 @@ _TOTALS = {
 }
 
 
+class Section(NamedTuple):
+    """A table whose ``rows`` are printed below ``title``, and whose ``values`` are written as JSON.
+
+    ``first`` is the heading of the rows' names, and ``notes`` apply only to this table.
+    """
+
+    title: str
+    rows: Mapping[str, Mapping[str, str]]
+    values: Mapping[str, Any]
+    first: str = "method"
+    notes: Sequence[str] = ()
+
+
+def formatted(sections: Sequence[Section], notes: Sequence[str], format: str = "text") -> str:
+    """Return tables with their titles, followed by notes. In LaTeX, the sentences are comments."""
+    comment = "% " if format == "latex" else ""
+
+    def paragraph(text: str, indent: str = "") -> str:
+        return textwrap.fill(text, WIDTH, initial_indent=comment, subsequent_indent=comment + indent)
+
+    def bullets(sentences: Sequence[str]) -> str:
+        return "".join(f"{paragraph(f'- {sentence}', '  ')}\n" for sentence in sentences)
+
+    blocks = []
+    for section in sections:
+        table = comparison_table(section.rows, format, first=section.first)
+        blocks += [f"{paragraph(section.title)}\n", table, bullets(section.notes)]
+    return "\n".join(filter(None, [*blocks, bullets(notes)]))
+
+
+def as_csv(values_by_method: Mapping[str, Mapping[str, Any]], general_notes: Sequence[str]) -> str:
+    """Return the unrounded values of each method that are not nested, with all its notes in the last column."""
+    rows = {}
+    for name, values in values_by_method.items():
+        rows[name] = {key: value for key, value in values.items() if not isinstance(value, dict | list)}
+        rows[name]["notes"] = " ".join([*values["notes"], *general_notes])
+    return comparison_table(rows, "csv", first="method")
+
+
 def compare_methods(
     source: Source, *, algorithms: Sequence[str] = (), overrides: Sequence[str] = ()
 ) -> CostReport:
     """Estimate the tokens/s, MFU and memory of training methods on real devices, as ``decentral cost`` does.
 
-    Unless the spec fixes them, each method gets a number of workers and a layout that fit into memory.
+    Unless the spec fixes them, each method gets one worker per node, or fewer if it needs more memory, and the
+    fastest layout that fits. A method that cannot run gets a row and a note with the reason.
 
     Args:
         source: The name, path or contents of a spec, or the name or path of a cluster. A spec needs no
@@ -59,26 +100,29 @@ def compare_methods(
         The estimates. Print them to get the table.
 
     Raises:
-        InvalidInput: The spec is invalid, has no model or no devices, or a method cannot run on the cluster.
+        InvalidInput: The spec is invalid, has no model or no devices, or no method can run on the cluster.
     """
     methods = Methods.read(spec_tables(source, algorithms), overrides)
     return CostReport(methods, methods.prices())
 
 
-def row_of(result: Price | TooLarge) -> dict[str, str]:
+def row_of(result: Price | InvalidInput) -> dict[str, str]:
     """Return the cells of a method in the main table."""
     if not isinstance(result, Price):
-        return {"workers x GPUs": DOES_NOT_FIT}
+        return {"workers x GPUs": "does not fit" if isinstance(result, TooLarge) else "cannot run"}
     step, achieved = on_devices(result)
-    return {
+    row = {
         "workers x GPUs": f"{result.workers} x {achieved.devices / result.workers:g}",
-        f"{step.unit}/s": format_number(achieved.tokens_per_s or achieved.samples_per_s, ""),
+        "graph": result.graph,
+        f"{step.unit}/s": format_number(tokens_per_s(result), ""),
         "MFU": f"{achieved.mfu:.1%}",
         "memory per GPU": f"{achieved.memory_bytes / 1e9:.1f} of {achieved.memory_capacity_bytes / 1e9:.0f} GB",
-        "batch": f"{achieved.batch * result.workers:,.0f}",
-        "step time": format_number(result.step_s, "seconds"),
-        "exchanges per step": "" if result.exchanges is None else f"{result.exchanges:.2g}",
+        "batch per update": f"{result.update_batch:,.0f}",
+        "update time": format_number(result.update_s, "seconds"),
     }
+    for heading, per_step in (("exchanges", result.exchanges), ("slowest", result.fewest_exchanges)):
+        row[heading] = "" if per_step is None else f"{per_step * result.gradients_per_update:.2g}"
+    return row
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -87,15 +131,15 @@ class CostReport:
 
     Attributes:
         methods: The spec and its cluster.
-        results: The price of each method by name, or the error that says why it does not fit into memory.
+        results: The price of each method by name, or the error that says why it cannot run.
     """
 
     methods: Methods
-    results: dict[str, Price | TooLarge]
+    results: dict[str, Price | InvalidInput]
 
     @cached_property
     def prices(self) -> dict[str, Price]:
-        """The prices of the methods that fit into memory, by name."""
+        """The prices of the methods that can run, by name."""
         return {name: result for name, result in self.results.items() if isinstance(result, Price)}
 
     def parts_s(self) -> dict[str, dict[str, float]]:
@@ -113,7 +157,9 @@ class CostReport:
 
     def data(self) -> dict[str, Any]:
         """Return all results as plain data for JSON. Unknown values are None."""
-        algorithms = {name: {"fits": False, "notes": [str(result)]} for name, result in self.results.items()}
+        algorithms: dict[str, Any] = {}
+        for name, error in self.results.items():
+            algorithms[name] = {"fits": False if isinstance(error, TooLarge) else None, "notes": [str(error)]}
         for name, result in self.prices.items():
             step, achieved = on_devices(result)
             estimate = step.estimate
@@ -122,7 +168,11 @@ class CostReport:
                 "parameters": float(estimate.model.parameters),
                 "workers": result.workers,
                 "step_s": result.step_s,
+                "update_s": result.update_s,
+                "batch_per_update": result.update_batch,
+                "graph": result.graph,
                 "exchanges_per_step": result.exchanges,
+                "fewest_exchanges_per_step": result.fewest_exchanges,
                 "gradients_per_update": result.gradients_per_update,
                 "sent_bytes_per_worker_and_step": result.sent_bytes,
                 "useful_share": result.useful_share,
@@ -139,27 +189,34 @@ class CostReport:
             }
         return {
             "name": self.methods.spec.name,
-            "notes": list(self._general_notes()),
+            "notes": list(self.general_notes()),
             "algorithms": algorithms,
         }
 
-    def table(self) -> str:
-        """Return the assumptions and the table of tokens/s, MFU and memory."""
-        rows = {name: row_of(result) for name, result in self.results.items()}
-        return f"{self._title()}\n\n{comparison_table(rows, first='method')}"
+    def table(self, format: str = "text", more: Sequence[Section] = ()) -> str:
+        """Return the tables of throughput, layouts and totals, followed by the notes.
+
+        Args:
+            format: ``"text"``, ``"latex"`` (with the notes as comments), ``"markdown"`` or ``"csv"``
+                (with unrounded values, and the notes in a column).
+            more: Further tables, which come before the notes.
+        """
+        if check_choice("format", format, FORMATS) == "csv":
+            further = [comparison_table(section.rows, "csv", first=section.first) for section in more]
+            return "\n".join([as_csv(self.data()["algorithms"], list(self.general_notes())), *further])
+        sections = [
+            Section(self.title(), {name: row_of(result) for name, result in self.results.items()}, {})
+        ]
+        if self.prices:
+            rows = {name: self._totals_row(result) for name, result in self.prices.items()}
+            sections.append(Section(_LEGEND, rows, {}))
+        return formatted([*sections, *more], [*self.grouped_notes(), *self.general_notes()], format)
 
     def __repr__(self) -> str:
-        sections = [self.table()]
-        if self.prices:
-            sections.append(textwrap.fill(_LEGEND, WIDTH) + "\n")
-            rows = {name: self._totals_row(result) for name, result in self.prices.items()}
-            sections.append(comparison_table(rows, first="method"))
-        notes = [*self._grouped_notes(), *self._general_notes()]
-        sections += [textwrap.fill(f"- {note}", WIDTH, subsequent_indent="  ") for note in notes]
-        return "\n".join(sections)
+        return self.table()
 
-    def _grouped_notes(self) -> Iterator[str]:
-        """Yield each distinct note once, after the names of its methods unless it concerns all."""
+    def grouped_notes(self) -> Iterator[str]:
+        """Yield each distinct note on a method once, after the names of its methods unless it concerns all."""
         names_by_note: dict[str, list[str]] = {}
         for name in self.results:
             for note in self._notes_on(name):
@@ -170,8 +227,8 @@ class CostReport:
             else:
                 yield f"{', '.join(names)}: {note}"
 
-    def _title(self) -> str:
-        """Describe the model and the devices, or only name the cluster if no method fits into memory."""
+    def title(self) -> str:
+        """Describe the model and the devices, or only name the cluster if no method can run."""
         cluster_name = self.methods.cluster.name
         if not self.prices:
             return cluster_name
@@ -209,7 +266,7 @@ class CostReport:
         """Yield the caveats about one method and the accuracy of its estimate."""
         result = self.results[name]
         if not isinstance(result, Price):
-            yield result.advice
+            yield result.advice if isinstance(result, TooLarge) else " ".join(str(result).split())
             return
         step, _ = on_devices(result)
         yield from (*step.warnings, *result.notes)
@@ -223,10 +280,10 @@ class CostReport:
         if result.misses_exchanges:
             yield (
                 f"Workers achieve {result.exchanges:.2g} of the {result.requested_exchanges:.2g} exchanges per "
-                "step that the method asks for, and keep computing meanwhile."
+                "step that the method asks for, and keep computing meanwhile. They will then need more tokens."
             )
-        if result.gradients_per_update > 1.05:
-            yield f"One update of the model combines the batches of {result.gradients_per_update:.3g} steps."
+        if result.gradients_per_update > 1.05 and step.stages == 1:
+            yield f"One update of the model combines {result.gradients_per_update:,.1f} batches of {step.batch:g} per worker."
         if step.stages > 1:
             yield f"The workers are the {step.stages} stages of a pipeline, which passes on batches of {step.batch:g}."
         if step.estimate.method.is_reversible:
@@ -260,22 +317,22 @@ class CostReport:
             kind = spec.algorithm[spec.algorithm_names().index(name)].kind
         step, _ = on_devices(result)
         communication_share = _parts_s(result)["between workers"] / result.step_s
-        for trust in trust_of(kind, step.estimate, communication_share):
+        for trust in trust_of(kind, step.estimate, communication_share, self.methods.cluster.job):
             yield str(trust)
 
-    def _general_notes(self) -> Iterator[str]:
-        """Yield the notes that concern all methods: sources, assumptions and the predicted loss."""
+    def general_notes(self) -> Iterator[str]:
+        """Yield the notes that concern all methods: sources and assumptions."""
         cluster = self.methods.cluster
         job = cluster.job
         yield from job.notes
         if "links" in cluster.sources:
             yield f"cluster {cluster.name}: {cluster.sources['links']}"
         if job.model is not None and not (job.batch or job.global_batch):
-            yield "The batch size is assumed. Change it with --set cluster.global_batch=N."
-        if job.model is not None and job.model.tokens_per_sample and job.tokens:
-            active = job.model.active_parameters
-            losses = ", ".join(f"{name} {law.loss(active, job.tokens):.3f}" for name, law in LAWS.items())
-            yield f"Loss from scaling laws, in nats per token (not checked against the paper): {losses}."
+            yield "The batch size is not given. Fix it with --set cluster.global_batch=N."
+        if job.calibration:
+            yield "The compute times are calibrated to your measured step. This does not carry over to another model."
+        else:
+            yield "To calibrate the compute times, give one measured step of your job as cluster.calibration."
 
 
 def _parts_s(result: Price) -> dict[str, float]:

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
+import scipy
 
 from decentral.analysis.events import where
 from decentral.analysis.link_load import traffic_routes
@@ -67,6 +68,8 @@ class Rates(NamedTuple):
     Attributes:
         gradients: The rate of gradients that are applied to a model.
         exchanges: The rate of a worker's pairwise exchanges, pushes or synchronizations.
+        fewest_exchanges: That rate for the worker that has the fewest.
+        graph: The name of the graph on which workers communicate, or "all", "server" or "pipeline".
         sent_bytes: The rate of sent bytes, including the worker's share of what servers send.
         updates: The rate of updates of the global model, or 0 if every worker has its own model.
         between_sites: The share of the bytes that leaves a site or node.
@@ -79,6 +82,8 @@ class Rates(NamedTuple):
 
     gradients: float
     exchanges: float
+    fewest_exchanges: float
+    graph: str
     sent_bytes: float
     updates: float
     between_sites: float
@@ -155,13 +160,18 @@ def measure(
         )
 
     trace = simulation.trace
-    is_update = where(trace, lambda op: op.is_reduction)
+    is_update = where(trace, lambda op: op.is_reduction or (op.gradients and op.changes("server")))
+    exchanges_of_events = _exchanges_of_events(trace, environment)
+    exchanges = float(weights @ exchanges_of_events)
+    is_poisson = traits_of(protocol).gossips_asynchronously
     cluster = environment.cluster_or_default
     needs_routes = cluster.links.n_sites > 1 or cluster.prices.traffic_gb is not None
     routes = traffic_routes(trace, protocol, environment) if needs_routes else None
     return Rates(
         gradients=steps_per_event * float(weights @ trace.gradients_of_events),
-        exchanges=float(weights @ _exchanges_of_events(trace, environment)),
+        exchanges=exchanges,
+        fewest_exchanges=exchanges * _fewest_over_mean(trace, exchanges_of_events, is_poisson=is_poisson),
+        graph=_graph_name(trace, environment),
         sent_bytes=float(weights @ _bytes_of_events(trace, environment)),
         updates=n * float(weights @ is_update),
         between_sites=_share_between_sites(routes, environment),
@@ -193,7 +203,12 @@ def _target_rounds(protocol: Protocol, environment: Environment, seed: int) -> f
         worker_rounds /= 8 * max(opus / n, 1)
     rounds = float(np.clip(worker_rounds / n, FEWEST_ROUNDS, MOST_ROUNDS))
     if environment.costs.stages:
-        rounds = FEWEST_ROUNDS
+        # The trace must cover many meetings of the replicas, whose waits also take long to settle.
+        stages = len(environment.costs.stages)
+        batches_per_meeting = (
+            setting_of(protocol, "gossip_every") or 1
+        ) * environment.requirements.local_steps
+        rounds = FEWEST_ROUNDS * max(batches_per_meeting / stages, 1 if n == stages else 5)
     # The rounds before the first delayed average is due never wait, so they must be a small part of the trace.
     rounds_in_flight = environment.requirements.delay_steps // _local_steps(protocol, environment)
     cycle = len(environment.costs.message_shares)
@@ -360,7 +375,8 @@ def _with_merged_steps(protocol: Protocol, environment: Environment) -> tuple[Pr
         has_equal_steps = protocol.steps == "equal"
     else:
         return protocol, environment, 1
-    if not has_equal_steps or protocol.overlap:
+    # Every gradient makes its own request to an OPU, so such steps cannot be merged.
+    if not has_equal_steps or protocol.overlap or environment.costs.service is not None:
         return protocol, environment, 1
     cluster = environment.cluster_or_default
     steps_per_round = _local_steps(protocol, environment)
@@ -451,6 +467,28 @@ def _exchanges_of_events(trace: Trace, environment: Environment) -> np.ndarray:
     if is_group.any():
         return is_group * trace.n_workers
     return messages / 2 if environment.has_server else messages
+
+
+def _fewest_over_mean(trace: Trace, exchanges_of_events: np.ndarray, *, is_poisson: bool) -> float:
+    """Return the exchanges of the worker with the fewest over the mean, or 1 if they differ only by chance."""
+    counts = np.zeros(trace.n_workers)
+    for code, op in enumerate(trace.ops):
+        rows = (trace.op == code) & (exchanges_of_events > 0)
+        for place, operand in enumerate(op.operands):
+            if operand.bank == "worker" and not op.is_group:
+                counts += np.bincount(trace.operands[rows, place], minlength=trace.n_workers)
+    chance_of_so_few = trace.n_workers * scipy.special.pdtr(counts.min(), counts.mean())
+    if not counts.any() or (is_poisson and chance_of_so_few > 0.01):
+        return 1.0
+    return float(counts.min() / counts.mean())
+
+
+def _graph_name(trace: Trace, environment: Environment) -> str:
+    if environment.costs.stages:
+        return "pipeline"
+    if environment.has_server:
+        return "server"
+    return "all" if has_collectives(trace.ops) else environment.topology.name
 
 
 def _bytes_of_events(trace: Trace, environment: Environment) -> np.ndarray:

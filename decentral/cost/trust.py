@@ -7,17 +7,22 @@ kind of training such as "dense, 16 bit".
 from __future__ import annotations
 
 import json
+import math
 from functools import cache
 from importlib.resources import files
 from typing import NamedTuple
 
 import numpy as np
 
+from decentral._internal.units import format_number
+from decentral.cluster import Job
 from decentral.workload.models import Transformer
 from decentral.workload.step.estimate import Estimate
+from decentral.workload.step.layout import FLOAT32
 
 SHARE = 0.8
 """The intended coverage of a cost estimate's prediction interval, for measurements from sources that were not fitted."""
+_DIRECTION = "The estimate omits overheads, so it is probably too fast."
 
 
 class Trust(NamedTuple):
@@ -37,13 +42,16 @@ class Trust(NamedTuple):
     def __str__(self) -> str:
         if self.low is not None and self.high is not None:
             return (
-                f"{self.regime}: 80 % of measurements within {100 * (self.low - 1):+.0f} to {100 * (self.high - 1):+.0f} % "
-                f"of the prediction ({self.rows} measurements from {self.sources} sources, cross-validated by source)"
+                f"{self.regime}: 80 % of the speeds of tuned training frameworks were within {100 * (self.low - 1):+.0f} to "
+                f"{100 * (self.high - 1):+.0f} % of the prediction ({self.rows} measurements from {self.sources} sources, "
+                "cross-validated by source). Research code is usually slower."
             )
         if self.sources:
             whose = f"one source ({self.source})" if self.source else f"{self.sources} sources"
-            return f"{self.regime}: {self.rows} measurements from {whose}, too few for an interval"
-        return f"{self.regime}: not validated against any measurement"
+            return (
+                f"{self.regime}: {self.rows} measurements from {whose}, too few for an interval. {_DIRECTION}"
+            )
+        return f"{self.regime}: not validated against any measurement. {_DIRECTION}"
 
 
 EXPOSED = 0.2
@@ -65,12 +73,24 @@ MEASURED_ON = {
     "dense, TPU": ("TPU v4",),
 }
 """The devices on which each validation regime was measured. An H800 is an H100 with less NVLink bandwidth."""
+MEASURED_PARAMETERS = {
+    "dense, 16 bit": (1.1e9, 1.01e12),
+    "dense, 16 bit, V100": (12.8e9, 207e9),
+    "dense, 8 bit": (1.31e9, 406e9),
+    "sparse": (6.9e9, 1.03e12),
+    "dense, TPU": (540e9, 546e9),
+}
+"""The smallest and the largest model on which each validation regime was measured."""
+LAUNCH_BOUND = 0.1
+"""The share of a step from which kernel launches, and so the kind of code, decide its duration."""
 
 
 def regime_of(device: str, precision: str, sparse: bool) -> str:
     """Return the regime of a training configuration. ``sparse`` means a mixture of experts."""
     if precision == "nvfp4":
         return "4 bit"
+    if precision in FLOAT32:
+        return "32 bit"
     if sparse:
         regime = "sparse"
     elif "TPU" in device:
@@ -122,29 +142,41 @@ def trust(regime: str) -> Trust:
     return Trust(regime, n_sources, n_measurements, float(np.exp(low)), float(np.exp(high)))
 
 
-def trust_of(kind: str, estimate: Estimate, exposed: float) -> list[Trust]:
-    """Return the accuracy of a worker's own step and, if it matters, of the time between workers.
-
-    ``kind`` is the kind of algorithm, and ``exposed`` is the share of the step that is spent on communication
-    between workers. In the results, ``regime`` is the label to print.
-    """
+def _step_regime(estimate: Estimate, job: Job) -> str:
+    """Return the regime of a worker's own step, or a name without errors if no measurement resembles it."""
     model = estimate.model
     method = estimate.method
     # Only a learned optimizer has its own cost, and feedback alignment does less work than backpropagation.
     if method.optimizer is not None or method.gradient_share < 1:
-        step_trust = trust("learned optimizer" if method.optimizer else "feedback alignment")
-    elif isinstance(model, Transformer):
-        step_trust = trust(
-            regime_of(estimate.machine.device.name, estimate.layout.precision, model.moe is not None)
-        )
-    else:
-        step_trust = trust("not a transformer")
-    step_trust = step_trust._replace(regime=f"A worker's own step ({step_trust.regime})")
+        return "learned optimizer" if method.optimizer else "feedback alignment"
+    if not isinstance(model, Transformer):
+        return "not a transformer"
+    if job.model is None or method.is_reversible or model.lora_rank:
+        return "another kind of code than the measured frameworks"
+    if estimate.parts["launches"] > LAUNCH_BOUND * estimate.step_s:
+        return "limited by kernel launches, so research code can take several times as long"
+    regime = regime_of(estimate.machine.device.name, estimate.layout.precision, model.moe is not None)
+    smallest, largest = MEASURED_PARAMETERS.get(regime, (0, math.inf))
+    if not smallest <= model.parameters <= largest:
+        return f"{regime}, outside {format_number(smallest)} to {format_number(largest)} parameters"
+    return regime
+
+
+def trust_of(kind: str, estimate: Estimate, exposed: float, job: Job) -> list[Trust]:
+    """Return the accuracy of a worker's own step, unless the user has set its speed, and of the time between workers.
+
+    ``kind`` is the kind of algorithm, and ``exposed`` is the share of the step that is spent on communication
+    between workers. In the results, ``regime`` is the label to print.
+    """
+    step_trust = []
+    if not (job.calibration or estimate.machine.efficiency):
+        regime = _step_regime(estimate, job)
+        step_trust = [trust(regime)._replace(regime=f"A worker's own step ({regime})")]
     # The family of measurements that covers this kind of algorithm. "dense" stands for all-reduce SGD, whose
     # communication is covered by the measurements of whole steps as long as its share is small.
     family = MEASURED_BY.get(kind, "")
     if family == "dense" and exposed <= EXPOSED:
-        return [step_trust]
+        return step_trust
     if family == "dense":
         # The measurements of gossip include all-reduce (DDP) as their baseline.
         network_trust = trust(gossip("ddp"))
@@ -152,4 +184,4 @@ def trust_of(kind: str, estimate: Estimate, exposed: float) -> list[Trust]:
         network_trust = trust(gossip(kind))
     else:
         network_trust = trust(family)
-    return [step_trust, network_trust._replace(regime="The time between workers")]
+    return [*step_trust, network_trust._replace(regime="The time between workers")]

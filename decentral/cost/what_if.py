@@ -5,16 +5,16 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any
 
-from decentral.analysis.tables import comparison_table
 from decentral.cluster import ClusterSpec
 from decentral.cluster.spec import Site
-from decentral.cost.methods import Methods, on_devices
+from decentral.cost.methods import Methods, on_devices, tokens_per_s
 from decentral.cost.pricing import Price
-from decentral.cost.report import CostReport, row_of
+from decentral.cost.report import CostReport, Section, row_of
 from decentral.errors import InvalidInput
+from decentral.workload.step.search import TooLarge
 
 PART_LABELS = {
     "peak": "compute at peak",
@@ -34,6 +34,7 @@ PART_LABELS = {
     "sharding": "sharding",
     "data parallel": "data parallel",
     "optimizer": "optimizer",
+    "offloading": "offloading of state",
     "projection": "projection of the error",
     "optical": "waiting for OPUs and workers",
     "between workers": "between workers",
@@ -47,18 +48,7 @@ SENSITIVITY_FACTOR = 1.1
 """The factor of the finite differences, which must be large against the noise of a simulation."""
 
 
-class Analysis(NamedTuple):
-    """A table whose ``rows`` are printed below ``title``, and whose ``values`` are written as JSON."""
-
-    title: str
-    rows: Mapping[str, Mapping[str, str]]
-    values: Mapping[str, Any]
-
-    def __str__(self) -> str:
-        return f"{self.title}\n\n{comparison_table(self.rows, first='')}"
-
-
-def why(report: CostReport) -> Analysis:
+def why(report: CostReport) -> Section:
     """Break the step time of every method down by cause."""
     shares = {
         name: {part: seconds / sum(parts.values()) for part, seconds in parts.items()}
@@ -69,10 +59,10 @@ def why(report: CostReport) -> Analysis:
         for part, label in PART_LABELS.items()
         if any(parts.get(part, 0.0) >= 5e-4 for parts in shares.values())
     }
-    return Analysis("Share of the step time by cause:", rows, shares)
+    return Section("Share of the step time by cause:", rows, shares, first="cause")
 
 
-def search(report: CostReport) -> Analysis:
+def search(report: CostReport) -> Section:
     """List the best layout of every method for each number of workers, ignoring the spec's own choices."""
     methods = report.methods
     job = methods.cluster.job
@@ -103,10 +93,10 @@ def search(report: CostReport) -> Analysis:
                     "layout": performance.layout,
                 }
                 json_values[name].append({"workers": workers, **dataclasses.asdict(performance)})
-    return Analysis("The fastest layout that fits, for each number of workers:", table_rows, json_values)
+    return Section("The fastest layout that fits, for each number of workers:", table_rows, json_values)
 
 
-def against(report: CostReport, overrides: Sequence[str]) -> Analysis:
+def against(report: CostReport, overrides: Sequence[str]) -> Section:
     """Compare every method with itself after some keys of the spec have changed."""
     methods = Methods.read(report.methods.tables, overrides)
     changed_report = CostReport(methods, methods.prices())
@@ -114,14 +104,16 @@ def against(report: CostReport, overrides: Sequence[str]) -> Analysis:
         raise InvalidInput("--against", " ".join(overrides), "a change that keeps the number of algorithms")
     table_rows = {name: row_of(result) for name, result in changed_report.results.items()}
     json_values = changed_report.data()["algorithms"]
+    known_notes = set(report.grouped_notes())
+    new_notes = [note for note in changed_report.grouped_notes() if note not in known_notes]
     for before, (name, after) in zip(report.results.values(), changed_report.results.items(), strict=True):
         if isinstance(before, Price) and isinstance(after, Price):
-            json_values[name]["speedup"] = _throughput(after) / _throughput(before)
+            json_values[name]["speedup"] = tokens_per_s(after) / tokens_per_s(before)
             table_rows[name]["speedup"] = f"{json_values[name]['speedup']:.2f}"
-    return Analysis(f"With {' '.join(overrides)}:", table_rows, json_values)
+    return Section(f"With {' '.join(overrides)}:", table_rows, json_values, notes=new_notes)
 
 
-def most(report: CostReport, key: str) -> Analysis:
+def most(report: CostReport, key: str) -> Section:
     """Find every method's largest value of an integer key that fits, within a factor of two."""
     start = _current_value(report.methods, key)
     rows = {}
@@ -130,7 +122,7 @@ def most(report: CostReport, key: str) -> Analysis:
         value, limit = _largest_value(report.methods, name, key, start)
         rows[name] = {key: f"{value:,}" if value else "none", "limited by": limit}
         values[name] = {"value": value or None, "limited_by": limit}
-    return Analysis("The largest value that fits, within a factor of two:", rows, values)
+    return Section("The largest value that fits, within a factor of two:", rows, values)
 
 
 def _current_value(methods: Methods, key: str) -> int:
@@ -165,12 +157,12 @@ def _limit(methods: Methods, name: str, key: str, value: int) -> str:
     except InvalidInput as error:
         return str(error).splitlines()[-1]
     if not isinstance(result, Price):
-        return "memory"
+        return "memory" if isinstance(result, TooLarge) else str(result).splitlines()[-1]
     step, _ = on_devices(result)
     return "" if step.memory.fits else "memory"
 
 
-def sensitivity(report: CostReport) -> Analysis:
+def sensitivity(report: CostReport) -> Section:
     """Return d log(step time) / d log(parameter) for every method, at its number of workers."""
     values: dict[str, dict[str, float]] = {name: {} for name in report.prices}
     larger = _scaled_clusters(report.methods.cluster, SENSITIVITY_FACTOR)
@@ -184,7 +176,7 @@ def sensitivity(report: CostReport) -> Analysis:
             # This is a central difference. The logarithm's base is the ratio of the two parameter values.
             values[name][parameter] = math.log(high_s / low_s, SENSITIVITY_FACTOR**2)
     rows = {name: {key: f"{slope:+z.2f}" for key, slope in slopes.items()} for name, slopes in values.items()}
-    return Analysis("The percent by which the step time changes if a parameter rises by 1%:", rows, values)
+    return Section("The percent by which the step time changes if a parameter rises by 1%:", rows, values)
 
 
 def _scaled_clusters(cluster: ClusterSpec, factor: float) -> dict[str, ClusterSpec]:
@@ -213,8 +205,3 @@ def _with_scaled_devices(cluster: ClusterSpec, flops_factor: float, memory_facto
     return dataclasses.replace(
         cluster, default_site=scaled(cluster.default_site), sites=tuple(map(scaled, cluster.sites))
     )
-
-
-def _throughput(result: Price) -> float:
-    _, achieved = on_devices(result)
-    return achieved.tokens_per_s or achieved.samples_per_s

@@ -42,6 +42,7 @@ class CutLoss:
         last: The number of the last point.
         reads: For each segment that computes anything, the names of the parameters and buffers that it reads.
         takes_integers: Whether a block may depend on the integers of a batch, such as its tokens or its mask.
+        unknown_input: The value that stands for the batch's floats after the first stage.
     """
 
     def __init__(
@@ -56,10 +57,13 @@ class CutLoss:
         self._module = module
         self._loss = loss
         self.takes_integers = False
+        self.unknown_input = torch.nan
         results = self._results(batch, device)
         calls = Counter(part for part, _ in results)
         # An activation function may be shared, and then just runs between the blocks.
         self.blocks = [block for block in blocks if calls[block] == 1 or list(block.parameters())]
+        if any(calls[block] != 1 for block in self.blocks):
+            raise Conflict("stages", _IN_ORDER)
         inner = {part for block in self.blocks for part in block.modules() if part is not block}
         heads = [
             part
@@ -105,7 +109,8 @@ class CutLoss:
         if any(name in outside for name, weight in self._module.named_parameters() if weight.requires_grad):
             message = (
                 "For a model in stages, the loss may use the parameters only through the scores that the module or its head "
-                "returns. Move a penalty on the weights to the optimizer's weight decay."
+                "returns. Make the head a submodule such as nn.Linear, and move a penalty on the weights to the optimizer's "
+                "weight decay."
             )
             raise Conflict("loss", message)
         for index, block in enumerate(self.blocks):

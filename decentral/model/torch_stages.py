@@ -45,8 +45,8 @@ from decentral.model.torch_cuts import CutLoss, segment_stream
 
 _ONE_PATH = (
     "All that a block computes from trainable weights or floating-point inputs must reach the loss through the first argument of "
-    "the next block. Turn off what bypasses it, such as output_router_logits or torch.utils.checkpoint, or name other blocks "
-    "with stages=[...]."
+    "the next block. Store masks in the batch as integers or Booleans, turn off what bypasses that argument, such as "
+    "output_router_logits or torch.utils.checkpoint, or name other blocks with stages=[...]."
 )
 
 
@@ -70,10 +70,16 @@ class StagedTorchModel(TorchModel):
             return None
         # The trial runs need concrete values, even if the caller is being traced.
         with jax.ensure_compile_time_eval():
+            batch = jax.tree.map(
+                jnp.asarray, batch
+            )  # The loss is seeded by the batch, in the dtypes of a run.
             with self.holding(self._params, {}) as device, torch.no_grad():
                 loss = CutLoss(self._module, self._blocks, self._loss_of_arrays, batch, device)
             stages = self._cut(loss, batch)
-            self._check(stages, loss, batch)
+            try:
+                self._check(stages, loss, batch)
+            except LookupError as error:  # The model looks for a result of a block that was skipped.
+                raise Conflict("stages", _ONE_PATH) from error
         return stages
 
     def _cut(self, loss: CutLoss, batch: PyTree) -> Stages:
@@ -134,11 +140,14 @@ class StagedTorchModel(TorchModel):
             expected_state = self.new_state(self._state)
         stages = dataclasses.replace(stages, streams=[0] * len(stages))
         arguments = (params, self.initial_state(), batch, key)
-        activations, _, new_state = stages.forward(*arguments)
-        staged_loss, _, cotangent = stages.error(activations[-1], batch)
         dtype = self.compute_dtype or self.dtype
         tolerance = float(jnp.finfo(dtype).eps) ** 0.5
-        check_same_loss(staged_loss, expected_loss.item(), dtype, _ONE_PATH)
+        # NaN alone would not expose a mask of padding, because it counts as nonzero.
+        for unknown_input in (0.0, np.nan):
+            loss.unknown_input = unknown_input
+            activations, _, new_state = stages.forward(*arguments)
+            staged_loss, _, cotangent = stages.error(activations[-1], batch)
+            check_same_loss(staged_loss, expected_loss.item(), dtype, _ONE_PATH)
         check_inverses(stages, activations, arguments, tolerance)
         warn_of_stale_state(self._state, new_state or {}, expected_state)
         gradients = []
@@ -239,7 +248,7 @@ class _TorchStage(AbstractStage):
         def known(leaf: Any) -> Any:
             if self._travels(leaf):
                 return next(integers)
-            return np.full(leaf.shape, np.nan if is_float(leaf) else 0, leaf.dtype)
+            return np.full(leaf.shape, self._loss.unknown_input if is_float(leaf) else 0, leaf.dtype)
 
         return jax.tree.map(known, self._batch)
 

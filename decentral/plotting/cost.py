@@ -1,13 +1,13 @@
-"""The figure of a cost estimate, which breaks the time of a training step down into its parts."""
+"""The figures of a cost estimate: the parts of a training step, and utilization against bandwidth."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, SupportsFloat
 
 import numpy as np
 
-from decentral.plotting.style import STYLE
+from decentral.plotting.style import STYLE, styles
 
 if TYPE_CHECKING:
     from decentral.plotting.figure import ShownFigure
@@ -30,6 +30,7 @@ COLORS = {
     "sharding": "#a96b59",
     "data parallel": "#c8937f",
     "optimizer": "#d8d8d8",
+    "offloading": "#7a9e4f",
     "projection": "#e0a3a3",
     "optical": "#e377c2",
     "between workers": "#bd1f01",
@@ -92,4 +93,24 @@ def breakdown_figure(
         axes.grid(axis="y", visible=False)
         axes.set_title(title)
         figure.legend(loc="outside lower center", ncols=5, fontsize=8, frameon=False)
+    return figure
+
+
+def utilization_figure(
+    title: str, curves: Mapping[str, Sequence[tuple[float, float]]], target: float
+) -> ShownFigure:
+    """Draw each method's pairs of a bandwidth in bytes/s and a utilization, with a line at the target utilization."""
+    import matplotlib
+
+    from decentral.plotting.figure import ShownFigure
+
+    with matplotlib.rc_context(STYLE):
+        figure = ShownFigure(figsize=(7.0, 4.0), layout="constrained")
+        axes = figure.add_subplot()
+        for name, style in styles(curves).items():
+            bytes_per_s, utilization = np.transpose(curves[name])
+            axes.semilogx(8 * bytes_per_s / 1e9, 100 * utilization, label=name, marker=".", **style)
+        axes.axhline(100 * target, color="gray", linewidth=0.8)
+        axes.set(title=title, xlabel="bandwidth per node (Gb/s)", ylabel="utilization (%)", ylim=(0, 102))
+        axes.legend()
     return figure

@@ -707,7 +707,7 @@ class ProtocolTraits:
     Attributes:
         waits: Whether workers wait for each other, so that the number of gradients cannot be estimated in advance.
         gossips_asynchronously: Whether workers exchange models with their neighbors while they compute.
-        shards_state: Whether each worker holds only its share of the optimizer's state.
+        shards_state: Whether each worker needs only its share of the optimizer's state.
     """
 
     waits: ClassVar[bool] = False

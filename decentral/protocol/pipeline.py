@@ -129,7 +129,7 @@ class Pipeline(NodeProtocol):
             ``forward + backward``. It cannot be set for ``dfa``.
         streams: The number of passes that a stage can run at a time, like CUDA streams. The default is 2 for ``petra`` and 1
             otherwise. With 2, a stage can run a forward and a backward pass at the same time.
-        gossip_every: The number of backward passes between two rounds of gossip among the replicas of a stage, or None for
+        gossip_every: The number of updates between two rounds of gossip among the replicas of a stage, or None for
             all-reduces.
         feedback_s: For ``dfa``, the time in seconds that a separate device needs to compute the random projection of one batch's
             error. The error is sent to the other stages only after this time. Each pipeline has one device, which serves errors
@@ -354,7 +354,8 @@ class Pipeline(NodeProtocol):
             raise Conflict(
                 "algorithm",
                 f"Clipping and tied weights need the stages to update together, but {requirements.algorithm_name} never empties "
-                "its pipeline. Use GPipe or OneFOneB, or remove optimizer.clip and untie the weights (in PyTorch, "
+                "its pipeline. Use GPipe or OneFOneB (for DFA, set protocol.micro_batches), or remove optimizer.clip and "
+                "untie the weights (in PyTorch, "
                 "head.weight = nn.Parameter(head.weight.detach().clone())).",
             )
         cluster = cluster or Cluster()

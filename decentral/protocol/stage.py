@@ -214,12 +214,14 @@ class StageNode(Node):
     def _synchronize(self, passes: int) -> Iterator[Meeting]:
         """Yield the meetings that follow a number of backward passes, and record the update among them."""
         rank = self.ctx.rank
-        if passes % self.ctx.environment.requirements.local_steps == 0:
-            yield from self.plan.before_update[rank]
-            if f"step:{self.kinds[self.index]}" in self.plan.ops:
-                self.record("step")
-        if self.plan.gossip and passes % self.protocol.gossip_every == 0:
-            exchanges = self.plan.gossip[passes // self.protocol.gossip_every % len(self.plan.gossip)]
+        updates, further_passes = divmod(passes, self.ctx.environment.requirements.local_steps)
+        if further_passes:
+            return
+        yield from self.plan.before_update[rank]
+        if f"step:{self.kinds[self.index]}" in self.plan.ops:
+            self.record("step")
+        if self.plan.gossip and updates % self.protocol.gossip_every == 0:
+            exchanges = self.plan.gossip[updates // self.protocol.gossip_every % len(self.plan.gossip)]
             if rank in exchanges:
                 yield exchanges[rank]
 

@@ -109,6 +109,15 @@ def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> Non
             "stages of the problem. Use a trace that was generated for the same kinds, shapes and number of stages."
         )
         raise Conflict("trace", message)
-    if algorithm.steps_jointly != any(op.instruction.endswith("step") for op in trace.ops):
-        message = "Either the trace or the algorithm has clipping or tied weights, but not both. Use a trace of this algorithm."
+    is_coupled = bool(problem.stages.params.tied) or algorithm.clip is not None
+    steps = sum(trace.counts[op.name] for op in trace.ops if op.instruction.endswith("step"))
+    passes = sum(
+        trace.counts[op.name] for op in trace.ops if op.instruction in ("backward", "turn", "update")
+    )
+    # Each worker may be in the middle of an update when the trace ends.
+    has_other_updates = (
+        algorithm.steps_jointly and not 0 <= passes / algorithm.accumulate - steps <= trace.n_workers
+    )
+    if is_coupled != any(op.instruction == "joint_step" for op in trace.ops) or has_other_updates:
+        message = "The trace and the algorithm differ in clipping, tied weights or accumulate. Use a trace of this algorithm."
         raise Conflict("trace", message)

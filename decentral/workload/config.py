@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import string
 from collections.abc import Mapping
@@ -121,12 +122,17 @@ def _of_size(name: str) -> dict[str, Any]:
     # A layer has 12 hidden^2 parameters, and there are about hidden / 100 layers. Using 14 instead of 12
     # leaves room for the embedding.
     hidden = width_multiple * max(round((parameters * 100 / 14) ** (1 / 3) / width_multiple), 1)
-    layers = max(round((parameters - vocab * hidden) / (12 * hidden**2)), 1)
+    layer_parameters = parameters - vocab * hidden
+    usual_layers = max(layer_parameters / (12 * hidden**2), 1)
+    # Depths such as 24, 32 or 80 suit many pipelines. The feed-forward width then restores the size.
+    depth_multiple = 2 ** max(int(math.log2(usual_layers)) - 2, 0)
+    layers = depth_multiple * round(usual_layers / depth_multiple)
+    ffn = 128 * round((layer_parameters / layers - 4 * hidden**2) / (2 * hidden) / 128)
     shape = {
         "layers": layers,
         "hidden": hidden,
         "heads": hidden // 128,
-        "ffn": 4 * hidden,
+        "ffn": ffn,
         "vocab": vocab,
         "sequence": 2048,
     }

@@ -13,6 +13,8 @@ import dataclasses
 import math
 from collections.abc import Callable, Sequence
 
+import numpy as np
+
 from decentral.algorithm import SGD, Algorithm, Optimizer, StageAlgorithm
 from decentral.algorithm.backpropagation import Backpropagation
 from decentral.algorithm.base import optimizers_of, settings_of
@@ -25,9 +27,10 @@ from decentral.optical.feedback import as_feedback
 from decentral.optical.sketch import Sketch
 from decentral.problem import Problem
 from decentral.problem.pipelining import required_stages
-from decentral.protocol import Environment, Pipeline, Protocol, StepCosts
+from decentral.protocol import AllReduce, Environment, Pipeline, Protocol, StepCosts
 from decentral.protocol.base import setting_of, traits_of
 from decentral.protocol.service import Service
+from decentral.protocol.synchronous.collectives import communicator_of
 from decentral.simulation.shapes import bytes_per_parameter, shapes_of, state_vectors
 from decentral.workload.models import ProjectionSize, StageWorkload, Transformer, Workload
 from decentral.workload.of_problem import computed_samples, projection_of, stage_workloads, workload_of
@@ -106,15 +109,19 @@ def on_devices(
         priced_problem = None  # The helpers below then take their sizes from the job's model.
         # The default batch must divide evenly among the devices of every worker.
         devices = math.lcm(*(worker.devices for worker in cluster.hardware))
-        batch_size = job.gradient_batch(devices, n_workers * algorithm.events_per_update)
+        replicas = n_workers // (len(costs.stages) or 1)
+        batch_size = job.gradient_batch(devices, replicas * algorithm.events_per_update)
 
     # Describe the work and the memory that the algorithm needs from a worker.
     service, projection = _feedback(algorithm, model, batch_size, priced_problem)
     optimizer_cost, _ = optimizer_costs(algorithm)
     has_global_model = bool({"gradient", "batches"} & set(environment.requirements.patterns))
+    parallelism = dict(job.parallelism)
+    # A worker that crashes would take its shard with it.
+    may_shard = parallelism.get("sharding") != "none" and not cluster.faults.outage
     method = MethodCosts(
         optimizer_bytes=_optimizer_bytes(job, algorithm, resolved, problem),
-        state_shards=n_workers if traits_of(protocol).shards_state else 1,
+        state_shards=n_workers if may_shard and traits_of(protocol).shards_state else 1,
         optimizer=optimizer_cost,
         optimizer_steps=algorithm.optimizer_steps if has_global_model else 1 / algorithm.events_per_update,
         gradient_share=1.0 if service is None else service.share,
@@ -132,11 +139,15 @@ def on_devices(
         # Concurrent passes share the devices, so a batch occupies its stage for the sum of their times.
         occupancy = pipeline.occupancy
         if job.model is not None:
-            costs = _with_stage_sizes(costs, algorithm, model, batch_size, job.message_bits or 16)
+            costs = _with_stage_sizes(costs, algorithm, model, batch_size, job.message_bits or job.value_bits)
     else:
         n_buffers = _message_buffers(protocol, environment)
+        # The state of an outer optimizer is needed once per round. Other state may be needed in every step.
+        has_rare_state = "outer_learning_rate" in settings_of(algorithm) or "offload_state" in parallelism
         method = dataclasses.replace(
             method,
+            state_uses=1 / environment.requirements.local_steps if has_rare_state else 1.0,
+            all_reduce_s=_hideable_all_reduce_s(protocol, environment),
             state_bytes=STATE_BYTES * _state_copies(_with_plain_sgd(resolved), priced_problem),
             buffer_bytes=round(n_buffers * costs.message_bytes / float(model.trainable_parameters), 3),
         )
@@ -161,6 +172,15 @@ def on_devices(
         costs = _with_local_optimizer(costs, algorithm, step.estimate, learned_optimizer_s / gradient_s)
     costs = _with_passes(costs, step, method, service, compute_s)
     return costs, _with_compute_time(cluster, job, step, compute_s / occupancy)
+
+
+def _hideable_all_reduce_s(protocol: Protocol, environment: Environment) -> float:
+    """Return the seconds of the all-reduce between workers that overlaps with a backward pass, or 0."""
+    n_workers = environment.topology.n
+    if not isinstance(protocol, AllReduce) or protocol.overlap is not None or n_workers == 1:
+        return 0.0
+    workers = communicator_of(environment.cluster_or_default.links, np.arange(n_workers), 0)
+    return float(workers.all_reduce_s(environment.costs.model_bytes))
 
 
 def _with_local_optimizer(costs: StepCosts, algorithm: Algorithm, best: Estimate, share: float) -> StepCosts:
@@ -254,7 +274,9 @@ def _optimizer_bytes(job: Job, algorithm: Algorithm, resolved: Algorithm, proble
     """
     if job.optimizer_bytes is not None:
         return job.optimizer_bytes
-    optimizer = optimizers_of(algorithm).get("optimizer", Optimizer())
+    optimizer = optimizers_of(algorithm).get("optimizer")
+    if optimizer is None:  # The algorithm has its own update rule, whose state is counted separately.
+        return STATE_BYTES
     if optimizer.kind == "learned":
         return OPTIMIZER_BYTES + LEARNED_STATE_BYTES
     # Plain SGD is the default of every algorithm, but the models that a cluster names are trained with Adam.

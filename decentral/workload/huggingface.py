@@ -123,6 +123,12 @@ UNSUPPORTED_LAYERS = {
     r"add_cross_attention|is_encoder_decoder|cross_attention_layers": "cross-attention",
 }
 """Patterns of the keys that reveal layers without a cost model, and the names of these layers."""
+HARMLESS_KEYS = re.compile(
+    "drop|eps|token|rope|rotary|init|dtype|version|^_|cache|summary|act|architectures|model_type|label|^output_|^return_"
+    "|softcap|scal|router_|topk_|scoring|auto_map|task_specific|n_ctx|pretraining_tp|parallel_residual|attention_types"
+    "|aux|swiglu_limit|is_decoder|implementation|checkpointing|chunk_size_feed_forward|clip_qkv|norm_type|ep_size"
+)
+"""A pattern of the keys that are not read because they change neither the parameters nor the FLOPs."""
 
 
 class Translation(NamedTuple):
@@ -162,27 +168,39 @@ class _Config:
         guessed = {"gated": contents.get("hidden_act") in ("silu", "swiglu"), "sliding_window": None}
         self.defaults = {"gated": True, "norms": 2} | ARCHITECTURES.get(self.kind, guessed)
         self.values = self.defaults | {SYNONYMS.get(key, key): value for key, value in contents.items()}
+        self._unread = {key for key, value in contents.items() if value and key not in SYNONYMS}
+
+    def get(self, key: str, default: Any = None) -> Any:
+        """Return the value under ``key`` without validating it."""
+        self._unread.discard(key)
+        return self.values.get(key, default)
+
+    def unknown_keys(self) -> list[str]:
+        """List the keys that are set, have not been read and may change the counts."""
+        return sorted(
+            key for key in map(str, self._unread - self.defaults.keys()) if not HARMLESS_KEYS.search(key)
+        )
 
     def count(self, key: str, default: int | None = None, maximum: int = 2**31 - 1) -> int:
         """Return the positive integer under ``key`` in the configuration, or ``default`` if the key is absent or null.
 
         If ``default`` is 0, the configuration may also give 0.
         """
-        value = self.values.get(key)
+        value = self.get(key)
         if value is None and default is not None:
             return default
         return check_integer(f"model.{self._spelling.get(key, key)}", value, int(default != 0), maximum)
 
     def flag(self, key: str) -> bool:
         """Return the Boolean under ``key`` in the configuration, or False if the key is absent or null."""
-        value = self.values.get(key)
+        value = self.get(key)
         if value is not None:
             check_flag(f"model.{key}", value)
         return bool(value)
 
     def items(self, key: str) -> list[Any]:
         """Return the list under ``key`` in the configuration, or an empty list if the key is absent or null."""
-        value = self.values.get(key) or []
+        value = self.get(key) or []
         if not isinstance(value, list | tuple):
             raise InvalidInput(f"model.{key}", value, "a list")
         return list(value)
@@ -228,6 +246,11 @@ def translate_config(contents: Mapping[str, Any]) -> Translation:
         caveats.append(
             "Multi-token prediction (num_nextn_predict_layers) is not included, as in the published parameter count. "
             f"To approximate it, set model.layers = {layers + prediction_layers}."
+        )
+    unknown_keys = config.unknown_keys()
+    if unknown_keys:
+        caveats.append(
+            f"These keys are ignored, but may change the parameters or the FLOPs: {', '.join(unknown_keys)}."
         )
     source = (
         f"{config.kind} with a context of {context} tokens; model.sequence is {sequence} unless it is set"
@@ -298,7 +321,7 @@ def _training_sequence(config: _Config) -> int:
     """Return the assumed training length, from the context before any RoPE scaling."""
     context = config.count("max_position_embeddings")
     for key in ("rope_scaling", "rope_parameters"):
-        scaling = config.values.get(key)
+        scaling = config.get(key)
         if not isinstance(scaling, Mapping):
             continue
         original = scaling.get("original_max_position_embeddings")
@@ -310,7 +333,7 @@ def _training_sequence(config: _Config) -> int:
 def _windowed_layers(config: _Config, layers: int) -> int:
     """Return the number of layers with sliding-window attention."""
     defaults = config.defaults
-    if not config.count("sliding_window", 0) or not config.values.get("use_sliding_window", True):
+    if not config.count("sliding_window", 0) or not config.get("use_sliding_window", True):
         return 0
     types = config.items("layer_types")
     if types:

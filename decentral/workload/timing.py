@@ -191,7 +191,7 @@ def _with_sizes(costs: StepCosts, resolved: Algorithm, problem: Problem, job: Jo
     """Return the costs with the sizes of the messages of the job's model, or else of the problem."""
     if job.model is not None:
         return with_model_sizes(
-            costs, resolved, float(job.model.trainable_parameters), job.message_bits or 16
+            costs, resolved, float(job.model.trainable_parameters), job.message_bits or job.value_bits
         )
     if job.message_bits is None:
         return dataclasses.replace(costs, **wire_bytes(shapes_of(problem, resolved), size_of))

@@ -2,7 +2,6 @@
 
 import numpy as np
 
-from decentral.cost.scaling import PF_DAY
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, SILVER, YELLOW
 from paper_figures._lib.claims import Claims
@@ -16,6 +15,7 @@ RATES = {  # FLOP/s of an A100 -> label, color.
     156e12: ("156, half the peak", YELLOW),
     312e12: ("312, the peak", SILVER),
 }
+PF_DAY = 8.64e19  # The FLOPs in one petaflop/s-day.
 N = 1e13
 DATA = {  # Label -> active parameters, tokens, FLOPs per parameter and token.
     "as many tokens as GPT-3": (N, 3e11, 6),

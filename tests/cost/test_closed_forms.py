@@ -1,4 +1,4 @@
-"""Closed forms of the cost model: stragglers, failures, energy, scaling laws, mixtures of experts."""
+"""Closed forms of the cost model: stragglers, failures, energy, mixtures of experts."""
 
 import math
 
@@ -17,8 +17,7 @@ from decentral.cluster import (
     ShiftedExponential,
     device,
 )
-from decentral.cost import failures, scaling
-from decentral.errors import InvalidInput
+from decentral.cost import failures
 from decentral.workload.step import energy, moe
 from decentral.workload.step.checks import check_numbers
 from decentral.workload.step.stragglers import expected_max, k_of_n
@@ -142,21 +141,6 @@ def test_power_is_the_measured_one():
 
 def test_power_grows_with_utilization():
     assert energy.power_w(1000, [0, 0.5, 1]) == pytest.approx([300, 650, 1000])
-
-
-# -- scaling -----------------------------------------------------------------------------------------------------------
-
-
-def test_published_laws():
-    kaplan = scaling.LAWS["kaplan"]
-    assert kaplan.loss(1e9, 1e30) == pytest.approx((8.8e13 / 1e9) ** 0.076, rel=1e-6)
-    assert kaplan.loss(1e30, 1e9) == pytest.approx((5.4e13 / 1e9) ** 0.095, rel=1e-6)
-    # Chinchilla itself: 70e9 parameters on 1.4e12 tokens
-    for name, loss in (("chinchilla", 1.94), ("besiroglu", 1.98)):
-        assert scaling.LAWS[name].loss(70e9, 1.4e12) == pytest.approx(loss, abs=0.01)
-    with pytest.raises(InvalidInput) as assert_rejected:
-        kaplan.loss(0, 1e9)
-    assert assert_rejected.value.name == "parameters"
 
 
 # -- mixtures of experts -----------------------------------------------------------------------------------------------

@@ -67,7 +67,8 @@ class AllReduce(ClusterProtocol):
     compute times. The topology supplies only the number of workers.
 
     To model a sharded optimizer (ZeRO-1), set ``optimizer_s`` to the time for updating one shard. Nothing else changes, because
-    the reduce-scatter and the all-gather of ZeRO-1 together take as long as one all-reduce.
+    the reduce-scatter and the all-gather of ZeRO-1 together take as long as one all-reduce. On real devices, the optimizer is
+    sharded unless workers can crash or ``cluster.parallelism.sharding`` is ``"none"``.
 
     Three options reduce the time that workers spend waiting:
 
@@ -108,7 +109,7 @@ class AllReduce(ClusterProtocol):
             code.
         collective_s: Fixed duration of an all-reduce in seconds, or None to compute it from the links.
         optimizer_s: The duration of the optimizer's step in seconds. The step follows the all-reduce and overlaps with nothing.
-            If the algorithm uses a learned optimizer, the time of that optimizer's whole step is added, without sharding.
+            If the algorithm uses a learned optimizer, the time of that optimizer's step is added.
 
     Raises:
         InvalidInput: An argument is out of range, or two arguments cannot be combined.
@@ -143,6 +144,7 @@ class AllReduce(ClusterProtocol):
     }
     pattern: ClassVar = "gradient"
     waits: ClassVar = True
+    shards_state: ClassVar = True
     first: int | None = None
     overlap: float | None = None
     batches: str = "equal"

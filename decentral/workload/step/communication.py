@@ -182,11 +182,20 @@ def between_stages(
         layout.devices <= machine.node_size, 0.0, np.minimum(1.0, stage_devices / machine.node_size)
     )
     hops = np.where(pp > 1, 2.0 * layout.virtual * layout.micro_batches, 0.0)
-    outside_s = network.send_s(size_bytes, np.minimum(stage_devices, machine.node_size), machine)
-    inside_s = network.send_s(size_bytes, 1.0, machine, crosses=False)
-    exposed_s = hops * (leaving * outside_s + (1 - leaving) * inside_s)
+
+    def hop_s(size: Numeric) -> Numeric:
+        outside_s = network.send_s(size, np.minimum(stage_devices, machine.node_size), machine)
+        inside_s = network.send_s(size, 1.0, machine, crosses=False)
+        return leaving * outside_s + (1 - leaving) * inside_s
+
+    latency_s = hop_s(0.0)
+    exposed_s = hops * (hop_s(size_bytes) - latency_s)
     if layout.overlap:
         exposed_s = overlapped(compute_s, exposed_s, constants.interference)
+    # Micro-batches that are in flight together pay the latencies of one round trip through the stages.
+    # GPipe has all of them in flight, and the other schedules one per stage.
+    round_trips = 1.0 if layout.schedule == "gpipe" else np.maximum(layout.micro_batches / pp, 1.0)
+    exposed_s = exposed_s + round_trips * 2 * (pp * layout.virtual - 1) * latency_s
     return Transfers(exposed_s, hops * size_bytes, leaving)
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from decentral._internal.units import Numeric
+from decentral.cluster.hardware import PCIE_BYTES_PER_S
 from decentral.protocol.overlap import reduced_behind
 from decentral.workload.models import Workload
 from decentral.workload.step import network
@@ -145,8 +146,13 @@ def estimate(
     # The plain step is backpropagation with Adam. The method scales or replaces its parts.
     parts = plain_step.parts | {name: plain_step.parts[name] * method.gradient_share for name in PASSES}
     if method.optimizer is not None:
-        steps = method.optimizer_steps / method.state_shards
-        parts["optimizer"] = steps * optimizer_step_s(method.optimizer, plain_step, layout, machine)
+        one_step_s = optimizer_step_s(method.optimizer, plain_step, layout, machine)
+        parts["optimizer"] = method.optimizer_steps * one_step_s
+    parts["optimizer"] = parts["optimizer"] / method.state_shards
+    if layout.offload_state:
+        # Each device fetches and stores its own share of the state.
+        moved_bytes = 2 * method.state_bytes * plain_step.held.trainable.shard
+        parts["offloading"] = method.state_uses * moved_bytes / PCIE_BYTES_PER_S
     if method.projection is not None:
         inputs, outputs, vectors = method.projection
         rows = vectors * layout.global_batch / layout.devices

@@ -361,9 +361,10 @@ def passes(model: ResNet | Measured, batch: Numeric, machine: Machine, constants
     # forward FLOPs replaces the ratio of 2 that was assumed so far.
     backward_to_forward = model.gradient_flops / model.forward_flops - 1
     backward *= backward_to_forward / 2
-    # Each product is followed by one fused elementwise kernel.
+    # Each product is followed by one fused elementwise kernel. A model without products has kernels too.
+    n_products = max(sum(shape.calls for shape in model.products), 1)
     activation = Work(
         moved_s=batch * model.forward_bytes / (machine.memory_bytes_per_s * MEMORY_FRACTION),
-        launch_s=2 * constants.launch_s * sum(shape.calls for shape in model.products),
+        launch_s=2 * constants.launch_s * n_products,
     )
     return Passes(forward + activation, backward + activation * 2)

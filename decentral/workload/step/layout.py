@@ -14,7 +14,9 @@ PAYLOAD_BYTES = {"fp8": 1.0, "mxfp8": 1 + 1 / 32, "nvfp4": 1 / 2 + 1 / 16}
 
 FP8 has one scale per tensor, MXFP8 one per 32 values, and NVFP4 one per 16 values.
 """
-PRECISIONS = ("bf16", "fp16", *PAYLOAD_BYTES)
+FLOAT32 = ("fp32", "tf32")
+"""The formats in which all values take 4 bytes. "tf32" rounds the operands of matrix products, to use tensor cores."""
+PRECISIONS = ("bf16", "fp16", *FLOAT32, *PAYLOAD_BYTES)
 DISPATCHERS = ("alltoall", "deepep", "hybridep")
 """The methods that send tokens to experts. "alltoall" sends one copy per expert, and the others send one copy per node."""
 CUDA_GRAPHS = ("none", "partial", "full")
@@ -58,7 +60,7 @@ class Layout:
         overlap: Whether collectives between replicas and transfers between stages overlap with computation.
         fused: Whether elementwise kernels are fused (torch.compile, Transformer Engine, XLA).
         precision: The format of the layers' matrix products: "bf16", "fp16", "fp8", "mxfp8" or "nvfp4". Attention, logits,
-            norms and the router stay in 16 bits.
+            norms and the router stay in 16 bits. With "fp32" or "tf32", all values and messages take 32 bits.
         dispatcher: The method that sends tokens to experts: "alltoall", "deepep" or "hybridep".
         exchange_overlap: Whether the all-to-all that sends tokens to experts overlaps with the computation of another
             micro-batch.
@@ -71,6 +73,8 @@ class Layout:
             about 0 for a loss that is computed in chunks.
         loss_parallel: Whether the logits stay sharded over the tensor-parallel ranks. This affects only the memory estimate.
         offload_activations: Whether saved activations are moved to the host. The transfers are assumed to take no time.
+        offload_state: Whether the algorithm's own state, such as an outer momentum, stays on the host between two
+            synchronizations. It then crosses PCIe twice per round. The host's memory is assumed to suffice.
     """
 
     tp: Any = 1
@@ -100,6 +104,7 @@ class Layout:
     logit_bytes: Any = None
     loss_parallel: bool = True
     offload_activations: bool = False
+    offload_state: bool = False
 
     @property
     def devices(self) -> Any:
@@ -126,6 +131,11 @@ class Layout:
     def micro_batches(self) -> Any:
         """The number of micro-batches that one data-parallel copy of the model processes per step."""
         return np.asarray(self.global_batch, float) / (np.asarray(self.dp, float) * self.micro_batch)
+
+    @property
+    def value_bytes(self) -> int:
+        """The size of a parameter, an activation or a value in a message: 4 in float32, and otherwise 2."""
+        return 4 if self.precision in FLOAT32 else 2
 
     @property
     def payload_bytes(self) -> float | None:

@@ -132,7 +132,7 @@ def _other_model_rules(layout: Layout) -> Iterator[Rule]:
         layout.recompute not in ("attention", "selective"),
     )
     yield Rule(
-        f"parallelism.precision: {layout.precision!r} is supported only for transformers. Use 'bf16' or 'fp16'",
+        f"parallelism.precision: {layout.precision!r} is supported only for transformers. Use 16 or 32 bits",
         layout.payload_bytes is None,
     )
 
@@ -143,10 +143,15 @@ def _transformer_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
     pp = np.asarray(layout.pp, float)
     cp = np.asarray(layout.cp, float)
     sequence_shards = cp * (layout.tp if layout.sequence_parallel else 1)
+    chunks = pp * layout.virtual
     yield Rule(
-        f"parallelism: pp x virtual = {_shown(pp * layout.virtual)} must divide the {_shown(layers)} layers, or that "
+        f"parallelism: pp {_shown(pp)} must not exceed the {_shown(layers)} layers plus the embedding and the output",
+        pp <= layers + 2,
+    )
+    yield Rule(
+        f"parallelism: with virtual stages, pp x virtual = {_shown(chunks)} must divide the {_shown(layers)} layers, or that "
         "number plus 2 if the embedding and the output count as one layer each",
-        _divides(pp * layout.virtual, layers) | _divides(pp * layout.virtual, layers + 2),
+        (np.asarray(layout.virtual) == 1) | _divides(chunks, layers) | _divides(chunks, layers + 2),
     )
     yield Rule(
         f"parallelism: tp {_shown(layout.tp)} must divide the {_shown(model.heads)} heads",

@@ -11,7 +11,7 @@ from decentral.cluster import Device
 from decentral.cluster.devices import BLOCK_SCALED, WIRE_FRACTION
 from decentral.cluster.hardware import SCALEUP_FRACTION, Hardware
 from decentral.errors import Conflict
-from decentral.workload.step.layout import PAYLOAD_BYTES
+from decentral.workload.step.layout import FLOAT32, PAYLOAD_BYTES
 
 MEMORY_FRACTION = 0.8
 """The achieved fraction of a device's specified memory bandwidth. stas00/ml-engineering recommends planning with 80%."""
@@ -38,7 +38,7 @@ class Machine:
         node_size: The number of devices per node.
         peak_flops: The dense 16-bit peak of one device, in FLOP/s.
         ceiling_flops: The FLOP/s that the best 16-bit matrix product achieves. It is a measured value where one exists.
-        low_peak_flops: The dense peak FLOP/s in the 8-bit or 4-bit format that training uses, or None for 16-bit training.
+        low_peak_flops: The dense peak FLOP/s in the format that training uses, or None for 16-bit training.
         low_ceiling_flops: The FLOP/s that the best matrix product achieves in that format, or None.
         memory_bytes: The memory capacity of one device.
         memory_bytes_per_s: The specified memory bandwidth of one device.
@@ -50,6 +50,7 @@ class Machine:
         name: The name of the cluster.
         efficiency: The fraction of the peak FLOP/s that computation reaches, or None to let the cost model predict it.
         bus_bytes_per_s: A further limit on the bandwidth between nodes that applies only to collectives.
+        speed: The speed of all computation relative to the prediction, as a calibration finds it.
     """
 
     device: Device
@@ -68,6 +69,7 @@ class Machine:
     name: str = ""
     efficiency: float | None = None
     bus_bytes_per_s: float = np.inf
+    speed: float = 1.0
 
     @property
     def nodes(self) -> Numeric:
@@ -96,7 +98,7 @@ def of_device(
         devices: The number of devices.
         node_size: The number of devices per node.
         node_bytes_per_s: The one-way bandwidth of all NICs of a node together, in bytes/s.
-        precision: The format of matrix products: "bf16", "fp16", "fp8", "mxfp8" or "nvfp4".
+        precision: The format of matrix products: "bf16", "fp16", "fp32", "tf32", "fp8", "mxfp8" or "nvfp4".
         measured: Whether ``node_bytes_per_s`` is a measured bandwidth, which is used as it is. If False, it is the NICs' nominal
             bandwidth, and transfers are assumed to reach 94% of it.
         latency_s: The extra latency between nodes in seconds, which is added to the usual latency within a data center.
@@ -128,7 +130,13 @@ def of_device(
 
 
 def _low_precision_flops(device: Device, precision: str, peak: float) -> tuple[float | None, float | None]:
-    """Return the peak and the ceiling in an 8-bit or 4-bit format, given the 16-bit ``peak``."""
+    """Return the peak and the ceiling in a format other than 16 bits, given the 16-bit ``peak``."""
+    ceiling = device.ceilings.get("bf16", CEILING_FRACTION * peak)
+    if precision in FLOAT32:
+        if precision not in device.peaks:
+            message = f"The FLOP/s of {device.name} in {precision} are not known. Set cluster.hardware.peaks.{precision}."
+            raise Conflict("parallelism.precision", message, got=precision)
+        return device.peaks[precision], device.peaks[precision] * ceiling / peak
     if precision not in PAYLOAD_BYTES:
         return None, None
     if precision != "fp8" and not device.name.startswith(BLOCK_SCALED) and precision not in device.peaks:
@@ -139,7 +147,6 @@ def _low_precision_flops(device: Device, precision: str, peak: float) -> tuple[f
         raise Conflict("parallelism.precision", message, got=precision)
     dtype = "fp4" if precision == "nvfp4" else "fp8"
     low_peak = device.peaks.get(precision) or device.peak_flops(dtype)
-    ceiling = device.ceilings.get("bf16", CEILING_FRACTION * peak)
     return low_peak, device.ceilings.get(dtype, low_peak * ceiling / peak)
 
 

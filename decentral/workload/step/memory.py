@@ -20,11 +20,11 @@ from decentral.cluster import DEVICES
 from decentral.cluster.devices import CHANGED, REPORTED_MIB
 from decentral.workload.models import Transformer, Workload
 from decentral.workload.step.kernels import Constants
-from decentral.workload.step.layout import SHARDINGS, Layout
+from decentral.workload.step.layout import FLOAT32, SHARDINGS, Layout
 from decentral.workload.step.machine import Machine
 from decentral.workload.step.method import BACKPROPAGATION, MethodCosts
 from decentral.workload.step.model import CONSTANTS
-from decentral.workload.step.shards import held
+from decentral.workload.step.shards import held, most_stage_layers
 
 RUNTIME_BYTES = 2e9
 """Memory outside PyTorch's allocator: the CUDA context (1.3 to 1.6 GB in BigScience's notes) and NCCL's buffers."""
@@ -77,9 +77,10 @@ class Memory:
         This is true if either of the following holds:
 
         * The estimated peak memory, without fragmentation, is more than 1.2 times the capacity.
-        * The parameters, gradients, optimizer state and algorithm state alone exceed the capacity.
+        * The parameters, gradients, optimizer state, algorithm state and runtime alone exceed the capacity.
         """
-        state = sum(self.parts[name] for name in ("parameters", "gradients", "optimizer", "algorithm"))
+        certain_parts = ("parameters", "gradients", "optimizer", "algorithm", "runtime")
+        state = sum(self.parts[name] for name in certain_parts)
         needed = self.total_bytes - self.parts["fragmentation"]
         return (needed > MARGINAL[1] * self.available_bytes) | (state > self.available_bytes)
 
@@ -110,7 +111,7 @@ def memory(
 
     The activations of a transformer follow Korthikanti et al. (https://arxiv.org/abs/2205.05198), extended to gated feed-forward
     networks, grouped-query attention, mixtures of experts and 8-bit matrix products. Each parameter takes 2 bytes, and each
-    gradient value takes ``layout.gradient_bytes`` bytes.
+    gradient value takes ``layout.gradient_bytes`` bytes. In float32, both take 4 bytes and the activations double.
 
     Args:
         model: The model that is trained, such as a :class:`Transformer`.
@@ -142,13 +143,22 @@ def memory(
     if method.state_shards > 1:  # Table 1 of ACCO.
         optimizer_values = parameters.shard / method.state_shards
         state_values = optimizer_values
+    if layout.offload_state:
+        state_values = 0.0
+    size_factor = layout.value_bytes / 2
+    gradient_bytes = np.maximum(layout.gradient_bytes, layout.value_bytes)
+    optimizer_bytes = method.optimizer_bytes
+    if layout.precision in FLOAT32:  # The parameters are their own master copy.
+        optimizer_bytes = max(optimizer_bytes - 4, 0)
     parts = {
-        "parameters": 2 * weights,
-        "gradients": layout.gradient_bytes * (parameters.shard if zero_stage >= 2 else unsharded),
-        "optimizer": method.optimizer_bytes * optimizer_values,
+        "parameters": layout.value_bytes * weights,
+        "gradients": gradient_bytes * (parameters.shard if zero_stage >= 2 else unsharded),
+        "optimizer": optimizer_bytes * optimizer_values,
         "algorithm": method.state_bytes * state_values + method.buffer_bytes * weights,
-        "activations": _activation_bytes(model, layout, method),
-        "unsharded copies": _unsharded_bytes(model, layout) if zero_stage >= 2 else np.zeros(()),
+        "activations": size_factor * _activation_bytes(model, layout, method),
+        "unsharded copies": size_factor * _unsharded_bytes(model, layout)
+        if zero_stage >= 2
+        else np.zeros(()),
     }
     for name in ("gradients", "optimizer", "algorithm"):
         parts[name] = parts[name] * parameters.trainable_share
@@ -211,12 +221,12 @@ def _saved_bytes(model: Transformer, layout: Layout) -> tuple[Numeric, Numeric, 
     output_width = model.heads * model.value_dim
     ffn_width = np.asarray(model.ffn, float)
     routed_width = 0.0
+    dense_width = ffn_width
     if model.moe is not None:
         moe_layer_share = 1 - model.moe.dense_layers / np.asarray(model.layers, float)
         copies_per_token = model.moe.top_k * np.maximum(np.asarray(model.moe.capacity_factor, float), 1.0)
-        ffn_width = (1 - moe_layer_share) * ffn_width + moe_layer_share * (
-            copies_per_token * model.moe.ffn + model.moe.shared_ffn
-        )
+        dense_width = (1 - moe_layer_share) * ffn_width + moe_layer_share * model.moe.shared_ffn
+        ffn_width = dense_width + moe_layer_share * copies_per_token * model.moe.ffn
         # Devices that share an expert's matrices all hold its tokens.
         routed_width = moe_layer_share * copies_per_token * hidden * layout.etp
     # A gated network saves both branches and, unless the kernels are fused, the activated gate.
@@ -235,10 +245,8 @@ def _saved_bytes(model: Transformer, layout: Layout) -> tuple[Numeric, Numeric, 
             layer_bytes = layer_bytes + 5 * scores / tp
     # Selective recomputation follows torchtitan. It saves the layer's input, the output of attention, and
     # that of every second product: the query, value, gate and down projections. The input and the down
-    # projection both have the residual width.
-    selective_bytes = (
-        4 * residual_width + 2 * (query_width + value_width + output_width + ffn_width + routed_width) / tp
-    )
+    # projection both have the residual width. The grouped products of routed experts are always recomputed.
+    selective_bytes = 4 * residual_width + 2 * (query_width + value_width + output_width + dense_width) / tp
     # Full recomputation saves only the layer's input.
     input_bytes = 2 * residual_width
     return layer_bytes, selective_bytes, input_bytes
@@ -294,7 +302,7 @@ def _layers_of_end_stage(model: Transformer, layout: Layout) -> Numeric:
     pp = np.asarray(layout.pp, float)
     # Where the layers do not divide evenly, the embedding and the output each take the place of a layer.
     is_replaced = (np.mod(layers, pp) != 0) & (np.mod(layers + 2, pp) == 0)
-    return np.where(is_replaced, np.maximum((layers + 2) / pp - 1, 1.0), layers / pp)
+    return np.where(is_replaced, np.maximum((layers + 2) / pp - 1, 1.0), most_stage_layers(model, layout))
 
 
 def _micro_batches_in_flight(layout: Layout, method: MethodCosts) -> tuple[Numeric, Numeric]:

@@ -17,9 +17,14 @@ class MethodCosts:
 
     Attributes:
         state_bytes: The algorithm's own state per trainable parameter, such as an outer momentum.
+        state_uses: The times per gradient that this state is needed, such as 1 / local steps. If it is below 1,
+            the search for a layout also tries to offload the state.
+        all_reduce_s: The duration of an all-reduce with other workers, which the last backward pass can hide.
+            It affects only the search for a layout.
         buffer_bytes: The bytes per trainable parameter of messages that are in flight during a gradient.
-        state_shards: The number of workers that divide the state and the optimizer among them, as in ACCO.
+        state_shards: The number of workers that divide the state and the optimizer among them (ZeRO-1).
         optimizer_bytes: The optimizer's bytes per trainable parameter, including a float32 master copy.
+            That copy is not counted for training in float32.
         message_bits: The bits per value of the all-reduce between the workers of a layout.
         optimizer: The cost of a learned optimizer's step, or None for Adam.
         optimizer_steps: The steps of that learned optimizer per gradient.
@@ -32,6 +37,8 @@ class MethodCosts:
     """
 
     state_bytes: float = 0.0
+    state_uses: float = 1.0
+    all_reduce_s: float = 0.0
     buffer_bytes: float = 0.0
     state_shards: int = 1
     optimizer_bytes: float = OPTIMIZER_BYTES

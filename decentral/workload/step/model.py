@@ -10,8 +10,10 @@ share of a transfer's bytes that leaves a node.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cache
+from typing import TypeVar
 
 import numpy as np
 
@@ -26,11 +28,11 @@ from decentral.workload.step.communication import (
     fully_sharded,
 )
 from decentral.workload.step.kernels import Constants, Passes, Work
-from decentral.workload.step.layout import Layout
+from decentral.workload.step.layout import FLOAT32, Layout
 from decentral.workload.step.machine import MEMORY_FRACTION, Machine
 from decentral.workload.step.moe import imbalance, routing_shares, uniform_imbalance
 from decentral.workload.step.pipeline import bubble_s
-from decentral.workload.step.shards import Held, held
+from decentral.workload.step.shards import Held, held, most_stage_layers
 
 UPDATE_BYTES = 30
 """The memory traffic of an Adam step, in bytes per parameter.
@@ -40,6 +42,8 @@ Three float32 values are read and written (24 bytes), the gradient takes 2 bytes
 SELECTIVE_SHARE = 0.5
 """The fraction of a layer's forward time that torchtitan's selective recomputation repeats: every second matrix product."""
 CONSTANTS = Constants()
+_ACHIEVED_RATES = ("ceiling_flops", "low_ceiling_flops", "memory_bytes_per_s")
+_Values = TypeVar("_Values", Machine, Constants)
 
 
 @dataclass(frozen=True)
@@ -56,7 +60,7 @@ class Step:
         window_s: The seconds of computation with which an all-reduce between workers can overlap. This is the duration of the
             last micro-batch's backward pass, minus the time that the worker needs to all-reduce gradients among its own devices.
             It is 0 if the layout disables overlap.
-        sent_bytes: The bytes that one device sends per step, by kind of parallelism.
+        sent_bytes: The bytes that one device sends per step, by kind of parallelism, for 16-bit values.
         leaving: For each key of ``sent_bytes``, the fraction of those bytes that goes to other nodes.
         held: The numbers of parameters on one device, separately for dense layers, experts and embeddings.
         model_flops: The FLOPs per device and step that the model requires, with causal attention and without recomputation.
@@ -111,8 +115,8 @@ class _Layer:
 def step(model: Workload, layout: Layout, machine: Machine, constants: Constants = CONSTANTS) -> Step:
     """Estimate one step of one worker, without communication with other workers.
 
-    If the machine has an ``efficiency``, both passes and the optimizer together run at that share of the peak.
-    Otherwise their speed is predicted kernel by kernel.
+    If the machine has an ``efficiency``, both passes and the optimizer together run at that share of the peak,
+    unless their kernel launches take longer. Otherwise their speed is predicted kernel by kernel.
 
     Example:
         >>> import decentral
@@ -123,6 +127,11 @@ def step(model: Workload, layout: Layout, machine: Machine, constants: Constants
         >>> print(f"{result.total_s:.1f} s, of which {result.parts['peak']:.1f} s at peak FLOP/s")
         0.9 s, of which 0.4 s at peak FLOP/s
     """
+    if layout.precision in FLOAT32:
+        machine = _in_float32(machine)
+    if machine.speed != 1:
+        machine = _scaled(machine, machine.speed, _ACHIEVED_RATES)
+        constants = _scaled(constants, 1 / machine.speed, ("launch_s", "host_s", "routed_launch_s"))
     predicted = _predicted_step(model, layout, machine, constants)
     if machine.efficiency is None:
         return predicted
@@ -132,18 +141,29 @@ def step(model: Workload, layout: Layout, machine: Machine, constants: Constants
     # Computing must take peak_s / efficiency. The speedup is the predicted time divided by that target.
     speedup = sum(predicted.parts[name] for name in compute_part_names) * machine.efficiency / peak_s
     # Communication overlaps with computing, so it is predicted again for a device of the given speed.
-    rate_names = ("peak_flops", "ceiling_flops", "low_peak_flops", "low_ceiling_flops", "memory_bytes_per_s")
-    scaled_rates = {
-        name: getattr(machine, name) * speedup for name in rate_names if getattr(machine, name) is not None
-    }
-    rescaled = _predicted_step(model, layout, replace(machine, **scaled_rates), constants)
+    faster_machine = _scaled(machine, speedup, ("peak_flops", "low_peak_flops", *_ACHIEVED_RATES))
+    rescaled = _predicted_step(model, layout, faster_machine, constants)
     # The target replaces the predicted compute parts, with all time beyond peak_s booked under "ceiling". The
     # other compute parts become zeros of the same shape.
     fixed_parts = dict.fromkeys(compute_part_names, 0 * peak_s) | {
         "peak": peak_s,
         "ceiling": peak_s * (1 / machine.efficiency - 1),
+        "launches": np.maximum(predicted.parts["launches"] - peak_s / machine.efficiency, 0.0),
     }
     return replace(rescaled, parts=rescaled.parts | fixed_parts)
+
+
+def _scaled(values: _Values, factor: Numeric, names: Iterable[str]) -> _Values:
+    """Multiply those of the named fields that are not None."""
+    known = [name for name in names if getattr(values, name) is not None]
+    return replace(values, **{name: getattr(values, name) * factor for name in known})
+
+
+def _in_float32(machine: Machine) -> Machine:
+    """Return a machine on which 16-bit training takes as long as float32 does on the given one."""
+    bandwidths = ("memory_bytes_per_s", "scaleup_bytes_per_s", "node_bytes_per_s", "bus_bytes_per_s")
+    machine = _scaled(machine, 1 / 2, bandwidths)
+    return replace(machine, peak_flops=machine.low_peak_flops, ceiling_flops=machine.low_ceiling_flops)
 
 
 def _predicted_step(model: Workload, layout: Layout, machine: Machine, constants: Constants) -> Step:
@@ -344,7 +364,9 @@ def _pipeline_idle_s(
     # If the layers divide evenly, the last stage also computes the output. Otherwise, the embedding and the
     # output each take the place of a layer. With virtual stages, this imbalance is ignored.
     is_unbalanced = (np.mod(model.layers, pp) == 0) & (np.asarray(layout.virtual) == 1)
-    slowest_s = np.where(is_unbalanced, stage_s + output_s, mean_s)
+    # If neither divides evenly, some stages have one more layer, and the output goes to another one.
+    fullest_s = stage_s * most_stage_layers(model, layout) / stage_layers
+    slowest_s = np.where(is_unbalanced, stage_s + output_s, np.maximum(mean_s, fullest_s))
     return idle_s + layout.micro_batches * (slowest_s - mean_s)
 
 

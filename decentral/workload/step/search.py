@@ -46,10 +46,12 @@ def search(
 
     * Tensor parallelism within a node, expert parallelism and the micro-batch size in powers of two, and
       context parallelism for sequences of at least 16,384 tokens.
-    * Numbers of pipeline stages that divide the layers, with or without the embedding and the output, under
-      the 1F1B, interleaved and zero-bubble schedules.
+    * Pipelines with equal or unequal stages, under the 1F1B, interleaved and zero-bubble schedules.
     * ZeRO-1, ZeRO-2 and FSDP. No sharding is never cheaper than ZeRO-1.
     * No, selective and full recomputation of activations.
+    * Offloading of state that the method rarely uses.
+
+    The time of a layout includes the part of ``method.all_reduce_s`` that it cannot hide.
 
     If no layout fits, but the smallest exceeds the memory by less than the error of its estimate, that one is
     returned.
@@ -69,11 +71,13 @@ def search(
     # Each group of candidates contributes its fastest layout that fits, and its smallest one as a fallback.
     fastest: list[tuple[float, Layout]] = []
     smallest: list[tuple[float, Layout]] = []
-    for layouts in _candidates(model, machine, batch, fixed):
+    for layouts in _candidates(model, machine, batch, method, fixed):
         used = memory(model, layouts, machine, method)
         smallest.append((used.total_bytes.min(), _take(layouts, used.total_bytes.argmin())))
         if used.fits.any():
-            steps_s = np.where(used.fits, estimate(model, layouts, machine, method).step_s, np.inf)
+            estimates = estimate(model, layouts, machine, method)
+            exposed_s = np.maximum(method.all_reduce_s - estimates.step.window_s, 0.0)
+            steps_s = np.where(used.fits, estimates.step_s + exposed_s, np.inf)
             fastest.append((steps_s.min(), _take(layouts, steps_s.argmin())))
     _, layout = min(fastest or smallest, key=lambda candidate: candidate[0])
     if layout.dp * layout.cp == 1 and getattr(model, "moe", None) is None:
@@ -107,7 +111,9 @@ def _valid_grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[st
     return grid
 
 
-def _candidates(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> Iterator[Layout]:
+def _candidates(
+    model: Workload, machine: Machine, batch: int, method: MethodCosts, fixed: Mapping[str, Any]
+) -> Iterator[Layout]:
     """Yield the valid layouts in groups, within which only the numeric fields differ."""
     grid = _valid_grid(model, machine, batch, fixed)
     recomputes = ["none", "full"]
@@ -122,10 +128,14 @@ def _candidates(model: Workload, machine: Machine, batch: int, fixed: Mapping[st
     if "schedule" not in fixed and is_plain_pipeline.any():
         grids.append(replace(_take(grid, is_plain_pipeline), schedule="zero_bubble"))
     shardings = ["zero_1", "zero_2", "zero_3"] if machine.devices > 1 else ["none"]
-    for layouts, sharding, recompute in itertools.product(
-        grids, _choices(fixed, "sharding", shardings), _choices(fixed, "recompute", recomputes)
+    offloads = [False, True] if method.state_uses < 1 else [False]
+    for layouts, sharding, recompute, offload_state in itertools.product(
+        grids,
+        _choices(fixed, "sharding", shardings),
+        _choices(fixed, "recompute", recomputes),
+        _choices(fixed, "offload_state", offloads),
     ):
-        yield replace(layouts, sharding=sharding, recompute=recompute)
+        yield replace(layouts, sharding=sharding, recompute=recompute, offload_state=offload_state)
 
 
 def _grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> dict[str, Any]:
@@ -135,9 +145,7 @@ def _grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any
         layers = int(model.layers)
         candidate_degrees["tp"] = _powers_of_two(machine.node_size)
         # The embedding and the output may count as two more layers.
-        candidate_degrees["pp"] = [
-            pp for pp in range(1, layers + 3) if layers % pp == 0 or (layers + 2) % pp == 0
-        ]
+        candidate_degrees["pp"] = [pp for pp in range(1, layers + 3) if machine.devices % pp == 0]
         # Context parallelism is tried only for long sequences.
         candidate_degrees["cp"] = _powers_of_two(64 if model.sequence >= LONG else 1)
         candidate_degrees["ep"] = _powers_of_two(model.moe.experts if model.moe else 1)

@@ -52,6 +52,13 @@ class Held(NamedTuple):
         return (self.dense + self.ends) / self.ranks + self.experts / self.expert_ranks
 
 
+def most_stage_layers(model: Transformer, layout: Layout) -> Numeric:
+    """Return the layers of the fullest pipeline stage, or their mean if the embedding and the output even them out."""
+    layers = np.asarray(model.layers, float)
+    is_even_with_ends = np.mod(layers + 2, layout.pp) == 0
+    return np.where(is_even_with_ends, layers / layout.pp, np.ceil(layers / layout.pp))
+
+
 def held(model: Workload, layout: Layout) -> Held:
     """Count the parameters of one device of the first or last stage, before ZeRO sharding.
 
@@ -77,9 +84,10 @@ def held(model: Workload, layout: Layout) -> Held:
     # The output matrix counts only if it is on the embedding's stage and does not share its weights.
     has_both_ends = (pp == 1) & ~np.asarray(model.tied, bool)
     output_parameters = np.where(has_both_ends, np.asarray(model.vocab, float) * model.hidden, 0.0)
+    stage_share = most_stage_layers(model, layout) / model.layers
     return Held(
-        dense=(model.layer_parameters - model.expert_parameters) / (tp * pp),
-        experts=model.expert_parameters / (pp * expert_devices),
+        dense=stage_share * (model.layer_parameters - model.expert_parameters) / tp,
+        experts=stage_share * model.expert_parameters / expert_devices,
         ends=(model.embedding_parameters + output_parameters) / tp,
         ranks=copies,
         # A stage has copies * tp devices, and each set of expert_devices holds one copy of the experts.

@@ -12,9 +12,9 @@ from decentral.cluster.cluster import Cluster
 from decentral.cluster.hardware import Hardware
 from decentral.cluster.job import Job
 from decentral.workload.models import Workload
+from decentral.workload.step.calibration import measured_speed
 from decentral.workload.step.energy import JOULES_PER_KWH, LOAD_OVER_TDP, power_w
 from decentral.workload.step.estimate import Estimate
-from decentral.workload.step.layout import Layout
 from decentral.workload.step.layout_rules import ineffective_settings
 from decentral.workload.step.machine import machine_of
 from decentral.workload.step.memory import Memory
@@ -81,8 +81,9 @@ class WorkerStep:
 
 def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, method: MethodCosts) -> WorkerStep:
     """Choose a layout for each kind of worker in a cluster, and return the resulting step."""
+    speed = measured_speed(cluster.hardware[0], model, job.calibration) if job.calibration else 1.0
     estimates = {
-        hardware: _best_estimate(hardware, job, model, batch, method)
+        hardware: _best_estimate(hardware, job, model, batch, method, speed)
         for hardware in dict.fromkeys(cluster.hardware)
     }
     steps_s = {hardware: float(best.step_s) for hardware, best in estimates.items()}
@@ -107,23 +108,25 @@ def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, metho
         peak_flops=sum(
             hardware.devices * estimates[hardware].machine.peak_flops for hardware in cluster.hardware
         ),
-        layout_text="; ".join(dict.fromkeys(_layout_text(best.layout) for best in estimates.values())),
+        layout_text="; ".join(dict.fromkeys(_layout_text(best) for best in estimates.values())),
         warnings=tuple(messages),
     )
 
 
 @lru_cache(maxsize=256)  # Seeds and tuning repeat the same search.
 def _best_estimate(
-    hardware: Hardware, job: Job, model: Workload, batch: float, method: MethodCosts
+    hardware: Hardware, job: Job, model: Workload, batch: float, method: MethodCosts, speed: float
 ) -> Estimate:
     fixed = {"precision": hardware.precision, **dict(job.parallelism)}
     if job.model is None:  # The problem sets the batch, so some devices may get padding.
         replicas = fixed.get("dp", hardware.devices)
         batch = math.ceil(batch / float(replicas)) * float(replicas)
-    return search(model, machine_of(hardware, str(fixed["precision"])), round(batch), method, fixed)
+    machine = dataclasses.replace(machine_of(hardware, str(fixed["precision"])), speed=speed)
+    return search(model, machine, round(batch), method, fixed)
 
 
-def _layout_text(layout: Layout) -> str:
+def _layout_text(best: Estimate) -> str:
+    layout = best.layout
     words = [
         f"{name} {getattr(layout, name):g}"
         for name in ("dp", "tp", "pp", "cp", "ep")
@@ -133,6 +136,10 @@ def _layout_text(layout: Layout) -> str:
         words.append(layout.schedule)
     if layout.sharding != "none":
         words.append(layout.sharding)
+    if best.method.state_shards > 1:
+        words.append("optimizer sharded across workers")
+    if layout.offload_state:
+        words.append("outer state on host")
     if layout.recompute != "none":
         words.append(f"recompute {layout.recompute}")
     return ", ".join([*words, f"micro-batch {layout.micro_batch:g}"])

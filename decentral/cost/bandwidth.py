@@ -1,0 +1,105 @@
+"""The inverse question of ``decentral cost``: how much bandwidth does each method need?
+
+The *bandwidth* is the one-way rate of every node, or of every worker on a cluster without nodes. It replaces all
+other limits on the rate between them, except a TCP window. Latencies and the links within a node stay as they are.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable
+from functools import cache
+
+from decentral._internal.units import format_number
+from decentral.cost.methods import Methods
+from decentral.cost.pricing import Price
+from decentral.cost.report import CostReport, Section
+from decentral.errors import check_number
+
+UNLIMITED_BYTES_PER_S = 1e15
+BYTES_PER_S = tuple(10 ** (exponent / 2) / 8 for exponent in range(26, 7, -1))
+"""The bandwidths of a curve, from 10 Tb/s down to 10 kb/s."""
+LOWEST_UTILIZATION = 0.05
+"""The utilization below which a curve ends."""
+BISECTIONS = 6
+"""The number of times that the interval between two points of a curve is halved, which leaves 2%."""
+_OTHER_LIMITS = ("bandwidth", "up", "down", "inter", "site_nic", "bus")
+
+
+def needed_bandwidth(report: CostReport, target: float) -> Section:
+    """Find the bandwidth at which each method reaches a utilization, at its number of workers.
+
+    The utilization is the share of the time that a method would compute if it kept its batch and made all its
+    exchanges. ACCO and asynchronous gossip, which give those up instead of waiting, thus compare with the others.
+    """
+    target = check_number("--utilization", target, LOWEST_UTILIZATION, 0.999)
+    rows = {}
+    values = {}
+    for name, result in report.prices.items():
+        utilization = _utilization_of(report.methods, name, result.workers)
+        curve = {}
+        for bytes_per_s in BYTES_PER_S:
+            curve[bytes_per_s] = utilization(bytes_per_s)
+            if curve[bytes_per_s] < LOWEST_UTILIZATION:
+                break
+        needed = _crossing(utilization, list(curve), target)
+        values[name] = {"bytes_per_s": needed, "curve": list(curve.items())}
+        rows[name] = {
+            "Gb/s needed": "not reached" if needed is None else format_number(8 * needed / 1e9, ""),
+            "with unlimited bandwidth": f"{utilization(UNLIMITED_BYTES_PER_S):.1%}",
+        }
+    title = (
+        f"The one-way bandwidth per node at which workers compute {target:.3g} of the time, if they keep their batch "
+        "and make all their exchanges:"
+    )
+    return Section(title, rows, values)
+
+
+def _utilization_of(methods: Methods, name: str, workers: int) -> Callable[[float], float]:
+    """Return a method's utilization as a function of the bandwidth."""
+
+    @cache
+    def priced(bytes_per_s: float) -> Price:
+        return _with_bandwidth(methods, bytes_per_s).price_with(name, workers)
+
+    ideal = priced(UNLIMITED_BYTES_PER_S)
+
+    def utilization(bytes_per_s: float) -> float:
+        result = priced(bytes_per_s)
+        exchanged_share = 1.0
+        if ideal.exchanges and result.exchanges is not None:
+            exchanged_share = min(result.exchanges / ideal.exchanges, 1.0)
+        return exchanged_share * min(ideal.compute_s / result.step_s, 1.0)
+
+    return utilization
+
+
+def _with_bandwidth(methods: Methods, bytes_per_s: float) -> Methods:
+    cluster = methods.cluster
+    links = cluster.base.links
+    limits = [f"{prefix}_bytes_per_s" for prefix in _OTHER_LIMITS]
+    rates = {limit: math.inf for limit in limits if hasattr(links, limit)}
+    rates["nic_bytes_per_s"] = bytes_per_s / cluster.bandwidth_factor
+    base = dataclasses.replace(cluster.base, links=dataclasses.replace(links, **rates))
+    return methods.with_cluster(base=base)
+
+
+def _crossing(utilization: Callable[[float], float], descending: list[float], target: float) -> float | None:
+    """Return the lowest bandwidth above which the target is met, 0 if it always is, or None if it never is."""
+    high = None
+    for low in descending:
+        if utilization(low) < target:
+            break
+        high = low
+    else:
+        return 0.0
+    if high is None:
+        return None
+    for _ in range(BISECTIONS):
+        middle = math.sqrt(low * high)
+        if utilization(middle) < target:
+            low = middle
+        else:
+            high = middle
+    return high
