@@ -65,12 +65,14 @@ def spec_of(entry: str, cluster: dict[str, Any]) -> dict[str, Any]:
     kind, *options = entry.split(":")
     algorithm: dict[str, Any] = {"kind": kind}
     spec = {"cluster": cluster, "algorithm": [algorithm]}
+    if kind == "dpsgd":  # The papers average with one neighbor per step, while the gradient is computed.
+        return spec | {"protocol": {"kind": "rounds", "mixing": "one_peer_exponential", "overlap": True}}
     for option in options:
         if option.isdecimal() and option != "1":
             algorithm["local_steps"] = int(option)
         elif option == "int8":
             algorithm["compressor"] = "int8"
-        elif option in ("ring", "exponential"):
+        elif option == "ring":
             spec["topology"] = {"kind": option}
     return spec
 
@@ -110,10 +112,11 @@ def section() -> str:
     counts = Counter(outcome.verdict for outcome in results)
     return (
         "\n## Plans\n\n"
-        f"Of {len(results)} published pairs, `decentral plan` orders {counts['correct']} correctly and {counts['wrong']} wrongly. "
-        "It leaves the others undecided, because\ntheir ranges overlap or a factor is unknown. A † marks the pairs whose paper "
-        "also supplied a factor, which are no independent test.\n\n"
-        + comparison_table(rows, "markdown", first="case")
+        f"Of {len(results)} published pairs, `decentral plan` orders {counts['correct']} correctly "
+        f"and {counts['wrong']} wrongly. It leaves the others undecided, because\ntheir ranges overlap or a factor is "
+        "unknown. A † marks the pairs whose paper also supplied a factor, which are no independent test.\n"
+        "In ACCO's fine-tuning, the published baseline all-reduces after every micro-batch, whereas ours does so once per step "
+        "and hides it.\n\n" + comparison_table(rows, "markdown", first="case")
     )
 
 

@@ -68,9 +68,11 @@ def expand_model(description: object, notes: list[str] | None = None) -> dict[st
     if table.keys() & {"model_type", "architectures", "num_hidden_layers"}:
         # The table is a Hugging Face configuration. Any fields of Transformer in it are overrides.
         name = "config.json"
+        # head_dim belongs to the configuration, where it may be null.
+        override_keys = table.keys() & {field.name for field in fields(Transformer)} - {"head_dim"}
+        overrides = {key: table.pop(key) for key in override_keys}
         dimensions, source, caveats = translate_config(table)
-        table = {field.name: table[field.name] for field in fields(Transformer) if field.name in table}
-        table.pop("head_dim", None)  # This key belongs to the configuration, where it may be null.
+        table = overrides
     elif "name" in table:
         name = table.pop("name")
         dimensions, source, caveats = _named_model(name)

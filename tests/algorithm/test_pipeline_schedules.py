@@ -203,3 +203,23 @@ def test_a_spec_runs_a_pipeline():
         ],
     }
     assert dc.run(spec)["gpipe"].metrics["samples"][0, -1] > 0
+
+
+def test_an_optax_optimizer_warns_that_it_clips_each_stage():
+    arguments = Case(dc.GPipe).arguments()
+    algorithm = dc.GPipe(optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(0.1)))
+    with pytest.warns(UserWarning, match="each stage"):
+        environment_of(**arguments | {"algorithm": algorithm})
+
+
+@pytest.mark.parametrize(
+    "algorithm",
+    [dc.GPipe(0.1, accumulate=8), dc.GPipe({"kind": "sgd", "learning_rate": 0.1, "clip": 1.0}, 2)],
+)
+def test_a_trace_of_replicas_fits_only_an_algorithm_with_the_same_updates(algorithm):
+    arguments = Case(dc.GPipe, replicas=2).arguments()
+    trace = arguments["protocol"].timeline(environment_of(**arguments), dc.StopAtGradients(40), 0)
+    with raises_invalid("trace", "accumulate"):
+        dc.simulate(
+            arguments["problem"], arguments["topology"], algorithm, dc.Recorded(trace), stop=trace.horizon_s
+        )

@@ -580,7 +580,7 @@ def test_an_interval_needs_three_sources():
     )
     estimate = cost.estimate(LLAMA, cost.Layout(dp=64, global_batch=64), CLUSTER)
     for kind in ("adpsgd", "a2cid2", "dadao", "acco", "petra", "dfa"):
-        output = [str(one) for one in trust.trust_of(kind, estimate, 0.5)]
+        output = [str(one) for one in trust.trust_of(kind, estimate, 0.5, decentral.cluster.Job(LLAMA))]
         assert any("not validated against any measurement" in line for line in output), kind
 
 

@@ -8,6 +8,7 @@ from run_versus_cost import METHODS, TOLERANCE, run
 
 import decentral
 from decentral import cost
+from decentral.algorithm import ALGORITHMS
 from decentral.protocol.service import request_cost
 
 DRAWS = range(int(os.environ.get("DECENTRAL_DRAWS", 1)))
@@ -54,6 +55,41 @@ def test_both_commands_agree_and_no_rate_exceeds_the_hardware(seed):
             units = price.environment.optical_units
             busy_s = request_cost(price.environment.costs.service.task, units[0]).serve_s
             assert gradients_per_s * busy_s < 1.01 * cluster["optical_units"]["count"]
+
+
+def check_capacities(price, cluster):
+    """Check that a price needs no more FLOP/s, bandwidth, OPU time and memory than the cluster has."""
+    achieved = price.performance
+    environment = price.environment
+    gradients_per_s = achieved.samples_per_s / achieved.batch
+    assert 0 < achieved.mfu < 1
+    assert not environment.worker_step.memory.too_large
+    # A server has a NIC of its own.
+    nics = cluster["devices"] / 2 + environment.has_server
+    assert gradients_per_s * price.sent_bytes < 1.01 * nics * cluster["links"]["nic_bytes_per_s"]
+    assert price.exchanges is None or price.fewest_exchanges <= price.exchanges
+    service = environment.costs.service
+    if service is not None and service.task is not None:
+        busy_s = request_cost(service.task, environment.optical_units[0]).serve_s
+        assert gradients_per_s * busy_s < 1.02 * cluster["optical_units"]["count"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", DRAWS)
+@pytest.mark.parametrize("kind", [kind for kind in ALGORITHMS if kind != "continuized"])
+def test_no_method_exceeds_a_capacity_with_local_steps_feedback_or_faults(kind, seed):
+    cluster = random_cluster(seed + len(kind))
+    topology = "path" if kind == "relay_sgd" else None
+    plain = cost.price(kind, cluster, topology=topology)
+    check_capacities(plain, cluster)
+    faults = {"crash_every_s": 200 * plain.step_s, "down_s": 20 * plain.step_s, "loss": 0.02}
+    optical = {"feedback": {"kind": "dfa", "matrix": "optical", "error": "ternary"}}
+    for settings, changes in ((optical, {}), ({"local_steps": 12}, {}), ({}, {"faults": faults})):
+        try:
+            price = cost.price({"kind": kind} | settings, cluster | changes, topology=topology)
+        except decentral.InvalidInput:  # Not every method has these settings or tolerates faults.
+            continue
+        check_capacities(price, cluster)
 
 
 def steps_s(method, cluster):

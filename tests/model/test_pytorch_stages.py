@@ -308,3 +308,24 @@ def test_a_pipeline_without_flushes_needs_untied_embeddings():
             problem_of(model, padded_text(), n=4, transposed_activations=False), method
         ).metrics["loss"][0, [0, -1]]
         assert last < first
+
+
+def test_a_mask_of_floats_is_rejected_even_if_the_first_batch_has_no_padding():
+    batch = {name: np.asarray(values) for name, values in padded_text().items()}
+    batch["attention_mask"] = np.ones(batch["input_ids"].shape, np.float32)
+    problem = dc.Problem.from_torch(decoder("Llama"), batch, n=2, batch_size=2)
+    with pytest.raises(dc.InvalidInput, match="Store masks"):
+        problem.pipelined()
+
+
+def test_the_first_and_the_last_stage_draw_the_same_mixup():
+    def mixup(net, batch):
+        inputs, labels = batch
+        share = float(torch.rand(()))
+        scores = net(share * inputs + (1 - share) * inputs.flip(0))
+        losses = [nn.functional.cross_entropy(scores, targets) for targets in (labels, labels.flip(0))]
+        return share * losses[0] + (1 - share) * losses[1]
+
+    net = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))
+    data = (torch.randn(16, 6), torch.randint(0, 3, (16,)))
+    assert len(dc.Problem.from_torch(net, data, mixup, n=2, batch_size=4).pipelined().stages) == 2

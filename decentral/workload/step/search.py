@@ -76,7 +76,8 @@ def search(
         smallest.append((used.total_bytes.min(), _take(layouts, used.total_bytes.argmin())))
         if used.fits.any():
             estimates = estimate(model, layouts, machine, method)
-            exposed_s = np.maximum(method.all_reduce_s - estimates.step.window_s, 0.0)
+            # Hidden time counts slightly less, or recomputation behind a long all-reduce would appear free.
+            exposed_s = np.maximum(method.all_reduce_s - 0.99 * estimates.step.window_s, 0.0)
             steps_s = np.where(used.fits, estimates.step_s + exposed_s, np.inf)
             fastest.append((steps_s.min(), _take(layouts, steps_s.argmin())))
     _, layout = min(fastest or smallest, key=lambda candidate: candidate[0])
