@@ -205,6 +205,11 @@ def _with_sizes(costs: StepCosts, resolved: Algorithm, problem: Problem, job: Jo
 def _check_needs_no_problem(algorithm: Algorithm, job: Job, has_hardware: bool) -> None:
     if job.model is None:
         raise Conflict("cluster.model", 'There is no model to price. Set this key, for example to "7b".')
+    if algorithm.feedback is not None and algorithm.oracle != algorithm.feedback:
+        message = (
+            f"{type(algorithm).__name__} cannot use this setting. Remove it, or choose another algorithm."
+        )
+        raise Conflict("algorithm.feedback", message)
     if not has_hardware and (algorithm.feedback is not None or any(optimizer_costs(algorithm))):
         raise Conflict(
             "cluster.hardware",

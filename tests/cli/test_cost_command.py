@@ -31,7 +31,15 @@ def test_one_line_gives_every_method_a_layout_that_fits():
     names = ["all_reduce", "a2cid2", "dadao", "acco", "petra", "diloco"]
     overrides = ["cluster.model=7b", "cluster.devices=64"]
     report = cost.compare_methods("a40_25gbe", algorithms=names, overrides=overrides)
-    for words in ("tokens/s", "MFU", "memory per GPU", "exchanges per step", "batch", "2,048 tokens", "TCP"):
+    for words in (
+        "tokens/s",
+        "MFU",
+        "memory per GPU",
+        "exchanges",
+        "batch per update",
+        "2,048 tokens",
+        "TCP",
+    ):
         assert words in str(report)
     for name in names:
         price = report.prices[name]

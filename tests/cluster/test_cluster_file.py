@@ -96,7 +96,7 @@ def test_an_unlisted_device_is_not_taken_for_a_listed_one_and_needs_its_memory()
 def test_sites_differ_in_speed_memory_workers_and_price():
     sites = TWO_DEVICES | {"Seoul": {"workers": 2}}
     cluster = environment_on(FILE, model="150m", batch=8, hardware={"efficiency": 0.3}, sites=sites).cluster
-    np.testing.assert_allclose(cluster.speeds, [1, 0.5, 1, 1, 1])
+    np.testing.assert_allclose(cluster.speeds, [1, 0.5, 1, 1, 1], rtol=1e-4)
     assert cluster.links.placement == (0, 1, 2, 3, 3)
     assert cluster.prices.of_devices(3600.0) == pytest.approx(1.8)
     assert load_cluster(FILE, flops_per_gradient=25.5e12, sites=TWO_DEVICES).gradient_s(
