@@ -16,7 +16,9 @@ from decentral.simulation.environment import environment_of
 from tests.helpers.errors import raises_invalid
 
 N, PARAMETERS, MODEL_BYTES = 8, 1e9, 2e9
-NOT_ON_CLUSTERS = {"continuized": "cluster", "petra", "gpipe", "1f1b", "pipedream": "cluster.hardware", "dfa": "cluster.hardware"}
+NOT_ON_CLUSTERS = {"continuized": "cluster"} | dict.fromkeys(
+    ("petra", "gpipe", "1f1b", "pipedream", "dfa"), "cluster.hardware"
+)
 KINDS = [kind for kind in ALGORITHMS if kind not in NOT_ON_CLUSTERS]
 NEED_EVERY_WORKER = {"choco", "msda", "adom", "extra", "d2", "quasi_global_momentum"}
 TWO_SITES = ((0.0, 0.08), (0.08, 0.0)), ((np.inf, 2e8), (2e8, np.inf))
