@@ -42,6 +42,7 @@ class Job:
         parallelism: Pairs of a field of :class:`~decentral.cost.Layout` and its value. The other fields are
             searched for each algorithm.
         calibration: Pairs that describe a measured step of this model: ``step_s``, and the fields of its layout.
+        speed: The speed relative to the prediction, once it has been derived from ``calibration``.
         message_bits: The bits of an uncompressed value in a message. With ``model``, the default is
             :attr:`value_bits`, and otherwise the precision of the problem.
         optimizer_bytes: The optimizer's memory per trainable parameter, or None to derive it from the optimizer.
@@ -59,6 +60,7 @@ class Job:
     global_batch: int | None = None
     parallelism: tuple[tuple[str, float | str], ...] = ()
     calibration: tuple[tuple[str, float | str], ...] = ()
+    speed: float | None = None
     message_bits: float | None = None
     optimizer_bytes: float | None = None
     tokens: float | None = None

@@ -275,6 +275,12 @@ class ClusterSpec:
                 "Make topology.n and cluster.workers equal.",
                 workers,
             )
+        measured_devices = math.prod(
+            dict(self.job.calibration).get(name, 1) for name in ("dp", "tp", "pp", "cp")
+        )
+        if not self.has_nodes and measured_devices > self._devices_of(workers)[0]:
+            message = "The time between sites would count as computation. Measure a step on the devices of one worker."
+            raise Conflict("cluster.calibration", message)
         used = sum(self._devices_of(workers))
         if self.devices not in (None, used):
             raise Conflict(

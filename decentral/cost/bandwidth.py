@@ -44,14 +44,18 @@ def needed_bandwidth(report: CostReport, target: float) -> Section:
             if curve[bytes_per_s] < LOWEST_UTILIZATION:
                 break
         needed = _crossing(utilization, list(curve), target)
-        values[name] = {"bytes_per_s": needed, "curve": list(curve.items())}
+        if needed:
+            curve[needed] = utilization(needed)
+        values[name] = {"bytes_per_s": needed, "curve": sorted(curve.items())}
         rows[name] = {
-            "Gb/s needed": "not reached" if needed is None else format_number(8 * needed / 1e9, ""),
+            f"Gb/s for {target:.3g}": "not reached"
+            if needed is None
+            else format_number(8 * needed / 1e9, ""),
             "with unlimited bandwidth": f"{utilization(UNLIMITED_BYTES_PER_S):.1%}",
         }
     title = (
         f"The one-way bandwidth per node at which workers compute {target:.3g} of the time, if they keep their batch "
-        "and make all their exchanges:"
+        "and make all their exchanges. It is 0 if they do not use the network:"
     )
     return Section(title, rows, values)
 

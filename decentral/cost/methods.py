@@ -95,7 +95,15 @@ class Methods:
 
     def with_values(self, values: Mapping[str, Any]) -> Methods:
         """Return a copy in which some dotted keys of the spec have other values."""
-        return self.read(changed(self.tables, values))
+        return self.with_same_speed(self.read(changed(self.tables, values)))
+
+    def with_same_speed(self, other: Methods) -> Methods:
+        """Return ``other`` with this calibrated speed, since its changed cluster is not the one that was measured."""
+        return other.with_job(speed=self.cluster.job.speed)
+
+    def with_job(self, **changes: Any) -> Methods:
+        """Return a copy in which some fields of the job have other values."""
+        return self.with_cluster(job=dataclasses.replace(self.cluster.job, **changes))
 
     def with_cluster(self, **changes: Any) -> Methods:
         """Return a copy in which some fields of the cluster have other values."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -126,7 +125,8 @@ def plan(
 
 
 def _measured_factor(factor: float | Sequence[float]) -> TokenFactor:
-    ends = [check_number("--factor", end, above=True) for end in np.atleast_1d(factor).tolist()]
+    given = factor if isinstance(factor, Sequence) and factor else [factor]
+    ends = [check_number("--factor", end, above=True) for end in given]
     return TokenFactor(min(ends), max(ends), "your measurement")
 
 
@@ -162,9 +162,7 @@ class _Search:
             batch = float(job.gradient_batch(methods.cluster.total_devices, 1))
             previous = None
             while batch.is_integer():
-                result = methods.with_cluster(
-                    job=dataclasses.replace(job, global_batch=int(batch))
-                ).best_price(name)
+                result = methods.with_job(global_batch=int(batch)).best_price(name)
                 if not isinstance(result, Price):
                     break
                 forecast = self._forecast(name, result)
@@ -311,10 +309,28 @@ class Plan:
 
     def _verdict(self) -> str:
         if self.winner is not None:
-            return f"Winner: {self.winner} is the fastest of the methods with a known factor, over the whole range."
+            verdict = f"Winner: {self.winner} is the fastest of the methods with a known factor, over the whole range."
+            if self._extrapolations(self.winner) or self.forecasts[self.winner].price.misses_exchanges:
+                verdict += (
+                    " Its run differs from those of the evidence, as the notes say, so it may be slower."
+                )
+            return verdict
         if len(self.contenders) > 1:
-            return f"No winner: the times of {', '.join(self.contenders)} overlap."
+            return f"No winner: the times of {', '.join(self.contenders)} overlap or are within 2%."
         return "No winner: fewer than two methods have a known factor."
+
+    def _extrapolations(self, name: str) -> list[str]:
+        """List the ways in which a method with a known factor lies outside its evidence."""
+        forecast = self.forecasts[name]
+        model = on_devices(forecast.price)[0].estimate.model
+        relative_length = self.tokens / model.parameters / evidence.TOKENS_PER_PARAMETER
+        conditions = {
+            "a batch above the critical one": forecast.batch_factors.max() > 2,
+            "a mixture of experts": getattr(model, "moe", None),
+            "far more or fewer than 20 tokens per parameter": model.tokens_per_sample
+            and not 0.25 < relative_length < 4,
+        }
+        return [*forecast.factor.extrapolations, *(remark for remark, holds in conditions.items() if holds)]
 
     def _notes_on(self, name: str) -> Iterator[str]:
         """Yield the source of a method's factor, and its break-even factor unless the time is bounded."""
@@ -322,16 +338,15 @@ class Plan:
         factor = forecast.factor
         if factor is not None:
             yield f"The factor is from {factor.source}."
-            extrapolations = list(factor.extrapolations)
-            if forecast.batch_factors.max() > 2:
-                extrapolations.append("a batch above the critical one")
+            extrapolations = self._extrapolations(name)
             if extrapolations:
                 yield f"Extrapolated to {', and to '.join(extrapolations)}."
         break_even = self.break_even(name)
         if not forecast.is_bounded and break_even is not None:
             yield (
                 f"It is faster than {self.safest} if it needs less than {break_even:.3g} times the tokens that all-reduce needs "
-                f"at the same batch. Measure that with decentral compare, and pass it as --factor {name}=X."
+                f"at the same batch. Measure that with decentral compare at these exchanges per update, "
+                f"and pass it as --factor {name}=X."
             )
 
 

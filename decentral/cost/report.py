@@ -103,7 +103,11 @@ def compare_methods(
         InvalidInput: The spec is invalid, has no model or no devices, or no method can run on the cluster.
     """
     methods = Methods.read(spec_tables(source, algorithms), overrides)
-    return CostReport(methods, methods.prices())
+    report = CostReport(methods, methods.prices())
+    if methods.cluster.job.calibration and report.prices:
+        step, _ = on_devices(next(iter(report.prices.values())))
+        return CostReport(methods.with_job(speed=step.estimate.machine.speed), report.results)
+    return report
 
 
 def row_of(result: Price | InvalidInput) -> dict[str, str]:
@@ -228,10 +232,10 @@ class CostReport:
                 yield f"{', '.join(names)}: {note}"
 
     def title(self) -> str:
-        """Describe the model and the devices, or only name the cluster if no method can run."""
+        """Describe the model and the devices, unless no method can run."""
         cluster_name = self.methods.cluster.name
         if not self.prices:
-            return cluster_name
+            return f"No method can run on {cluster_name}."
         # All methods have the same model and devices, so any price describes them.
         first_price = next(iter(self.prices.values()))
         step, _ = on_devices(first_price)

@@ -105,7 +105,8 @@ def replica_factor(method: str, parameters: float, replicas: int, local_steps: i
             data_losses = [(b / (TOKENS_PER_PARAMETER * size) ** beta, beta) for b, beta in DATA_TERMS]
             factors += [(1 - excess_losses[size] / loss) ** (-1 / beta) for loss, beta in data_losses]
     low = min(factors)
-    high = max(factors)
+    # A loss that is slightly below that of the reference comes from single runs, and proves no gain.
+    high = max(*factors, 1.0)
     # Both more replicas and more local steps raise the loss, by an unknown amount.
     if replicas > max(table) or local_steps > PUBLISHED_LOCAL_STEPS:
         high = math.inf

@@ -69,9 +69,7 @@ def search(report: CostReport) -> Section:
     unsearched_settings = tuple(
         (key, value) for key, value in job.parallelism if key in ("precision", "dispatcher")
     )
-    cluster = dataclasses.replace(
-        methods.cluster, job=dataclasses.replace(job, parallelism=unsearched_settings)
-    )
+    cluster = methods.with_job(parallelism=unsearched_settings).cluster
     if cluster.has_nodes and job.model is not None:
         # Keep the devices, and let the number of workers vary.
         cluster = dataclasses.replace(cluster, devices=cluster.total_devices, workers=None)
@@ -98,7 +96,7 @@ def search(report: CostReport) -> Section:
 
 def against(report: CostReport, overrides: Sequence[str]) -> Section:
     """Compare every method with itself after some keys of the spec have changed."""
-    methods = Methods.read(report.methods.tables, overrides)
+    methods = report.methods.with_same_speed(Methods.read(report.methods.tables, overrides))
     changed_report = CostReport(methods, methods.prices())
     if len(changed_report.results) != len(report.results):
         raise InvalidInput("--against", " ".join(overrides), "a change that keeps the number of algorithms")

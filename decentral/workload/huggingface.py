@@ -124,9 +124,10 @@ UNSUPPORTED_LAYERS = {
 }
 """Patterns of the keys that reveal layers without a cost model, and the names of these layers."""
 HARMLESS_KEYS = re.compile(
-    "drop|eps|token|rope|rotary|init|dtype|version|^_|cache|summary|act|architectures|model_type|label|^output_|^return_"
-    "|softcap|scal|router_|topk_|scoring|auto_map|task_specific|n_ctx|pretraining_tp|parallel_residual|attention_types"
-    "|aux|swiglu_limit|is_decoder|implementation|checkpointing|chunk_size_feed_forward|clip_qkv|norm_type|ep_size"
+    "drop|_eps|token_id|tokenizer|rope|rotary|init|dtype|version|^_|cache|summary|_act$|activation|architectures|model_type"
+    "|label|^output_|^return_|softcap|scal|router_|topk_|scoring|auto_map|task_specific|n_ctx|pretraining_tp|parallel_residual"
+    "|attention_types|aux|swiglu_|is_decoder|implementation|checkpointing|chunk_size_feed_forward|clip_qkv|norm_type|ep_size"
+    "|layer_types|qk_head_dim|original_max"
 )
 """A pattern of the keys that are not read because they change neither the parameters nor the FLOPs."""
 
@@ -168,7 +169,7 @@ class _Config:
         guessed = {"gated": contents.get("hidden_act") in ("silu", "swiglu"), "sliding_window": None}
         self.defaults = {"gated": True, "norms": 2} | ARCHITECTURES.get(self.kind, guessed)
         self.values = self.defaults | {SYNONYMS.get(key, key): value for key, value in contents.items()}
-        self._unread = {key for key, value in contents.items() if value and key not in SYNONYMS}
+        self._unread = {SYNONYMS.get(key, key) for key, value in contents.items() if value}
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value under ``key`` without validating it."""

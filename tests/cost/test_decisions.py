@@ -287,3 +287,18 @@ def test_the_needed_bandwidth_is_that_of_the_closed_form(capsys, tmp_path):
     expected = 2 * row["parameters"] / (8 * compute_s)
     assert data["utilization"]["local_sgd"]["bytes_per_s"] == pytest.approx(expected, rel=0.04)
     assert "utilization" in figure.read_text()
+
+
+def test_a_calibration_stays_that_of_the_measured_cluster_in_a_what_if(capsys):
+    calibration = "cluster.calibration={step_s=7, global_batch=32, dp=4, micro_batch=4}"
+    command = ["cost", "a40_25gbe", "--model", "1b", "--devices", "8", "--algorithms", "diloco", "--json"]
+    assert main([*command, "--set", calibration, "--against", "cluster.hardware.device=H100-SXM5-80GB"]) == 0
+    assert json.loads(capsys.readouterr().out)["against"]["diloco"]["speedup"] > 4
+
+
+def test_a_calibration_has_the_precision_of_the_job_and_stays_within_a_site():
+    calibration = {"step_s": 7.0, "global_batch": 32, "dp": 4, "micro_batch": 4}
+    cluster = SMALL | {"parallelism": {"precision": "fp32"}, "calibration": calibration}
+    assert cost.price("diloco", cluster).step_s == pytest.approx(7.0, rel=0.1)
+    with raises_invalid("cluster.calibration"):
+        cost.price("diloco", {"file": "home_broadband", "model": "300m", "calibration": calibration})

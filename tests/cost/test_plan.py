@@ -22,7 +22,7 @@ def plan_of(cluster, *algorithms, **options):
     ("method", "parameters", "replicas", "factor"),
     [
         ("diloco", 180e6, 8, 1.35),
-        ("diloco", 10e9, 2, 0.94),
+        ("diloco", 10e9, 4, 1.1),
         ("diloco", 914e6, 16, 1.9),
         ("muloco", 416e6, 16, 1.19),
     ],

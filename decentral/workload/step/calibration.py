@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import Any
 
 import scipy
 
-from decentral.cluster.hardware import Hardware
+from decentral.cluster.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput, InvalidInputs
 from decentral.workload.models import Workload
 from decentral.workload.step.estimate import estimate
@@ -17,13 +16,17 @@ from decentral.workload.step.layout_rules import problems
 from decentral.workload.step.machine import Machine, machine_of
 from decentral.workload.step.model import CONSTANTS
 
-SLOWEST_SPEED = 1e-3
+SLOWEST_SPEED = 0.01
 """The lowest speed that a calibration accepts. A lower one suggests a time in milliseconds."""
 
 
-def measured_speed(hardware: Hardware, model: Workload, calibration: tuple[tuple[str, Any], ...]) -> float:
-    """Return the speed that ``cluster.calibration`` implies, for a job on the devices and the network of ``hardware``."""
-    settings = dict(calibration)
+def measured_speed(cluster: Cluster, model: Workload) -> float:
+    """Return the speed that ``cluster.calibration`` implies for the devices of the first worker, or 1 without it."""
+    job = cluster.workload
+    if job is None or not job.calibration:
+        return 1.0
+    hardware = cluster.hardware[0]
+    settings = dict(job.parallelism + job.calibration)
     for key in ("step_s", "global_batch"):
         if key not in settings:
             raise Conflict(
@@ -57,8 +60,11 @@ def calibrated_speed(model: Workload, layout: Layout, machine: Machine, step_s: 
     # At this speed, the best matrix product runs at the peak, so that no layout can exceed it.
     fastest_speed = machine.peak_flops / (machine.ceiling_flops * CONSTANTS.sustained)
     shortest_s = estimated_s(fastest_speed)
-    if not shortest_s <= step_s <= estimated_s(SLOWEST_SPEED):
-        allowed = f"a time in seconds, which is at least {shortest_s:.3g} for this layout on this cluster"
+    longest_s = estimated_s(SLOWEST_SPEED)
+    if not shortest_s <= step_s <= longest_s:
+        allowed = (
+            f"from {shortest_s:.3g} to {longest_s:.3g} seconds for this layout on {layout.devices:g} devices"
+        )
         advice = "Check the model, the network, global_batch and the degrees of parallelism, such as dp."
         raise InvalidInput("cluster.calibration.step_s", step_s, allowed, advice)
     return scipy.optimize.brentq(

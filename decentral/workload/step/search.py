@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from decentral._internal.units import format_number
 from decentral.errors import Conflict, InvalidInputs
 from decentral.workload.models import Transformer, Workload
 from decentral.workload.step.estimate import Estimate, estimate
@@ -88,10 +89,10 @@ def search(
     if best.memory.too_large:
         raise TooLarge(
             "cluster.model",
-            f"A model of {float(model.parameters):.3g} parameters with a batch of {batch} and the algorithm's "
+            f"A model of {format_number(float(model.parameters))} parameters with a batch of {batch} and the algorithm's "
             f"state does not fit into the memory of a worker with {machine.devices} x {machine.device.name}. "
             f"The smallest layout needs {best.memory.total_bytes / 1e9:.0f} of "
-            f"{best.memory.available_bytes / 1e9:.0f} GB. Use fewer, larger workers, or raise cluster.devices.",
+            f"{best.memory.available_bytes / 1e9:.0f} GB. Give each worker more devices, or use a pipeline such as gpipe.",
         )
     return best
 

@@ -81,7 +81,7 @@ class WorkerStep:
 
 def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, method: MethodCosts) -> WorkerStep:
     """Choose a layout for each kind of worker in a cluster, and return the resulting step."""
-    speed = measured_speed(cluster.hardware[0], model, job.calibration) if job.calibration else 1.0
+    speed = job.speed or measured_speed(cluster, model)
     estimates = {
         hardware: _best_estimate(hardware, job, model, batch, method, speed)
         for hardware in dict.fromkeys(cluster.hardware)
