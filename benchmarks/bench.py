@@ -31,6 +31,8 @@ MEASUREMENTS = {
     "contention": "speed.events",
     "running": "speed.executors",
     "wide": "speed.whole_runs",
+    "synchronous_rounds": "speed.plain_loops",
+    "small_pytorch_model": "speed.plain_loops",
     "networks": "speed.neural",
     "learned": "speed.optimizers",
     "pipelines": "speed.neural",

@@ -33,10 +33,17 @@ RENDEZVOUS = SIMULATE.format(
 POISSON = SIMULATE.format(
     problem="d.problem.quadratic(64, d=5, dtype='float32')", arguments="stop=52000.0", millions=5
 )
+FIRST_EXAMPLE = (CHECKOUT / "README.md").read_text("utf-8").split("```python\n")[1].split("```")[0]
+TINY = "import decentral as d; d.simulate(d.problem.quadratic(n=16, d=5), 'ring', d.A2CiD2(), stop=100.0)"
+DPSGD = """
+import decentral as d
+cluster = d.Cluster(speed_sigma=0.3, links=d.Links(latency_s=0.05, nic_bytes_per_s=1e4))
+d.simulate(d.problem.quadratic(n=16, d=5), "ring", d.DPSGD(0.02), stop=200.0, cluster=cluster)
+"""
 
 
 class Command(NamedTuple):
-    """Python's arguments, and the largest allowed ratio to commit 2ec6891 by state of the caches."""
+    """Python's arguments, and the largest allowed ratio to commit 0f7937da by state of the caches."""
 
     title: str
     arguments: list[str]
@@ -44,11 +51,12 @@ class Command(NamedTuple):
 
 
 COMMANDS = (
-    Command(
-        "decentral run stragglers", ["-m", "decentral", "run", "stragglers"], {"empty": 0.5, "warm": 0.5}
-    ),
-    Command("a million events on digits, rendezvous", ["-c", RENDEZVOUS], {"warm": 1.8}),
-    Command("five million events on ideal Poisson clocks", ["-c", POISSON], {"warm": 1.05}),
+    Command("the README's first example", ["-c", FIRST_EXAMPLE], {"empty": 0.7, "warm": 0.45}),
+    Command("one tiny run of A2CiD2", ["-c", TINY], {}),
+    Command("D-PSGD on an unequal cluster", ["-c", DPSGD], {"empty": 0.7}),
+    Command("decentral run stragglers", ["-m", "decentral", "run", "stragglers"], {"warm": 1.1}),
+    Command("a million events on digits, rendezvous", ["-c", RENDEZVOUS], {"warm": 1.1}),
+    Command("five million events on ideal Poisson clocks", ["-c", POISSON], {"warm": 1.1}),
 )
 
 

@@ -11,12 +11,12 @@ import re
 import sys
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from decentral._internal.host_memory import release_unused_memory, used_mapping_fraction
+from decentral._internal.host_memory import rare_collections, release_unused_memory, used_mapping_fraction
 from decentral.errors import Conflict, InvalidInput
 
 if TYPE_CHECKING:
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 KEPT_PROGRAMS = 16
 """The number of programs whose compiled functions stay cached in memory, together with the data of their problems."""
 XLA_LOG_LEVEL = "TF_CPP_MIN_LOG_LEVEL"
-THRESHOLDS = {
-    "jax_persistent_cache_min_compile_time_secs": "0",
-    "jax_persistent_cache_min_entry_size_bytes": "-1",
+THRESHOLDS: dict[str, Any] = {
+    "jax_persistent_cache_min_compile_time_secs": 0.0,
+    "jax_persistent_cache_min_entry_size_bytes": -1,
 }
 """The JAX options that make the compilation cache store small programs too, because a run compiles many of them."""
 LARGEST_BYTES = 2**30
@@ -42,9 +42,10 @@ LARGEST_MAPPING_FRACTION = 0.25
 def enable_compilation_cache(directory: str | os.PathLike | None = None) -> Path:
     """Store the programs that JAX compiles on disk, so that later processes do not compile them again.
 
-    The ``decentral`` command enables the cache automatically. In Python, you can call this function at any time, even after JAX
-    has been used. The cache then applies to everything that this process and its child processes compile. Each type of processor
-    and number of threads has its own subdirectory. A damaged entry is compiled again.
+    Commands and runs use the default cache without this call, and leave JAX's settings as they were. To turn that off, set the
+    environment variable ``JAX_ENABLE_COMPILATION_CACHE=0``. Call this function to choose the directory, or to cache everything
+    that this process and its child processes compile. Each type of processor and number of threads has its own subdirectory.
+    A damaged entry is compiled again.
 
     This function also restricts XLA's C++ log to fatal errors. On some processors, XLA would otherwise log a long, false error
     about machine features whenever it loads a cached program. Python exceptions and warnings are not affected. To keep the full
@@ -102,6 +103,31 @@ def enable_compilation_cache(directory: str | os.PathLike | None = None) -> Path
     return folder
 
 
+@contextlib.contextmanager
+def fast_start() -> Iterator[None]:
+    """Use the default cache, unless JAX has one or forbids it, and restore all settings when the block ends."""
+    import jax
+
+    options = {name: getattr(jax.config, name) for name in ("jax_compilation_cache_dir", *THRESHOLDS)}
+    variables = {name: os.environ.get(name) for name in (*map(str.upper, options), XLA_LOG_LEVEL)}
+    with rare_collections(), contextlib.ExitStack() as stack:
+        if not jax.config.jax_compilation_cache_dir:
+            stack.callback(_restore, jax, options, variables)
+            with contextlib.suppress(InvalidInput):  # A run can do without the cache.
+                enable_compilation_cache()
+        yield
+
+
+def _restore(jax: ModuleType, options: dict[str, Any], variables: dict[str, str | None]) -> None:
+    _update_options(jax, options)
+    if os.environ.get(XLA_LOG_LEVEL) != variables[XLA_LOG_LEVEL]:
+        _set_xla_log_level(jax, "WARNING")
+    for name, value in variables.items():
+        os.environ.pop(name, None)
+        if value is not None:
+            os.environ[name] = value
+
+
 def _is_allowed(jax: ModuleType | None) -> bool:
     if jax:
         return jax.config.jax_enable_compilation_cache
@@ -111,18 +137,19 @@ def _is_allowed(jax: ModuleType | None) -> bool:
 
 def _configure_jax(folder: Path, jax: ModuleType | None) -> None:
     """Set the cache in the environment, and in JAX if that has been imported already."""
-    settings = {name: os.environ.get(name.upper(), value) for name, value in THRESHOLDS.items()}
-    os.environ.update(
-        {name.upper(): value for name, value in settings.items()}, JAX_COMPILATION_CACHE_DIR=str(folder)
-    )
+    settings = {name: type(value)(os.environ.get(name.upper(), value)) for name, value in THRESHOLDS.items()}
+    settings["jax_compilation_cache_dir"] = str(folder)
+    os.environ.update({name.upper(): str(value) for name, value in settings.items()})
     if jax:
-        from jax.experimental.compilation_cache.compilation_cache import reset_cache
+        _update_options(jax, settings)
 
-        reset_cache()  # JAX decides only once whether it has a cache, at its first compilation.
-        jax.config.update("jax_compilation_cache_dir", str(folder))
-        for name, value in settings.items():
-            option_type = type(getattr(jax.config, name))
-            jax.config.update(name, option_type(value))
+
+def _update_options(jax: ModuleType, options: dict[str, Any]) -> None:
+    from jax.experimental.compilation_cache.compilation_cache import reset_cache
+
+    reset_cache()  # JAX decides only once whether it has a cache, at its first compilation.
+    for name, value in options.items():
+        jax.config.update(name, value)
 
 
 def _choose_folder(directory: str | os.PathLike | None, jax: ModuleType | None) -> str | Path:
@@ -148,12 +175,15 @@ def _silence_xla(jax: ModuleType | None) -> None:
     if not jax:
         os.environ.setdefault(XLA_LOG_LEVEL, "3")
     elif os.environ.get(XLA_LOG_LEVEL, "1") == "1" and jax.config.jax_logging_level in (None, "NOTSET"):
-        # Importing JAX has set the variable to 1, and XLA has read it. The option sets both the C++ and the Python level, and
-        # restoring it resets only the latter.
-        before = jax.config.jax_logging_level
-        jax.config.update("jax_logging_level", "CRITICAL")
-        jax.config.update("jax_logging_level", before)
+        _set_xla_log_level(jax, "CRITICAL")  # Importing JAX has set the variable to 1, and XLA has read it.
         os.environ[XLA_LOG_LEVEL] = "3"
+
+
+def _set_xla_log_level(jax: ModuleType, level: str) -> None:
+    # The option sets both the C++ and the Python level, and restoring it resets only the latter.
+    before = jax.config.jax_logging_level
+    jax.config.update("jax_logging_level", level)
+    jax.config.update("jax_logging_level", before)
 
 
 def kept(key: str, compute: Callable[[], np.ndarray]) -> np.ndarray:

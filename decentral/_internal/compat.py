@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import importlib
 import multiprocessing.util
 import pickle
@@ -117,6 +118,30 @@ WITHOUT_REFERENCE_COUNTS = {"_nrt": False}
 def ignore_configuration_file(numba: Any) -> None:
     """Keep numba from looking for its configuration in the working directory before every compilation."""
     numba.config._config_fname = ""
+
+
+@functools.cache
+def linking_compiler(numba: Any) -> type:
+    """Return a ``pipeline_class`` for functions that only compiled code calls, which skips their own machine code.
+
+    numba would otherwise optimize and compile each one together with all that it calls, and then again in every caller.
+    """
+
+    class LinkingCompiler(numba.core.compiler.Compiler):
+        def __init__(self, typing_context: Any, target_context: Any, _: Any, *arguments: Any) -> None:
+            library = target_context.codegen().create_library("subroutine")
+            library._optimize_final_module = functools.partial(_keep_for_linking, library)
+            super().__init__(typing_context, target_context, library, *arguments)
+
+    return LinkingCompiler
+
+
+def _keep_for_linking(library: Any) -> None:
+    library._finalized = True
+    library._get_module_for_linking()  # This stores a copy of the module for the callers.
+    for function in library._final_module.functions:
+        if not function.is_declaration:
+            function.linkage = "available_externally"
 
 
 def tolerate_cache_faults(dispatcher: Any) -> None:

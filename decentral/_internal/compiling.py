@@ -23,7 +23,11 @@ NONE = -1
 """The index that refers to no element of an array."""
 
 # Counting the references to arrays would take most of the time of an event loop, and is needed only to allocate them.
-_IN_PLACE = compat.WITHOUT_REFERENCE_COUNTS | {"error_model": "numpy", "no_cfunc_wrapper": True}
+_IN_PLACE = compat.WITHOUT_REFERENCE_COUNTS | {
+    "error_model": "numpy",
+    "no_cfunc_wrapper": True,
+    "no_rewrites": True,
+}
 _module_digests: dict[str, str] = {}
 
 
@@ -51,10 +55,12 @@ def kernel(function: Callable) -> Any:
     return njit(function, **_IN_PLACE)
 
 
-def subroutine(function: Callable) -> Any:
+def subroutine(function: Callable, *, is_inlined: bool = True) -> Any:
     """Let kernels call a function, under the same restrictions. It is compiled and cached as a part of them."""
     _register_module(function)
-    return import_numba().extending.register_jitable(forceinline=True, **_IN_PLACE)(function)
+    numba = import_numba()
+    options = _IN_PLACE | {"forceinline": is_inlined, "pipeline_class": compat.linking_compiler(numba)}
+    return numba.extending.register_jitable(**options)(function)
 
 
 def record_type(**fields: Any) -> np.dtype:

@@ -7,7 +7,7 @@ import ctypes
 import gc
 import math
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from decentral.errors import Conflict
@@ -104,3 +104,17 @@ def require_memory(parts: Mapping[str, float], advice: str) -> float:
         message = f"The run needs about {needed / gib:,.1f} GiB ({breakdown}), but only {available / gib:,.1f} GiB are free."
         raise Conflict("memory", f"{message} {advice}")
     return needed
+
+
+@contextlib.contextmanager
+def rare_collections() -> Iterator[None]:
+    """Collect garbage less often until the block ends.
+
+    Imports and tracing create many long-lived objects, and collecting after every 700 took a tenth of a short run.
+    """
+    thresholds = gc.get_threshold()
+    gc.set_threshold(thresholds[0] and max(thresholds[0], 100_000))
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
+import threading
 import warnings
+from collections.abc import Iterator
 from typing import Any
 
 from decentral._internal import ranks
@@ -46,3 +49,15 @@ def write_line(line: str) -> None:
     from tqdm import tqdm
 
     tqdm.write(printable(line), file=sys.stderr)
+
+
+@contextlib.contextmanager
+def explained_wait(text: str) -> Iterator[None]:
+    """Print what a block is doing if it lasts more than ``DELAY_S``, wherever a bar would appear by default."""
+    timer = threading.Timer(DELAY_S, write_line, [text])
+    if _is_interactive() and ranks.is_first() and not os.environ.get("TQDM_DISABLE"):
+        timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()

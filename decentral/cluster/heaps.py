@@ -7,6 +7,8 @@ stores the length. An array of zeros is thus an empty heap.
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 
 from decentral._internal.compiling import record_type, subroutine
@@ -22,7 +24,7 @@ def length(heap):
     return heap[0].owner
 
 
-@subroutine
+@partial(subroutine, is_inlined=False)  # Copies at all its calls would take seconds to compile.
 def put(heap, positions, owner, key, order):
     """Add an owner's entry, or replace the one that it has."""
     if positions[owner] == 0:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral._internal.compiling import njit
+from decentral._internal.compiling import kernel, subroutine
 from decentral.errors import Conflict, InvalidInput
 
 LONGEST_S = 9.2e9
@@ -52,7 +52,7 @@ _WEYL_0 = np.uint64(0x9E3779B97F4A7C15)
 _WEYL_1 = np.uint64(0xBB67AE8584CAA73B)
 
 
-@njit
+@subroutine
 def _high_word(a, b):
     """Return the upper 64 bits of the product of two uint64 values, as numba has no uint128."""
     a_low = a & _MASK32
@@ -63,7 +63,7 @@ def _high_word(a, b):
     return a_high * b_high + ((a_high * b_low) >> _32) + (carry >> _32)
 
 
-@njit
+@subroutine
 def philox(key_0, key_1, counter_0, counter_1, counter_2, counter_3):
     """Return one block of Philox4x64-10, which is four uint64 values."""
     for _ in range(10):
@@ -80,13 +80,13 @@ def philox(key_0, key_1, counter_0, counter_1, counter_2, counter_3):
     return counter_0, counter_1, counter_2, counter_3
 
 
-@njit
+@subroutine
 def _uniform(word):
     return np.float64(word >> np.uint64(11)) * 2.0**-53
 
 
-@njit
-def four_uniforms(seed, purpose, entity_0, entity_1, block):
+@subroutine
+def _four_uniforms(seed, purpose, entity_0, entity_1, block):
     """Return the four uniform draws of a stream from the index ``4 * block`` on."""
     words = philox(
         np.uint64(seed),
@@ -99,6 +99,10 @@ def four_uniforms(seed, purpose, entity_0, entity_1, block):
     return _uniform(words[0]), _uniform(words[1]), _uniform(words[2]), _uniform(words[3])
 
 
+four_uniforms = kernel(_four_uniforms)
+"""The same function, compiled for calls from Python."""
+
+
 def uniform_runs(seed, purpose, entity_0, entity_1, first, draws):
     """Concatenate :func:`uniforms` for several streams. The last four arguments are arrays."""
     runs = np.stack([entity_0, entity_1, first, draws], axis=1).astype(np.int64, copy=False)
@@ -107,7 +111,7 @@ def uniform_runs(seed, purpose, entity_0, entity_1, first, draws):
     return out
 
 
-@njit
+@kernel
 def _draw(seed, purpose, runs, out):
     """Fill ``out`` with the draws of each row (entity_0, entity_1, first, draws) of ``runs``."""
     written = 0
@@ -116,7 +120,7 @@ def _draw(seed, purpose, runs, out):
         block = (0.0, 0.0, 0.0, 0.0)
         for index in range(first, first + runs[run, 3]):
             if index % 4 == 0 or index == first:
-                block = four_uniforms(seed, purpose, runs[run, 0], runs[run, 1], index // 4)
+                block = _four_uniforms(seed, purpose, runs[run, 0], runs[run, 1], index // 4)
             out[written] = block[index % 4]
             written += 1
 
@@ -202,7 +206,7 @@ class _Clocks(NamedTuple):
     drawn: np.ndarray
 
 
-@njit
+@kernel
 def _ticks(clocks, border_ns, ticks_ns, clock_of_tick):
     """Write the times and the clocks of the ticks up to ``border_ns``, and return their number.
 
@@ -231,7 +235,7 @@ def _ticks(clocks, border_ns, ticks_ns, clock_of_tick):
                 n_written += 1
             # A clock may resume in the middle of a block, which is then generated again.
             if n_drawn % 4 == 0 or not has_block:
-                block = four_uniforms(
+                block = _four_uniforms(
                     clocks.seed, clocks.purpose, clocks.first[clock], clocks.second[clock], n_drawn // 4
                 )
                 has_block = True

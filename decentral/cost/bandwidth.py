@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable
 from functools import cache
 
+from decentral._internal.progress import explained_wait
 from decentral._internal.units import format_number
 from decentral.cost.methods import Methods
 from decentral.cost.pricing import Price
@@ -27,6 +28,7 @@ BISECTIONS = 6
 _OTHER_LIMITS = ("bandwidth", "up", "down", "inter", "site_nic", "bus")
 
 
+@explained_wait("Simulating the timing of each method at many bandwidths.")
 def needed_bandwidth(report: CostReport, target: float) -> Section:
     """Find the bandwidth at which each method reaches a utilization, at its number of workers.
 

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from decentral._internal.config.overrides import algorithm_tables
+from decentral._internal.progress import explained_wait
 from decentral._internal.units import format_number
 from decentral.cost import tokens as evidence
 from decentral.cost.methods import Methods, Source, on_devices, spec_tables, tokens_per_s
@@ -70,6 +71,7 @@ class Forecast:
         return self.factor is not None and self.factor.high < math.inf
 
 
+@explained_wait("Simulating the timing of each method at several batch sizes.")
 def plan(
     source: Source,
     *,

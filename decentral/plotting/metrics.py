@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
+from decentral._internal.host_memory import rare_collections
 from decentral._internal.metrics import METRICS, require_recorded
 from decentral.analysis.statistics import TIME_UNITS, axis_metric, mean_interval
 from decentral.errors import Conflict, InvalidInput, suggest
@@ -57,6 +58,7 @@ _ERROR_BARS = 3
 """The number of error bars on a curve that has no band."""
 
 
+@rare_collections()
 def plot_metric(
     results: Results,
     metric: str | None = None,

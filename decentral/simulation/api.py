@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from decentral._internal.cache import fast_start
 from decentral.algorithm import Algorithm
 from decentral.cluster import Cluster
 from decentral.errors import InvalidInput, checks_keywords, collected_warnings
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
 
 @checks_keywords
+@fast_start()
 def simulate(
     problem: Problem | Mapping[str, Any] | Sequence[Problem],
     topology: nx.Graph | str | Topology | Mapping[str, Any] | Sequence[Topology],
@@ -166,6 +168,7 @@ def prepare(*arguments: Any, **options: Any) -> Simulation:
 
 
 @checks_keywords
+@fast_start()
 def replay(
     trace: Trace,
     problem: Problem | Sequence[Problem],

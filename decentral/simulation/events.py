@@ -6,6 +6,7 @@ import dataclasses
 import time
 from collections.abc import Callable, Hashable, Sequence
 
+from decentral._internal.progress import explained_wait
 from decentral.errors import Conflict, collected_warnings, without_numbers
 from decentral.protocol import Environment, Protocol, Recorded, Stop
 from decentral.simulation.diagnostics import after_events
@@ -31,6 +32,7 @@ class NoGradients(Conflict):
     """The error for a run that ends before any worker completes a gradient, and so would learn nothing."""
 
 
+@explained_wait("Simulating the events. The first run after an installation also compiles the simulator.")
 def with_events(setups: Sequence[Setup], checks: Sequence[Callable] = after_events.CHECKS) -> list[Setup]:
     """Generate and check the events of runs. Those with the same timing share their events.
 

@@ -15,6 +15,7 @@ import numpy as np
 
 from decentral._internal.cache import unload_excess_programs
 from decentral._internal.files import LazyArrays
+from decentral._internal.progress import explained_wait
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
 from decentral.errors import Conflict, collected_warnings
@@ -64,6 +65,7 @@ class Simulation:
     seeds have different problems. ``elements`` has the shapes of one element of each bank.
     """
 
+    @explained_wait("Preparing the run. Its optimum and its compiled code are cached for later runs.")
     def __init__(self, setup: Setup, *, tolerant: bool = False) -> None:
         unload_excess_programs()
         trace = setup.events
@@ -438,6 +440,7 @@ class Simulation:
         if self.record.states:
             self.states.append(self.executor.states())
 
+    @explained_wait("Compiling the updates and the metrics. Later runs of the same shapes reuse them.")
     def warm_up(self) -> None:
         """Compile the run, and measure the initial state as a reference for detecting divergence."""
         is_start = self.window_number == self.position == 0

@@ -6,16 +6,36 @@ A trace names each gradient or message by an *ID*. An ID has a slot from the eve
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 
-from decentral._internal.compiling import njit
+from decentral._internal.compiling import enlarged, kernel, subroutine
 from decentral.errors import Conflict
 from decentral.trace.ops import Op
 from decentral.trace.trace import Trace
 
 _OPENS = 1
 _CLOSES = 2
+_INITIAL_CAPACITY = 4096
+
+
+class _Tables(NamedTuple):
+    """The state of the allocator of one bank, in which -1 marks an empty entry.
+
+    Attributes:
+        keys: A hash table of the open ``seed << 32 | ID``, whose size is a power of 2.
+        slots: The slot of each key.
+        next_free: The successor of each slot in its list of free slots.
+        first_free: The head of that list, for each seed or for all.
+        size: The number of slots so far, shape ``(1,)``.
+    """
+
+    keys: np.ndarray
+    slots: np.ndarray
+    next_free: np.ndarray
+    first_free: np.ndarray
+    size: np.ndarray
 
 
 def persistent_banks(trace: Trace) -> dict[str, int]:
@@ -57,7 +77,7 @@ class SlotBook:
 
     def __init__(self) -> None:
         self.sizes: dict[str, int] = {}
-        self._banks: dict[str, tuple[np.ndarray, ...]] = {}
+        self._banks: dict[str, _Tables] = {}
 
     def assign(self, window: Trace) -> np.ndarray:
         """Return the operands of the next part of the trace, with slots in place of IDs."""
@@ -67,13 +87,15 @@ class SlotBook:
         n_free_lists = n_seeds if any(op.is_group for op in window.ops) else 1
         for bank in slot_banks(window):
             role = slot_roles(window.ops, operands.shape[1], bank)
-            if bank not in self._banks:
-                self._banks[bank] = _empty_tables(n_free_lists)
-            # This rewrites `operands` in place, and returns the allocator's state for the next part.
-            invalid_event, self.sizes[bank], self._banks[bank] = _allocate(
-                window.op, window.seed_of_event, role, operands, self.sizes.get(bank, 0), self._banks[bank]
-            )
-            if invalid_event >= 0:
+            tables = self._banks.get(bank) or _empty_tables(n_free_lists)
+            event = 0
+            while 0 <= event < len(window):
+                tables = _with_room(tables, operands.shape[1])
+                event = _allocate(window.op, window.seed_of_event, role, operands, event, *tables)
+            self._banks[bank] = tables
+            self.sizes[bank] = int(tables.size[0])
+            if event < 0:
+                invalid_event = ~event
                 op = window.ops[window.op[invalid_event]].name
                 ids = window.operands[invalid_event].tolist()
                 raise Conflict(
@@ -86,31 +108,33 @@ class SlotBook:
         return operands
 
 
-def _empty_tables(n_free_lists: int) -> tuple[np.ndarray, ...]:
-    """Return the state of the allocator of one bank, in which -1 marks an empty entry."""
-    keys = np.full(16, -1, np.int64)  # A hash table of `seed << 32 | ID`, whose size is a power of 2.
-    slots = np.full(16, -1, np.int32)  # The slot of each key.
-    next_free = np.full(16, -1, np.int32)  # The successor of each slot in its free list.
-    first_free = np.full(n_free_lists, -1, np.int32)  # One list per seed, or one for all.
-    return keys, slots, next_free, first_free
+def _empty_tables(n_free_lists: int) -> _Tables:
+    keys, slots, next_free = np.full((3, _INITIAL_CAPACITY), -1)
+    return _Tables(keys, slots, next_free, np.full(n_free_lists, -1), np.zeros(1, np.int64))
 
 
-@njit
-def _allocate(op, seed_index, role, operands, size, tables):
-    """Replace the IDs of one bank by slots, in place. ``size`` slots exist so far.
+def _with_room(tables: _Tables, arity: int) -> _Tables:
+    """Double the tables if they are too small for another event. The hash table stays at most half full."""
+    capacity = len(tables.keys)
+    if 2 * (tables.size[0] + arity) <= capacity:
+        return tables
+    keys, slots = np.full((2, 2 * capacity), -1)
+    _rehash(tables.keys, tables.slots, keys, slots)
+    return tables._replace(keys=keys, slots=slots, next_free=enlarged(tables.next_free, 2 * capacity))
 
-    The result is the first event with an invalid ID or -1, and ``size`` and ``tables`` for the next call.
+
+@kernel
+def _allocate(op, seed_index, role, operands, first, keys, slots, next_free, first_free, size):
+    """Replace the IDs of one bank by slots in place, from the event ``first`` on, as long as the tables have room.
+
+    The result is the next event, or the complement of an event with an invalid ID.
 
     ``op`` and ``seed_index`` have one entry per event. ``role[op, position]`` has the flags ``_OPENS`` and
     ``_CLOSES``, or is -1 for an operand of another bank.
     """
-    # `keys` and `slots` are a hash table from each open (seed, ID) to its slot. Free slots form linked
-    # lists, one per seed or one for all, with the heads `first_free`. -1 marks an empty entry.
-    keys, slots, next_free, first_free = tables
-    n_open = 0
-    for key in keys:
-        n_open += key >= 0
-    for event in range(op.size):
+    for event in range(first, op.size):
+        if 2 * (size[0] + operands.shape[1]) > keys.size:
+            return event
         free_list = seed_index[event] if first_free.size > 1 else 0
         key_offset = np.int64(seed_index[event]) << 32
         # An event opens its slots before it closes any, so that it never reuses a slot that it frees.
@@ -124,42 +148,34 @@ def _allocate(op, seed_index, role, operands, size, tables):
                 opens = (access & _OPENS) != 0
                 is_new = keys[bucket] < 0
                 if is_new != opens:  # The event opens an ID that is in use, or uses one that is not open.
-                    return event, size, (keys, slots, next_free, first_free)
+                    return ~event
                 if opens:
                     # Reuse the most recently freed slot, or else add a new one.
                     slot = first_free[free_list]
                     if slot >= 0:
                         first_free[free_list] = next_free[slot]
                     else:
-                        slot = size
-                        size += 1
-                        if size > next_free.size:
-                            # Double the capacity. An entry is set only when its slot is freed.
-                            next_free = np.append(next_free, next_free)
+                        slot = size[0]
+                        size[0] += 1
                     keys[bucket] = key
                     slots[bucket] = slot
-                    n_open += 1
-                    # Keep the hash table at most half full.
-                    if 2 * n_open > keys.size:
-                        keys, slots = _grown(keys, slots)
                 else:
                     slot = slots[bucket]
                     if is_closing_pass:
                         next_free[slot] = first_free[free_list]
                         first_free[free_list] = slot
                         _remove(keys, slots, bucket)
-                        n_open -= 1
                 operands[event, position] = slot
-    return -1, size, (keys, slots, next_free, first_free)
+    return op.size
 
 
-@njit
+@subroutine
 def _home(keys, key):
     mixed = np.uint64(key) * np.uint64(0x9E3779B97F4A7C15)
     return np.int64((mixed >> np.uint64(32)) & np.uint64(keys.size - 1))
 
 
-@njit
+@subroutine
 def _find(keys, key):
     """Return the bucket of a key in the hash table, or the empty one where it belongs."""
     bucket = _home(keys, key)
@@ -168,7 +184,7 @@ def _find(keys, key):
     return bucket
 
 
-@njit
+@subroutine
 def _remove(keys, slots, hole):
     """Empty a bucket, and move later entries back so that linear probing still finds them."""
     mask = keys.size - 1
@@ -182,14 +198,11 @@ def _remove(keys, slots, hole):
     keys[hole] = -1
 
 
-@njit
-def _grown(keys, slots):
-    """Return a copy of the hash table with twice the capacity."""
-    new_keys = np.full(2 * keys.size, -1, np.int64)
-    new_slots = np.empty(2 * keys.size, np.int32)
+@kernel
+def _rehash(keys, slots, new_keys, new_slots):
+    """Copy a hash table into a larger, empty one."""
     for old_bucket in range(keys.size):
         if keys[old_bucket] >= 0:
             bucket = _find(new_keys, keys[old_bucket])
             new_keys[bucket] = keys[old_bucket]
             new_slots[bucket] = slots[old_bucket]
-    return new_keys, new_slots

@@ -12,6 +12,7 @@ import pytest
 
 import decentral
 from decentral import problem, topology
+from decentral._internal import progress
 
 PROGRAM = """
 from decentral._internal.cache import enable_compilation_cache
@@ -228,3 +229,44 @@ assert njit(lambda x: 2 * x)(21) == 42
 """)
     environment = os.environ | {"XDG_CACHE_HOME": str(tmp_path), "PYTHONDONTWRITEBYTECODE": "1"}
     subprocess.run([sys.executable, program], env=environment, check=True)
+
+
+RUN = """
+import gc, os, jax, decentral
+def settings():
+    return dict(jax.config.values), dict(os.environ), gc.get_threshold()
+problem = decentral.problem.quadratic(n=4, d=2)
+before = settings()
+decentral.simulate(problem, "ring", decentral.Gossip(0.1), stop=5.0)
+assert settings() == before
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("switch", ["1", "0"])
+def test_a_run_uses_the_cache_unless_it_is_off_and_leaves_all_settings_as_they_were(switch, tmp_path):
+    variables = {name: value for name, value in os.environ.items() if not name.startswith(("JAX_", "TF_"))}
+    variables |= {
+        "XDG_CACHE_HOME": str(tmp_path),
+        "JAX_ENABLE_COMPILATION_CACHE": switch,
+        "NUMBA_DISABLE_JIT": "1",
+    }
+    subprocess.run([sys.executable, "-c", RUN], env=variables, check=True)
+    assert any(tmp_path.glob("decentral/compiled-*/jit_run*")) == (switch == "1")
+
+
+def test_another_stop_learning_rate_or_seed_compiles_nothing(caplog):
+    problem = decentral.problem.quadratic(n=16, d=2)
+    cluster = decentral.Cluster(speed_sigma=0.3, links=decentral.Links(latency_s=0.05))
+    decentral.simulate(problem, "ring", decentral.Gossip(0.02), cluster=cluster, stop=100.0)
+    with jax.log_compiles():
+        decentral.simulate(problem, "ring", decentral.Gossip(0.01), cluster=cluster, stop=300.0, seeds=[3])
+    assert "Compiling" not in caplog.text
+
+
+def test_a_long_wait_is_explained_in_a_terminal(monkeypatch, capsys):
+    monkeypatch.setattr(progress, "DELAY_S", 0.0)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    monkeypatch.delenv("TQDM_DISABLE", raising=False)
+    decentral.simulate(decentral.problem.quadratic(n=3, d=7), "ring", decentral.Gossip(0.1), stop=5.0)
+    assert "Compiling the updates" in capsys.readouterr().err

@@ -54,6 +54,8 @@ from decentral.trace.trace import Trace
 
 CHUNK_EVENTS = 2**16
 """The number of events in one call to the device, which bounds the compile time, the memory and the loss from a crash."""
+SHORTEST_CHUNK_EVENTS = 2**11
+"""The number of events for which a call has room in any case, because so much padding takes no time."""
 ACCELERATOR_WAVE_BYTES = 2**28
 """The bytes that a batch of independent events (a wave) should not exceed on a GPU.
 
@@ -132,20 +134,20 @@ class BatchedExecutor(Executor):
         return choose_widths(trace, self._event_bytes(), uninterrupted_evaluations)
 
     def _adopt_earlier_sizes(self) -> None:
-        """Take an earlier run's capacities and numbers of slots, in order to reuse its compiled code."""
-        earlier = self._earlier_shapes()
-        if earlier is None:
+        """Take an earlier run's capacities and numbers of slots, or leave room for later runs, to reuse compiled code."""
+        if self._stream is not None:
             return
-        if earlier.capacities:
+        earlier = self._earlier_shapes()
+        if earlier is not None and earlier.capacities:
             self.capacity, self.group_capacity = earlier.capacities
-        earlier_slots = dict(earlier.slots)
-        slots = {}
+        earlier_slots = {} if earlier is None else dict(earlier.slots)
+        workers = self.plan.trace.total_workers
+        slots = dict(self.plan.slots)
         for bank, needed_slots in self.plan.slots.items():
-            if bank in earlier_slots and needed_slots <= earlier_slots[bank]:
+            if needed_slots <= earlier_slots.get(bank, -1):
                 slots[bank] = earlier_slots[bank]
-            else:
-                # The code has to be compiled again, so leave room for later runs.
-                slots[bank] = max(2 * needed_slots, self.plan.trace.total_workers)
+            elif earlier is not None or 4 * workers * self.layout.element_bytes.get(bank, 0) < WAVE_BYTES:
+                slots[bank] = 2 * workers * (1 + needed_slots // (2 * workers))
         self.plan = dataclasses.replace(self.plan, slots=slots)
 
     @property
@@ -192,10 +194,7 @@ class BatchedExecutor(Executor):
             waves = int(np.diff([0, *events.tolist(), len(self._stream)]).max())
             sections = self._stream.sections
         entries = max(1, sum(plan.group_entries.values()) * self.layout.n_seeds)
-        return (
-            max(1, min(waves, CHUNK_EVENTS // max(1, sum(plan.widths)))),
-            max(1, min(sections, CHUNK_EVENTS // entries)),
-        )
+        return _capacity(waves, max(1, sum(plan.widths))), _capacity(sections, entries)
 
     def allocate(self) -> None:  # noqa: D102
         layout = self.layout
@@ -356,6 +355,12 @@ class BatchedExecutor(Executor):
             return {}
         plan = self.plan
         return {"waves": {"count": plan.n_waves, "widths": list(plan.widths), "fill": plan.fill()}}
+
+
+def _capacity(needed: int, events_each: int) -> int:
+    """Round up a number of waves or sections, so that runs of other lengths and seeds have the same shapes."""
+    rounded = max(2 ** (needed - 1).bit_length(), SHORTEST_CHUNK_EVENTS // events_each)
+    return max(1, min(rounded, CHUNK_EVENTS // events_each))
 
 
 def _final_models(

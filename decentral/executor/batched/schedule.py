@@ -29,7 +29,7 @@ from typing import NamedTuple
 import numpy as np
 import scipy.sparse as sp
 
-from decentral._internal.compiling import njit
+from decentral._internal.compiling import kernel
 from decentral.errors import InvalidInput
 from decentral.trace.ops import closed_position, group_position
 from decentral.trace.slots import (
@@ -40,6 +40,8 @@ from decentral.trace.slots import (
 from decentral.trace.stream import group_entries, sampled_events
 from decentral.trace.trace import Trace
 
+COMMON_WIDTH = 16
+"""The number of events that a wave holds at least, if they are tiny."""
 WAVE_BYTES = 2**21
 """The target limit on the bytes that one batch of events accesses. Batches that exceed the CPU cache are no faster."""
 
@@ -237,7 +239,7 @@ class _Columns(NamedTuple):
     count: np.ndarray
 
 
-@njit
+@kernel
 def _fill(places, of_events, code, first, last, of_waves):
     """Copy the inputs of the op ``code`` from the order of the trace into the waves ``first:last``."""
     for wave in range(first, last):
@@ -497,7 +499,12 @@ def _choose(
     # Use at least two operands per wave. Exceeding the cache costs far less than a wave with a single operand.
     mean_arity = float((op_share * arity).sum())
     events_per_wave = max(min(independent_events, events_in_cache), 2.0 / mean_arity, 1.0)
-    widths = np.where(counts > 0, np.maximum(1, np.rint(events_per_wave * op_share)), 0).astype(int)
+    ideal_widths = events_per_wave * op_share
+    # Tiny events cost less than the wave itself. Coarse widths then let other seeds and stops reuse the compiled code.
+    common_width = min(COMMON_WIDTH, trace.total_workers, events_in_cache / 64)
+    if 2 < events_per_wave < common_width:  # XLA compiles a loop of even narrower waves to one fast kernel.
+        ideal_widths = 2 ** np.rint(np.log2(np.maximum(common_width * op_share, 1)))
+    widths = np.where(counts > 0, np.maximum(1, np.rint(ideal_widths)), 0).astype(int)
     # XLA would copy a whole bank if a wave accessed only one of its elements.
     _widen_single_accesses(trace, counts, widths)
     return tuple(int(width) for width in widths)
@@ -598,7 +605,6 @@ class _Waves(NamedTuple):
 def _pack(accesses: _Accesses, sections: _Sections, widths: Sequence[int]) -> _Waves:
     events = len(accesses.op)
     ops = len(widths)
-    # The arrays are allocated here, because each allocation in a numba function adds 0.2 s of compile time.
     waves = _Waves(
         np.full(events, -1, np.int32), np.zeros(events, np.int32), np.zeros(sections.first[-1] + 1, np.int64)
     )
@@ -611,7 +617,7 @@ def _pack(accesses: _Accesses, sections: _Sections, widths: Sequence[int]) -> _W
     return waves._replace(of_section=np.maximum.accumulate(waves.of_section))
 
 
-@njit
+@kernel
 def _place(accesses, sections, widths, last_read, last_written, next_free, taken, waves):
     """Assign each event to the earliest wave that its dependencies and the widths allow.
 
@@ -718,7 +724,7 @@ def _clocks(trace: Trace, accesses: _Accesses, evaluations: np.ndarray, carry: C
     return clocks
 
 
-@njit
+@kernel
 def _tick(time_s, accesses, group_writes, evaluations, written_s, seen, clocks):
     """Fill ``clocks`` with each operand's time since its last write and its number of earlier uses.
 
