@@ -68,7 +68,9 @@ def synchronous_rounds(table: Table, quick: bool) -> None:
             loop = partial(_extra_loop, features, labels, rounds)
             model = np.asarray(ours().model(worker=0))
             check_same_state("EXTRA", model[None, None], loop(1)[:1, None], 1e-8)
-            table.add(f"{workers:,} workers, {seeds} seeds", _ratio(ours, partial(loop, seeds)), "x")
+            table.add(
+                f"{workers:,} workers, {seeds} seeds", _ratio(ours, partial(loop, seeds)), "x", at_most=2.0
+            )
 
 
 def small_pytorch_model(table: Table, quick: bool) -> None:
@@ -115,4 +117,4 @@ def small_pytorch_model(table: Table, quick: bool) -> None:
                 update(x[peer], x_tilde[peer], steps, -1)
             update(x[worker], x_tilde[worker], steps, 1)
 
-    table.add(f"{workers} workers", _ratio(ours, loop), "x")
+    table.add(f"{workers} workers", _ratio(ours, loop), "x", at_most=2.0)

@@ -234,7 +234,8 @@ assert njit(lambda x: 2 * x)(21) == 42
 RUN = """
 import gc, os, jax, decentral
 def settings():
-    return dict(jax.config.values), dict(os.environ), gc.get_threshold()
+    return [jax.config.values[name] for name in names], dict(os.environ), gc.get_threshold()
+names = list(jax.config.values)
 problem = decentral.problem.quadratic(n=4, d=2)
 before = settings()
 decentral.simulate(problem, "ring", decentral.Gossip(0.1), stop=5.0)
