@@ -111,7 +111,7 @@ def fast_start() -> Iterator[None]:
     options = {name: getattr(jax.config, name) for name in ("jax_compilation_cache_dir", *THRESHOLDS)}
     variables = {name: os.environ.get(name) for name in (*map(str.upper, options), XLA_LOG_LEVEL)}
     with rare_collections(), contextlib.ExitStack() as stack:
-        if not jax.config.jax_compilation_cache_dir:
+        if not options["jax_compilation_cache_dir"]:
             stack.callback(_restore, jax, options, variables)
             with contextlib.suppress(InvalidInput):  # A run can do without the cache.
                 enable_compilation_cache()

@@ -264,7 +264,7 @@ def estimate_cost(options: argparse.Namespace) -> None:
         if not report.prices:
             raise Conflict("--plot", "No method fits into memory, so there is nothing to draw.")
         name = report.methods.cluster.name
-        if "utilization" in sections:
+        if options.utilization is not None:
             curves = {method: values["curve"] for method, values in sections["utilization"].values.items()}
             figure = utilization_figure(name, curves, options.utilization)
         else:

@@ -59,7 +59,7 @@ class Job:
     batch: int | None = None
     global_batch: int | None = None
     parallelism: tuple[tuple[str, float | str], ...] = ()
-    calibration: tuple[tuple[str, float | str], ...] = ()
+    calibration: tuple[tuple[str, Any], ...] = ()
     speed: float | None = None
     message_bits: float | None = None
     optimizer_bytes: float | None = None

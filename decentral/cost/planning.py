@@ -116,7 +116,7 @@ def plan(
         check_choice("--factor", name, methods.spec.algorithm_names()): _measured_factor(factor)
         for name, factor in (factors or {}).items()
     }
-    tokens = job.tokens or evidence.TOKENS_PER_PARAMETER * float(job.model.active_parameters)
+    tokens = job.tokens or evidence.TOKENS_PER_PARAMETER * float(methods.cluster.job.model.active_parameters)
     search = _Search(methods, tokens, measured, is_language_model)
     results = methods.prices()
     forecasts = {
@@ -332,6 +332,7 @@ class Plan:
             "far more or fewer than 20 tokens per parameter": model.tokens_per_sample
             and not 0.25 < relative_length < 4,
         }
+        assert forecast.factor is not None
         return [*forecast.factor.extrapolations, *(remark for remark, holds in conditions.items() if holds)]
 
     def _notes_on(self, name: str) -> Iterator[str]:

@@ -121,7 +121,7 @@ class RunOutcome:
         checkpoint = self._checkpoint()
         if run.recorded and not run.done and run.stream is None:
             # The trace and the totals of a stopped run end where its metrics do.
-            self.trace = self.trace.cut(self.events[len(run.recorded) - 1], metrics["time_s"][:, -1])
+            self.trace = self.trace.cut(self.events[len(run.recorded) - 1], list(metrics["time_s"][:, -1]))
         model_range = slice(self._seed_range.start * run.models, self._seed_range.stop * run.models)
         layout = run.executor.layout
         # The result gets functions that return the final states and models on demand.

@@ -236,7 +236,8 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
     }
     if problem.workers_per_model > 1:
         elements["stage"] = shapes.state
-        elements["joint"] = JointGradient(problem.stages.params.tied, jax.ShapeDtypeStruct((), problem.dtype))
+        scalar: Any = jax.ShapeDtypeStruct((), problem.dtype)
+        elements["joint"] = JointGradient(problem.stages.params.tied, scalar)
         elements |= jax.eval_shape(partial(_pipeline_elements, problem, algorithm), shapes.state)
     return elements
 

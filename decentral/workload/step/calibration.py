@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from typing import Any
 
 import scipy
 
@@ -26,7 +27,7 @@ def measured_speed(cluster: Cluster, model: Workload) -> float:
     if job is None or not job.calibration:
         return 1.0
     hardware = cluster.hardware[0]
-    settings = dict(job.parallelism + job.calibration)
+    settings: dict[str, Any] = dict(job.parallelism + job.calibration)
     for key in ("step_s", "global_batch"):
         if key not in settings:
             raise Conflict(
