@@ -24,6 +24,10 @@ def _is_interactive() -> bool:
     return is_notebook or (hasattr(sys.stderr, "isatty") and sys.stderr.isatty())
 
 
+def _may_print() -> bool:
+    return ranks.is_first() and not os.environ.get("TQDM_DISABLE")
+
+
 def bar(*, shown: bool | None = True, **arguments: Any) -> Any:
     """Return a tqdm bar, unless ``TQDM_DISABLE`` hides it.
 
@@ -40,7 +44,7 @@ def bar(*, shown: bool | None = True, **arguments: Any) -> Any:
     arguments["desc"] = printable(str(arguments.get("desc", "")), kept="")
     # The command line wraps stderr to escape control characters, but tqdm needs them to move the cursor.
     file = getattr(sys.stderr, "unescaped", None)
-    is_visible = shown and ranks.is_first() and not os.environ.get("TQDM_DISABLE")
+    is_visible = shown and _may_print()
     return tqdm(**arguments, file=file, disable=not is_visible)
 
 
@@ -55,7 +59,7 @@ def write_line(line: str) -> None:
 def explained_wait(text: str) -> Iterator[None]:
     """Print what a block is doing if it lasts more than ``DELAY_S``, wherever a bar would appear by default."""
     timer = threading.Timer(DELAY_S, write_line, [text])
-    if _is_interactive() and ranks.is_first() and not os.environ.get("TQDM_DISABLE"):
+    if _is_interactive() and _may_print():
         timer.start()
     try:
         yield

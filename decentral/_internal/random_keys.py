@@ -10,7 +10,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
 from decentral._internal.pytrees import PyTree
 
 
@@ -34,7 +33,7 @@ class Draw(IntEnum):
     SHARED = 15
 
 
-@partial(jax.jit, static_argnums=1, compiler_options=QUICK_COMPILATION)
+@partial(jax.jit, static_argnums=1)
 def worker_keys(roots: Sequence[jax.Array], n: int) -> jax.Array:
     """Derive the keys of ``n`` workers from each seed's root, shape ``(len(roots) * n,)``."""
     # Folding in 1 separates the workers' keys from the draws that all workers share.
