@@ -74,15 +74,15 @@ def built_in() -> Problem:
 def in_jax() -> Problem:
     """Return the classifier as plain JAX functions."""
 
-    def hidden_layer(params, x):
-        return jax.nn.tanh(x @ params[0]["weight"] + params[0]["bias"])
+    def hidden_layer(layer, x):
+        return jax.nn.tanh(x @ layer["weight"] + layer["bias"])
 
-    def output_layer(params, x):
-        return x @ params[1]["weight"] + params[1]["bias"]
+    def output_layer(layer, x):
+        return x @ layer["weight"] + layer["bias"]
 
     def loss(params, batch):
         features, labels = batch
-        logits = output_layer(params, hidden_layer(params, features))
+        logits = output_layer(params[1], hidden_layer(params[0], features))
         return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
 
     return Problem.from_loss(

@@ -130,6 +130,7 @@ def language_model(
         validation=validation_set,
         eval_samples=eval_samples,
         seed=seed,
+        transposed_activations=False,
         name="language_model",
     )
 

@@ -202,6 +202,7 @@ def test_each_port_gets_the_message_that_its_neighbor_addressed_to_it(protocol, 
     [(dc.Rounds(), dc.DPSGD), (dc.Poisson(), dc.Gossip)],
     ids=lambda value: type(value).__name__,
 )
+@pytest.mark.filterwarnings("ignore:ClippedGossip does not clip")
 def test_clipped_gossip_without_clipping_is_gossip_also_for_model_state(protocol, plain, executor):
     problem = rank_cases.network()
     cluster = Cluster(links=Links(latency_s=0.4), faults=Faults(loss=0.2))

@@ -220,6 +220,4 @@ def test_a_trace_of_replicas_fits_only_an_algorithm_with_the_same_updates(algori
     arguments = Case(dc.GPipe, replicas=2).arguments()
     trace = arguments["protocol"].timeline(environment_of(**arguments), dc.StopAtGradients(40), 0)
     with raises_invalid("trace", "accumulate"):
-        dc.simulate(
-            arguments["problem"], arguments["topology"], algorithm, dc.Recorded(trace), stop=trace.horizon_s
-        )
+        dc.replay(trace, arguments["problem"], algorithm)

@@ -18,7 +18,8 @@ from decentral.cluster.random_streams import philox
 )
 def test_philox_is_numpys_philox(key, counter):
     word = np.uint64
-    block = philox(*(word(k) for k in key), *(word(c) for c in counter))
+    with np.errstate(over="ignore"):
+        block = philox(*(word(k) for k in key), *(word(c) for c in counter))
     # NumPy increments its counter before the first block.
     before = (sum(c << (64 * k) for k, c in enumerate(counter)) - 1) % 2**256
     words = np.array([(before >> (64 * k)) % 2**64 for k in range(4)], np.uint64)

@@ -128,7 +128,7 @@ def test_no_link_or_nic_carries_more_than_its_rate(name, has_barrier):
                 messages += [(*operands, SIZE), (*operands[::-1], SIZE)]
                 continue
             entries = slice(*trace.groups.start[operands[-1] : operands[-1] + 2])
-            senders, receivers = trace.groups.sender[entries], trace.groups.receiver[entries]
+            senders, receivers = trace.groups.sender[entries], trace.groups.addressee[entries]
             if collective is None:
                 messages += [(a, b, SIZE) for a, b in zip(senders, receivers, strict=True) if a != b]
             else:

@@ -102,8 +102,8 @@ class BatchedExecutor(Executor):
         if is_first:
             # These sizes are array shapes of the compiled loop, so later windows must keep them.
             self.capacity, self.group_capacity = self._capacities(events)
-            self._adopt_earlier_sizes()
             self.slots = {bank: size for bank, size in self.plan.slots.items() if bank in self.layout.used}
+            self._adopt_earlier_sizes()  # The plan's banks may then have spare slots.
         segment_sections = self.plan.segment_sections.tolist()
         return cut_into_pieces(
             window, self.plan.section_waves, segment_sections, self.capacity, self.group_capacity
@@ -217,7 +217,8 @@ class BatchedExecutor(Executor):
             banks = jax.tree.map(lambda leaf: jnp.copy(jax.lax.collapse(leaf, 0, 2)), split(states))
         else:
             banks = dict(states) if layout.served else {layout.holder: states}
-        for bank, size in self.slots.items():
+        for bank in self.slots:
+            size = self.plan.slots[bank]
             banks[bank] = jax.tree.map(
                 lambda leaf, size=size: jnp.zeros((size, *leaf.shape), leaf.dtype), layout.elements[bank]
             )
