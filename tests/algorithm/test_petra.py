@@ -269,12 +269,12 @@ def test_what_a_variant_keeps(variant):
     trace = timeline(task, LOCK_STEP, StopAtGradients(20))
     simulation = Simulation(replay_setup(trace, task, PETRA(optimizer=SGD, variant=variant)))
     kept = {
-        kind: sum(leaf.nbytes for leaf in jax.tree.leaves(simulation.executor.banks[f"stash:{kind}"]))
+        kind: sum(leaf[0].nbytes for leaf in jax.tree.leaves(simulation.executor.banks[f"stash:{kind}"]))
         for kind in ("stem", "block")
     }
     slots, memory = simulation.slots["stash:block"], VARIANTS[variant]
     inputs, weights = 2 * 8 * 4 * 8, (4 * 4 + 4) * 8
-    expected = slots * (inputs * (memory.inputs == "kept") + weights * (memory.weights != "none"))
+    expected = inputs * (memory.inputs == "kept") + weights * (memory.weights != "none")
     assert kept["block"] == expected
     assert slots == 5 + 3  # 2 (J - j) + 1 batches at stages 2 and 3 of 4
     # The stem reloads its samples instead of storing them.

@@ -500,7 +500,7 @@ ALGORITHMS: dict[str, Any] = {
     "wp": WP(MOMENTUM),
     "petra": PETRA(MOMENTUM, accumulate=2),
     "gpipe": GPipe(MOMENTUM, accumulate=2),
-    "pipedream": PipeDream(MOMENTUM),
+    "pipedream": PipeDream(MOMENTUM, accumulate=2),
     "1f1b": OneFOneB(MOMENTUM, accumulate=3),
     "dfa": DFA(MOMENTUM, accumulate=2),
 }

@@ -313,7 +313,7 @@ def test_a_pipeline_without_flushes_needs_untied_embeddings():
 def test_a_mask_of_floats_is_rejected_even_if_the_first_batch_has_no_padding():
     batch = {name: np.asarray(values) for name, values in padded_text().items()}
     batch["attention_mask"] = np.ones(batch["input_ids"].shape, np.float32)
-    problem = dc.Problem.from_torch(decoder("Llama"), batch, n=2, batch_size=2)
+    problem = dc.Problem.from_torch(decoder("llama"), batch, n=2, batch_size=2)
     with pytest.raises(dc.InvalidInput, match="Store masks"):
         problem.pipelined()
 

@@ -142,7 +142,7 @@ PROTOCOLS = {
 UNSUPPORTED = {
     "msda": decentral.Rounds(),
     "continuized": decentral.Poisson(),
-    "petra": decentral.Pipeline(),
+    **dict.fromkeys(("petra", "gpipe", "1f1b", "pipedream"), decentral.Pipeline()),
     "dfa": decentral.Pipeline("dfa"),
 }
 """Dual methods need the conjugate of the objective, and pipelines need a model that is divided into stages."""
@@ -155,6 +155,7 @@ def small_problem():
         return Problem.from_torch(module, loops.DATA, n=4, batch_size=8)
 
 
+@pytest.mark.filterwarnings("ignore:ClippedGossip does not clip")
 @pytest.mark.parametrize("kind", [kind for kind in golden.ALGORITHMS if kind not in UNSUPPORTED])
 def test_every_algorithm_with_whole_models_runs(kind, small_problem):
     protocol = next((key for key, kinds in PROTOCOLS.items() if kind in kinds.split()), decentral.Rounds())
