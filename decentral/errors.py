@@ -492,7 +492,7 @@ def check_keys(
 def checks_keywords(target: Target) -> Target:
     """Make a function or a dataclass reject an unknown keyword with the nearest valid one."""
     function: Any = target.__init__ if isinstance(target, type) else target
-    signature = inspect.getfullargspec(function)
+    signature = inspect.getfullargspec(inspect.unwrap(function))
     if signature.varkw:
         return target  # type: ignore[return-value]
     names = [name for name in signature.args + signature.kwonlyargs if name != "self"]

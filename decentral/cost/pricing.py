@@ -226,6 +226,8 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
     # The random compute times of a finite trace can be shorter than their mean, so that mean bounds the step
     # from below. Device failures (cluster.failures) are not simulated, and enter as a factor.
     compute_s = _compute_s(environment)
+    if environment.costs.stages:  # The last stage may be the largest, but reconstructs nothing.
+        compute_s = min(compute_s, 1 / rates.gradients)
     step_s = max(1 / rates.gradients, compute_s) / _share_without_failures(environment)
     sent_bytes = rates.sent_bytes / rates.gradients
     worker_step = environment.worker_step

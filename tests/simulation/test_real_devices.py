@@ -91,15 +91,16 @@ def test_a_learned_optimizer_costs_time_and_memory():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("streams", [1, 2])
-def test_a_pipeline_runs_at_the_rate_of_its_largest_stage(streams):
+def test_a_pipeline_runs_at_the_rate_of_its_price(streams):
     proxy = reversible_mlp(4, data="digits", stages=4, hidden=4, batch_size=4)
     cluster = {"file": "nvlink_node", "model": "7b", "workers": 4}
     result = decentral.simulate(
         proxy, "path", decentral.PETRA(SGD), {"streams": streams}, cluster=cluster, stop=StopAtGradients(200)
     )
-    step = step_on(cluster, "petra")
-    # The last batches count although their backward passes are still under way.
-    assert 0.9 < result.performance.tokens_per_s * step.step_s / step.tokens <= 1.02
+    price = decentral.cost.price("petra", cluster, {"streams": streams})
+    step = price.environment.worker_step
+    # The run includes the filling of the pipeline, and counts batches whose backward passes are still under way.
+    assert 0.9 < result.performance.tokens_per_s / price.performance.tokens_per_s <= 1.02
     assert result.metrics["bytes"][0, -1] > 200 * step.tokens * 4096 * 2
 
 
