@@ -205,9 +205,7 @@ def _target_rounds(protocol: Protocol, environment: Environment, seed: int) -> f
     if environment.costs.stages:
         # The trace must cover many meetings of the replicas, whose waits also take long to settle.
         stages = len(environment.costs.stages)
-        batches_per_meeting = (
-            setting_of(protocol, "gossip_every") or 1
-        ) * environment.requirements.local_steps
+        batches_per_meeting = setting_of(protocol, "gossip_every") or environment.requirements.local_steps
         rounds = FEWEST_ROUNDS * max(batches_per_meeting / stages, 1 if n == stages else 5)
     # The rounds before the first delayed average is due never wait, so they must be a small part of the trace.
     rounds_in_flight = environment.requirements.delay_steps // _local_steps(protocol, environment)

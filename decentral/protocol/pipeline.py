@@ -129,7 +129,8 @@ class Pipeline(NodeProtocol):
             ``forward + backward``. It cannot be set for ``dfa``.
         streams: The number of passes that a stage can run at a time, like CUDA streams. The default is 2 for ``petra`` and 1
             otherwise. With 2, a stage can run a forward and a backward pass at the same time.
-        gossip_every: The number of updates between two rounds of gossip among the replicas of a stage, or None for
+        gossip_every: The backward passes, rounded up to whole updates, between two rounds of gossip among the replicas
+            of a stage, or None for
             all-reduces.
         feedback_s: For ``dfa``, the time in seconds that a separate device needs to compute the random projection of one batch's
             error. The error is sent to the other stages only after this time. Each pipeline has one device, which serves errors

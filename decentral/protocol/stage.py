@@ -214,14 +214,15 @@ class StageNode(Node):
     def _synchronize(self, passes: int) -> Iterator[Meeting]:
         """Yield the meetings that follow a number of backward passes, and record the update among them."""
         rank = self.ctx.rank
-        updates, further_passes = divmod(passes, self.ctx.environment.requirements.local_steps)
-        if further_passes:
+        accumulate = self.ctx.environment.requirements.local_steps
+        if passes % accumulate:
             return
         yield from self.plan.before_update[rank]
         if f"step:{self.kinds[self.index]}" in self.plan.ops:
             self.record("step")
-        if self.plan.gossip and updates % self.protocol.gossip_every == 0:
-            exchanges = self.plan.gossip[updates // self.protocol.gossip_every % len(self.plan.gossip)]
+        period = accumulate * math.ceil((self.protocol.gossip_every or 1) / accumulate)
+        if self.plan.gossip and passes % period == 0:
+            exchanges = self.plan.gossip[passes // period % len(self.plan.gossip)]
             if rank in exchanges:
                 yield exchanges[rank]
 
