@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import importlib
 import json
 import math
 import shutil
@@ -373,6 +375,11 @@ def test_a_run_is_the_same_alone_under_every_protocol(changes):
             np.testing.assert_allclose(ours.metrics[key], values, rtol=1e-4, atol=1e-5, err_msg=key)
         same = ours.info.keys() - {"waves", "to_target"}
         assert {key for key in same if ours.info[key] != alone.info[key]} == set()
+
+
+# Importing submitit closes the streams of all log handlers. Within a command, that would close pytest's capture.
+with contextlib.suppress(ImportError):
+    importlib.import_module("submitit")
 
 
 @pytest.mark.parametrize(
