@@ -99,6 +99,8 @@ class Methods:
 
     def with_same_speed(self, other: Methods) -> Methods:
         """Return ``other`` with this calibrated speed, since its changed cluster is not the one that was measured."""
+        if other.cluster.job.calibration != self.cluster.job.calibration:
+            return other
         return other.with_job(speed=self.cluster.job.speed)
 
     def with_job(self, **changes: Any) -> Methods:

@@ -302,3 +302,10 @@ def test_a_calibration_has_the_precision_of_the_job_and_stays_within_a_site():
     assert cost.price("diloco", cluster).step_s == pytest.approx(7.0, rel=0.1)
     with raises_invalid("cluster.calibration"):
         cost.price("diloco", {"file": "home_broadband", "model": "300m", "calibration": calibration})
+
+
+def test_a_what_if_can_change_the_calibration(capsys):
+    calibration = "cluster.calibration={step_s=7, global_batch=32, dp=4, micro_batch=4}"
+    command = ["cost", "a40_25gbe", "--model", "1b", "--devices", "8", "--algorithms", "diloco", "--json"]
+    assert main([*command, "--set", calibration, "--against", "cluster.calibration.step_s=3.5"]) == 0
+    assert json.loads(capsys.readouterr().out)["against"]["diloco"]["speedup"] == pytest.approx(2, rel=0.05)
