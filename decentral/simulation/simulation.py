@@ -65,7 +65,7 @@ class Simulation:
     seeds have different problems. ``elements`` has the shapes of one element of each bank.
     """
 
-    @explained_wait("Preparing the run. Its optimum and its compiled code are cached for later runs.")
+    @explained_wait("Preparing the data, the initial states and any optimum. Later runs reuse compiled code.")
     def __init__(self, setup: Setup, *, tolerant: bool = False) -> None:
         unload_excess_programs()
         trace = setup.events

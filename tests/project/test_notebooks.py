@@ -80,7 +80,9 @@ def outputs(cells, kind: str) -> list:
 
 
 def stderr(cells) -> str:
-    return "".join(o.text for cell in cells for o in cell.outputs if o.get("name") == "stderr")
+    """Return the standard error, without the explanations of waits, which depend on the machine's speed."""
+    text = "".join(o.text for cell in cells for o in cell.outputs if o.get("name") == "stderr")
+    return re.sub(r"^(Preparing|Compiling|Simulating) the .*\n", "", text, flags=re.MULTILINE)
 
 
 FIGURES = {1: 2, 2: 3, 3: 5, 4: 2, 5: 5, 6: 5, 7: 1, 8: 1, 9: 1}
