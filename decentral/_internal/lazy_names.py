@@ -23,7 +23,7 @@ NAMES = {
     "model.flops": ("Operations",),
     "model.language": ("language_model",),
     "model.losses": ("WeightedMean",),
-    "model.networks": ("mlp", "moe", "revnet", "transformer"),
+    "model.networks": ("mlp", "moe", "transformer"),
     "model.stage_functions": ("Stage", "reversible"),
     "model.staged_problems": ("from_stages",),
     "model.stages": ("StageOutput", "Stages"),

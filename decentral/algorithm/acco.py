@@ -63,7 +63,8 @@ class ACCO(Overlapping):
     With SGD on a quadratic, ACCO is stable if the learning rate times the curvature is below 2, like SGD without overlap. The
     limit is 1 for :class:`DPU` (delayed parameter update) and 0.618 for :class:`WP` (weight prediction).
 
-    A learning-rate schedule advances once per update, that is, at every second all-reduce.
+    A learning-rate schedule in updates advances at every second all-reduce. The links decide how many there are, so
+    state it in another unit, such as tokens.
 
     Args:
         optimizer: The optimizer of the global model, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any, TypeVar
 
+import jax
+import jax.numpy as jnp
+
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import Algorithm, fill, known, pytree
 from decentral.errors import Conflict, check_number
+from decentral.optimizer.schedules import as_schedule
 from decentral.protocol.base import Environment
 
 Own = TypeVar("Own", bound="Corrected")
@@ -17,14 +23,28 @@ class Corrected(Algorithm):
 
     Args:
         learning_rate: The constant step size.
+        schedule: A :class:`~decentral.LearningRateSchedule` or its table, in another unit than updates. Its factor multiplies
+            each new gradient. The papers analyze only constant step sizes.
     """
 
     learning_rate: float | None = None
+    schedule: Any = dataclasses.field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.learning_rate is not None:
             check_number("learning_rate", self.learning_rate)
+        if self.schedule is not None:
+            object.__setattr__(self, "schedule", as_schedule(self.schedule))
+            if self.schedule.unit == "updates":
+                message = "This method has no optimizer that counts updates. Set the schedule's unit, for example to 'budget'."
+                raise Conflict("algorithm.schedule.unit", message)
+
+    def _scheduled(self, tree: PyTree) -> PyTree:
+        """Multiply by the schedule's factor at the current event."""
+        if self.schedule is None:
+            return tree
+        return jax.tree.map(lambda leaf: jnp.asarray(self.schedule(0), leaf.dtype) * leaf, tree)
 
     def resolve(self, problem: Any, environment: Environment | None) -> Any:
         """Return the algorithm unchanged, after checking that its learning rate is set.

@@ -101,6 +101,7 @@ class D2(Corrected):
         def step(x, before, new, old):
             return 2 * x - before - self.learning_rate * (new - old)
 
+        gradient = self._scheduled(gradient)
         half = jax.tree.map(step, state.x, state.previous, gradient, state.gradient)
         return state._replace(gradient=gradient, half=half)
 

@@ -107,9 +107,11 @@ class EXTRA(Corrected):
             gap = weight * (ours - mean)
             return x - gap - self.learning_rate * gradient - correction, correction + gap / 2
 
-        x, correction = leafwise(leaf, *state, mine, message)
+        x, correction = leafwise(
+            leaf, state.x, self._scheduled(state.gradient), state.correction, mine, message
+        )
         if self.proximal is not None:
-            x = self.proximal(x, self.learning_rate)
+            x = self.proximal(x, self._scheduled(self.learning_rate))
         return state._replace(x=x, correction=correction)
 
     def conserved(self, state):

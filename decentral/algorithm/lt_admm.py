@@ -91,7 +91,7 @@ class LTADMM(Corrected):
             penalty = self.penalty * self.is_neighbor.sum() * x - z.sum(0)
             return h - self.learning_rate * gradient - self.penalty_step * penalty
 
-        return state._replace(h=jax.tree.map(leaf, *state, gradient))
+        return state._replace(h=jax.tree.map(leaf, *state, self._scheduled(gradient)))
 
     def message(self, state, local, key):
         return jax.tree.map(lambda z, h: z[local.port] - 2 * self.penalty * h, state.z, state.h), state

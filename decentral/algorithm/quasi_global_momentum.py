@@ -45,7 +45,7 @@ class QuasiGlobalMomentum(Corrected):
     References:
         Lin, Karimireddy, Stich, Jaggi: Quasi-global momentum: Accelerating decentralized deep learning on heterogeneous data,
         ICML 2021. The updates are checked against recorded runs of https://github.com/epfml/quasi-global-momentum (commit
-        d1d2f75). Unlike that code, we have no weight decay and no schedule.
+        d1d2f75). Unlike that code, we have no weight decay, and a schedule scales the gradients instead of the steps.
     """
 
     beta: float = 0.9
@@ -73,7 +73,7 @@ class QuasiGlobalMomentum(Corrected):
                 direction = self.beta * direction + gradient
             return x - self.learning_rate * direction
 
-        return state._replace(half=jax.tree.map(leaf, state.x, state.momentum, gradient))
+        return state._replace(half=jax.tree.map(leaf, state.x, state.momentum, self._scheduled(gradient)))
 
     def message(self, state, local, key):
         return state.half, state

@@ -1,10 +1,11 @@
-"""The command ``list``."""
+"""The commands ``list`` and ``download``."""
 
 from __future__ import annotations
 
 import argparse
 
 from decentral.cli.arguments import Commands, add_command, add_imports
+from decentral.errors import check_choice
 
 LISTED = (
     "algorithms",
@@ -22,11 +23,28 @@ LISTED = (
 
 
 def add_commands(commands: Commands) -> None:
-    """Add the subcommand ``list`` to the command-line parser."""
+    """Add the subcommands ``list`` and ``download`` to the command-line parser."""
     parser = add_command(commands, "list", list_names, "list the names that a spec can use")
     parser.set_defaults(compiles=False)
     parser.add_argument("what", nargs="?", choices=LISTED, help="the category to list (default: all)")
     add_imports(parser)
+
+    parser = add_command(
+        commands, "download", download, "download a data set of images, and verify its checksums"
+    )
+    parser.set_defaults(compiles=False)
+    parser.add_argument("name", metavar="NAME", help="mnist, fashion_mnist, cifar10 or cifar100")
+    parser.add_argument(
+        "--to", metavar="FOLDER", default="data", help="the parent of its folder (default: data)"
+    )
+    parser.add_argument("--mirror", metavar="URL", help="another address that has the original files")
+
+
+def download(options: argparse.Namespace) -> None:
+    """Run ``decentral download``, which prints the folder of the data set."""
+    from decentral.data import images
+
+    print(images.download(check_choice("NAME", options.name, images.IMAGE_SETS), options.to, options.mirror))
 
 
 def list_names(options: argparse.Namespace) -> None:

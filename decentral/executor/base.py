@@ -74,6 +74,7 @@ class RunLayout:
         element_bytes: The size in bytes of one item of each kind of data, by name.
         used: The names of the kinds of data that at least one event uses.
         unit_s: The algorithm's unit of time, in seconds.
+        positions: The function that gives ``ExecutionContext.position`` for each event of a trace, or None.
     """
 
     trace: Trace
@@ -95,6 +96,7 @@ class RunLayout:
     element_bytes: Mapping[str, int]
     used: frozenset[str]
     unit_s: float
+    positions: Callable[[Trace], np.ndarray] | None = None
 
     @property
     def n_seeds(self) -> int:

@@ -19,6 +19,7 @@ from decentral.algorithm.base import with_step_scale
 from decentral.errors import Conflict
 from decentral.executor.edge_weights import EdgeWeights
 from decentral.executor.instructions import INSTRUCTIONS, STAGE_INSTRUCTIONS, Actor
+from decentral.optimizer.schedules import at_position
 from decentral.problem.model_state import StateRule, scaled
 from decentral.problem.stage_pass import StagePass, for_problem, read_batches
 from decentral.trace.ops import Op
@@ -44,6 +45,8 @@ class ExecutionContext(NamedTuple):
         step_scale: The factor by which the steps of each worker's optimizer are multiplied, shape ``(total_workers,)``, or None.
         neighbors: The rows of ``Environment.neighbors``, shape ``(total_workers, ports)``, or None without ports.
         model_state: The initial non-trainable state of a model, with a leading seed axis, or None.
+        position: The progress of the run at the current event, in the unit of its learning-rate schedules, or None if they
+            count updates. It is the last array of the context.
         gradient: A function that replaces the problem's gradient oracle, or None. The sequential executor sets it while JAX
             traces the computation of an event.
     """
@@ -60,6 +63,7 @@ class ExecutionContext(NamedTuple):
     step_scale: jax.Array | None = None
     neighbors: Any = None
     model_state: PyTree = None
+    position: Any = None
     gradient: Callable | None = None
 
 
@@ -105,6 +109,8 @@ class Program:
         algorithm = of_worker(algorithm, worker)
         if context.step_scale is not None:
             algorithm = with_step_scale(algorithm, context.step_scale[seed_index * self.n_workers + worker])
+        if context.position is not None:
+            algorithm = at_position(algorithm, context.position)
         if self.model_state is None:
             return algorithm
         algorithm = for_problem(algorithm, self.problem, kind)

@@ -43,6 +43,8 @@ class Tune:
             combinations. The algorithms may then have different numbers of combinations, and each list of numbers must be
             increasing or decreasing. Trials are chosen eight at a time. The first trial uses the hyperparameter values in the
             algorithm's own settings. Where such a value is not in the list to try, the middle of the list is used.
+        problem: Keys of the problem's table that have other values in the trials. For example, ``validation_fraction = 0.1``
+            tunes an ``image_classifier`` on held-out training images, so that only the final run sees the test set.
     """
 
     algorithm: dict[str, Any]
@@ -51,6 +53,7 @@ class Tune:
     target: float | None = None
     direction: str | None = None
     trials: int | None = None
+    problem: dict[str, Any] | None = None
 
     def __post_init__(self) -> None:
         check_integer("tune.seeds", self.seeds)

@@ -69,10 +69,26 @@ def _trials_experiment(experiment: Experiment, trials: Mapping[str, Sequence[Poi
     return dataclasses.replace(
         experiment.with_methods(methods),
         seeds=tuple(range(first_seed, first_seed + n_seeds)),
+        problems=_trial_problems(experiment),
         # Evaluations at given counts of events would count the events of all trials together.
         record=dataclasses.replace(experiment.record, events=None),
         tune=None,
     )
+
+
+def _trial_problems(experiment: Experiment) -> tuple[Any, ...]:
+    changes = _tune_of(experiment).problem
+    if not changes:
+        return experiment.problems
+    if not isinstance(experiment.problems[0], Mapping):
+        message = (
+            "Only a problem that is given as a table, with the key 'kind', can be changed for the trials."
+        )
+        raise Conflict("tune.problem", message, changes)
+    # The cache knows problems by the identity of their table, so all rounds of trials must use the same one.
+    table = {**experiment.problems[0], **changes}
+    key = "trials", id(experiment.problems[0]), repr(changes)
+    return (experiment.cache.get(key, lambda: table)[0],)
 
 
 def _set_up(experiment: Experiment, trials: Mapping[str, list[Point]]) -> dict[str, Trials]:

@@ -8,6 +8,7 @@ from decentral.cluster.faults import Partitions
 from decentral.cluster.links import NodeLinks
 from decentral.errors import Conflict, InvalidInput, warn
 from decentral.live.roles import roles_of
+from decentral.optimizer.schedules import run_unit
 from decentral.protocol import (
     Federated,
     StopAtTime,
@@ -22,6 +23,11 @@ def check_setup(run: Setup) -> None:
     if run.environments[0].requirements.needs_environment:
         message = "Live runs do not support per_neighbor, periods or gradients_per_batch in an algorithm's requirements."
         raise Conflict("algorithm", f"{message} Use the simulator.")
+    if run_unit(run.algorithms[0]):
+        message = (
+            "A live worker does not know the progress of the run. Use the unit 'updates', or the simulator."
+        )
+        raise Conflict("optimizer.schedule.unit", message)
     _check_outages(run)
     _check_settings(run)
     _check_environment(run)

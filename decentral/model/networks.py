@@ -1,16 +1,15 @@
-"""Small neural network problems on built-in data: MLP, RevNet, transformer and mixture of experts."""
+"""Small neural network problems on built-in data: MLP, transformer and mixture of experts."""
 
 from __future__ import annotations
 
 import math
 
 from decentral.data.builtin import labeled, markov
-from decentral.errors import Conflict, check_integer, checks_keywords
+from decentral.errors import check_integer, checks_keywords
 from decentral.model.packaged import TrainingOptions, network_problem
 from decentral.model.training import ModelProblem
 from decentral.model.zoo.layers import Linear
 from decentral.model.zoo.mlp import MLP
-from decentral.model.zoo.revnet import RevNet
 from decentral.model.zoo.transformer import MOST_LAYERS, CausalTransformer, Experts
 
 
@@ -56,11 +55,10 @@ def mlp(
 
     Args:
         n: The number of workers.
-        data: The data set: ``"digits"``, ``"clusters"``, ``"mixture"``, ``"parity"``, ``"teacher"``, ``"mnist"``, ``"cifar10"``
-            or ``"libsvm"``.
-        path: The location of the local files for ``"cifar10"`` and ``"libsvm"``.
-        scaling: The scaling of the pixels of ``"digits"`` and ``"mnist"``. ``"standard"`` (the default) standardizes them, and
-            ``"range"`` maps them to [0, 1].
+        data: The data set: ``"digits"``, ``"clusters"``, ``"mixture"``, ``"parity"``, ``"teacher"``, ``"libsvm"``, or
+            one of the image files of :func:`image_classifier`, such as ``"fashion_mnist"``.
+        path: The file of ``"libsvm"``, or the folder of image files.
+        scaling: The scaling of pixels. ``"standard"`` (the default) standardizes them, and ``"range"`` maps them to [0, 1].
         hidden: The width of each hidden layer.
         activation: The nonlinearity: ``"relu"``, ``"tanh"`` or ``"gelu"``.
         blocks: The number of residual blocks ``x + activation(x W + b)`` that follow the hidden layers. They have the width of
@@ -109,63 +107,6 @@ def mlp(
     network = MLP(math.prod(dataset.shape), hidden, dataset.classes, linear, activation, blocks, reversible)
     options = TrainingOptions(n, partition, alpha, weights, batch_size, sampling, initial, seed, dtype)
     return network_problem("mlp", network, dataset, options)
-
-
-@checks_keywords
-def revnet(
-    n: int,
-    *,
-    data: str = "digits",
-    path: str | None = None,
-    scaling: str | None = None,
-    validation_fraction: float | None = None,
-    widths: tuple[int, ...] = (8, 16),
-    blocks: tuple[int, ...] = (2, 2),
-    initialization: str = "pytorch",
-    partition: str = "iid",
-    alpha: float = 1.0,
-    weights: str = "workers",
-    batch_size: int | None = 32,
-    sampling: str = "replacement",
-    initial: str = "common",
-    seed: int = 0,
-    dtype: str = "float32",
-) -> ModelProblem:
-    """Create an image classification problem for a reversible residual network (RevNet).
-
-    The reversible blocks work on a pair of arrays, called *activation streams*. From input to output, the model consists of:
-
-    - A 3 x 3 convolution with batch normalization and ReLU, whose channels are split into the two streams.
-    - Groups of reversible residual blocks. Each group except the first starts with a downsampling block.
-    - Global average pooling and a dense layer.
-
-    Batch normalization keeps running statistics, which are averaged along with the model and used for evaluation. For
-    RevNet18, set ``widths=(64, 128, 256, 512)`` and ``blocks=(2, 2, 2, 2)``, which gives 10 pipeline stages. Its blocks are those
-    of ``models_RevNet.py`` in https://github.com/stephane-rivaud/PETRA.
-
-    Further arguments, such as ``partition`` and ``batch_size``, are described in :func:`mlp`.
-
-    Args:
-        n: The number of workers.
-        data: The data set: ``"digits"``, ``"mnist"`` or ``"cifar10"``.
-        widths: The number of channels per stream in each group.
-        blocks: The number of blocks in each group, including its downsampling block. The model has ``2 + sum(blocks)`` pipeline
-            stages.
-
-    Raises:
-        InvalidInput: The samples are not images, or ``widths`` and ``blocks`` differ in length.
-    """
-    dataset = labeled(
-        data=data, path=path, scaling=scaling, validation_fraction=validation_fraction, seed=seed
-    )
-    if len(dataset.shape) != 3:
-        raise Conflict(
-            "problem.data",
-            f"revnet needs images, but the samples have shape {dataset.shape}. Use 'digits', 'mnist' or 'cifar10'.",
-        )
-    network = RevNet(dataset.shape[-1], dataset.classes, widths, blocks, Linear(initialization))
-    options = TrainingOptions(n, partition, alpha, weights, batch_size, sampling, initial, seed, dtype)
-    return network_problem("revnet", network, dataset, options)
 
 
 @checks_keywords

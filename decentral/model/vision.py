@@ -1,20 +1,38 @@
-"""The problem ``image_classifier``: a small convolutional network with BatchNorm, dropout and augmentation."""
+"""The problem ``image_classifier``, which combines a built-in network with a data set of images and their augmentation."""
 
 from __future__ import annotations
 
+import math
 import os
-import zipfile
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
 
 import numpy as np
 
 from decentral._internal import files
+from decentral._internal.config.kinds import made
 from decentral.data import partitions
-from decentral.data.datasets import Arrays, Dataset
+from decentral.data.datasets import Arrays
+from decentral.data.images import IMAGE_SETS, Pair, read_images
 from decentral.data.splits import Subset, training_size
-from decentral.errors import Conflict, InvalidInput, check_integer, checks_keywords
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    check_choice,
+    check_flag,
+    check_integer,
+    checks_keywords,
+    suggest,
+)
 from decentral.model.training import ModelProblem
 from decentral.model.zoo.adapter import shared_model
 from decentral.model.zoo.convnet import MOST_CLASSES, ConvNet
+from decentral.model.zoo.layers import Linear
+from decentral.model.zoo.mlp import MLP
+from decentral.model.zoo.network import Network
+from decentral.model.zoo.preprocessing import Preprocessed
+from decentral.model.zoo.resnet import ResNet
 from decentral.problem.checks import random_generator, scikit_table
 
 ARRAY_NAMES = (("images", "labels"), ("x", "y"), ("x_train", "y_train"))
@@ -23,39 +41,41 @@ MOST_COLORS = 4
 _STATISTICS_SAMPLES = 256
 
 
-class _Standardized(Dataset):
-    """Labeled images whose pixels are standardized when they are read, so that a memory-mapped file is not copied."""
+def _mlp(
+    image_shape: tuple[int, ...],
+    classes: int,
+    /,
+    hidden: tuple[int, ...] = (128,),
+    activation: str = "relu",
+    initialization: str = "pytorch",
+    parametrization: str = "standard",
+) -> MLP:
+    linear = Linear(initialization, parametrization=parametrization, mup_bias=1.0)
+    return MLP(math.prod(image_shape), hidden, classes, linear, activation)
 
-    def __init__(self, source: Dataset, mean: np.ndarray, deviation: np.ndarray) -> None:
-        self.source = source
-        self.mean = mean
-        self.deviation = deviation
-        self.prefetch = source.prefetch
 
-    def __len__(self) -> int:
-        return len(self.source)
-
-    def read(self, indices: np.ndarray, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
-        images, labels = self.source.read(indices)
-        return ((images - self.mean) / self.deviation).astype(np.float32), labels
-
-    @property
-    def array_bytes(self) -> int | None:
-        return self.source.array_bytes
+NETWORKS = {
+    "mlp": _mlp,
+    "cnn": ConvNet,
+    "resnet20": partial(ResNet, widths=(16, 32, 64), blocks_per_group=3),
+    "resnet18": ResNet,
+    "revnet18": partial(ResNet, reversible=True),
+}
+"""The function ``(image_shape, classes, **settings)`` that builds each network."""
 
 
 @checks_keywords
 def image_classifier(
     n: int,
     *,
-    data: str | None = None,
-    labels: str | None = None,
-    validation: str | None = None,
-    validation_labels: str | None = None,
-    validation_fraction: float = 0.2,
-    channels: tuple[int, ...] = (16, 32),
-    dropout: float = 0.1,
-    shift: int = 1,
+    network: str | Mapping[str, Any] = "cnn",
+    data: Any = "digits",
+    path: str | None = None,
+    validation: Any = None,
+    validation_fraction: float | None = None,
+    downsample: int = 1,
+    crop: int = 0,
+    flip: bool = False,
     model_state: str = "average",
     compute_dtype: str | None = None,
     batch_size: int = 16,
@@ -65,49 +85,62 @@ def image_classifier(
     weights: str = "workers",
     eval_samples: int = 2048,
     seed: int = 0,
+    dtype: str = "float32",
 ) -> ModelProblem:
-    """Create an image classification problem for a convolutional neural network, on handwritten digits or your own images.
+    """Create an image classification problem from a built-in network, a data set and an augmentation.
 
-    The model is a :class:`ConvNet`, with BatchNorm, dropout and random shifts of the images. The default data are scikit-learn's
-    1,797 handwritten digits of 8 x 8 pixels (Alpaydin and Kaynak 1998, UCI, CC BY 4.0). Each color channel is standardized with
-    the statistics of 256 training images.
-
-    Your own images must have the shape ``(samples, height, width)``. They may have an extra axis of up to 4 color channels,
-    either before the height or after the width. Labels are class indices that start at 0.
+    Each color channel is standardized with the statistics of 256 images. Every block of a network is one pipeline stage.
 
     Args:
         n: The number of workers.
-        data: The path of your own training images, in one of two formats:
+        network: The name of a network, or a table with the name as its ``kind`` and some of these settings:
 
-            - An ``.npz`` file holds images and labels, and is loaded into memory. The names of its two arrays must be
-              (``images``, ``labels``), (``x``, ``y``) or (``x_train``, ``y_train``).
-            - A ``.npy`` file holds only images, and is memory-mapped.
+            - ``"mlp"``: ``hidden``, ``activation``, ``initialization`` and ``parametrization``, as in :func:`mlp`.
+            - ``"cnn"``: ``channels`` and ``dropout``, as in :class:`ConvNet`.
+            - ``"resnet20"`` and ``"resnet18"`` (He et al., 2016), with torchvision's blocks and initialization, a 3 x 3 first
+              convolution and no max pooling: ``widths`` and ``blocks_per_group``. Unlike the paper's ResNet-20, ours has
+              1 x 1 convolutions in the two shortcuts that change the shape.
+            - ``"revnet18"``, the reversible network of https://github.com/stephane-rivaud/PETRA, with the same settings.
 
-        labels: The path of a ``.npy`` file of labels, if ``data`` is a ``.npy`` file.
-        validation: The path of the validation images, in the same form as ``data``. By default, a random part of ``data`` is
-            held out.
-        validation_labels: The path of the validation labels, if ``validation`` is a ``.npy`` file.
-        validation_fraction: The fraction of ``data`` that is held out if there is no ``validation`` file.
-        channels: The number of output channels of each convolutional block.
-        dropout: The dropout rate before the last layer.
-        shift: The largest random shift of a training image in pixels. With 0, there is no augmentation.
+        data: The training images, in one of these forms:
+
+            - ``"digits"``, scikit-learn's 1,797 digits of 8 x 8 pixels (Alpaydin and Kaynak 1998, UCI, CC BY 4.0).
+            - ``"mnist"`` or ``"fashion_mnist"`` in the IDX format, or ``"cifar10"`` or ``"cifar100"`` in the binary format.
+              ``decentral download NAME`` fetches them.
+            - The path of an ``.npz`` file with the arrays (``images``, ``labels``), (``x``, ``y``) or (``x_train``,
+              ``y_train``).
+            - A pair ``(images, labels)`` of arrays, or of paths of ``.npy`` files, which are memory-mapped.
+
+            Your own images have the shape ``(samples, height, width)``. They may have an extra axis of up to 4 colors, either
+            before the height or after the width. Labels are class indices that start at 0.
+        path: The folder of a named data set, or its parent, such as torchvision's ``root``. By default, it is looked for in
+            ``./data``, ``~/data`` and ``/usr/share/datasets``.
+        validation: Your own validation images, in the same form as ``data``. The default is the test set of a named data set.
+        validation_fraction: The fraction of ``data`` that is held out for validation instead, for example for tuning. The
+            default is 0.2 if there is no other validation set.
+        downsample: The side of the squares of pixels that are averaged into one, which makes training cheaper.
+        crop: The black border, in pixels, that a training image gets before a random part of its own size is cut out. It is 4
+            in the usual recipe for CIFAR.
+        flip: Whether half of the training images are mirrored horizontally.
         model_state: With ``"average"``, the BatchNorm statistics are sent and averaged with the model. With ``"local"``, each
             worker keeps its own.
-        compute_dtype: ``"bfloat16"`` runs the forward and backward passes in that precision. The parameters stay float32.
+        compute_dtype: ``"bfloat16"`` runs the forward and backward passes in that precision. The parameters keep ``dtype``.
         batch_size: The number of images in a micro-batch.
         accumulate: The number of micro-batches whose gradients are averaged into one gradient (gradient accumulation).
-        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`).
+        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`). With
+            ``"shared"``, every worker shuffles the whole training set.
         alpha: The concentration of the Dirichlet partition. Small values give each worker few classes.
         weights: With ``"workers"``, all workers have the same weight in the objective. With ``"samples"``, a worker's weight is
             its share of the images.
         eval_samples: The maximum number of validation images to evaluate. They are chosen at even intervals.
         seed: The seed of the validation split and of the partition.
+        dtype: ``"float32"``, or ``"float64"`` if JAX's x64 mode is enabled.
 
     Returns:
         The problem. Its metrics include ``validation_loss`` and ``validation_accuracy``.
 
     Raises:
-        InvalidInput: An argument is out of range, or a file does not hold images and labels in one of these forms.
+        InvalidInput: An argument is out of range, the data set is missing, or a file does not hold images and labels.
 
     Example:
         >>> from decentral.problem import image_classifier
@@ -115,41 +148,40 @@ def image_classifier(
         <ModelProblem image_classifier: 6,138 trainable parameters, 8 workers, 1,438 samples>
     """
     check_integer("problem.batch_size", batch_size)
-    if data is None and labels is None:
-        table = scikit_table("digits.csv.gz")
-        images = table[:, :-1].reshape(-1, 8, 8, 1).astype(np.uint8)
-        targets = table[:, -1].astype(np.int32)
-    else:
-        images, targets = _labeled_images("problem.data", data, "problem.labels", labels)
-    training = Arrays((images, targets), "problem.data")
-    classes = int(targets.max()) + 1
-    if classes < 2:
+    check_choice("problem.partition", partition, (*partitions.PARTITIONS, "shared"))
+    partitions.check_alpha(partition, alpha)
+    (images, targets), held_out = _sources(data, path, validation)
+    classes = 1 + int(targets.max(initial=held_out[1].max() if held_out else 0))
+    if not targets.any():
         raise Conflict("problem.data", "All labels are 0, but classification needs at least two classes.")
-    if validation is None and validation_labels is None:
+    images = _downsampled(images, downsample)
+    training_set = Arrays((images, targets), "problem.data")
+    if held_out and validation_fraction is None:
+        validation_set = Arrays((_downsampled(held_out[0], downsample), held_out[1]), "problem.validation")
+    elif validation is None:
         order = random_generator(seed, "validation split").permutation(len(targets))
-        size = training_size(len(targets), validation_fraction)
+        size = training_size(len(targets), 0.2 if validation_fraction is None else validation_fraction)
         training_rows = np.sort(order[:size])
-        validation_set = Subset(training, np.sort(order[size:]))
-        training = Subset(training, training_rows)
+        validation_set = Subset(training_set, np.sort(order[size:]))
+        training_set = Subset(training_set, training_rows)
         targets = targets[training_rows]
     else:
-        validation_images, validation_targets = _labeled_images(
-            "problem.validation", validation, "problem.validation_labels", validation_labels
+        raise Conflict(
+            "problem.validation_fraction", "Give either validation or validation_fraction, not both."
         )
-        _check_same_format(validation_images, images)
-        validation_set = Arrays((validation_images, validation_targets), "problem.validation")
-        classes = max(classes, int(validation_targets.max()) + 1)
-    mean, deviation = _channel_statistics(training)
-    training = _Standardized(training, mean, deviation)
-    validation_set = _Standardized(validation_set, mean, deviation)
-    parts = partitions.partition(
-        targets, n, partition, random_generator(seed, "partition"), alpha, at_least=batch_size
-    )
-    network = ConvNet(images.shape[1:], classes, channels, dropout, shift)
+
+    def split(shards: int) -> list[np.ndarray]:
+        rng = random_generator(seed, "partition")
+        return partitions.partition(targets, shards, partition, rng, alpha, at_least=batch_size)
+
+    check_integer("problem.crop", crop, 0, min(images.shape[1:3]) - 1)
+    check_flag("problem.flip", flip)
+    preprocessed = Preprocessed(_network(network, images, classes), *_channel_statistics(images), crop, flip)
     return ModelProblem(
-        shared_model(network, compute_dtype=compute_dtype),
-        training,
-        partition=parts,
+        shared_model(preprocessed, dtype=dtype, compute_dtype=compute_dtype),
+        training_set,
+        n=n,
+        partition="shared" if partition == "shared" else split,
         batch_size=batch_size,
         accumulate=accumulate,
         validation=validation_set,
@@ -157,7 +189,44 @@ def image_classifier(
         weights=weights,
         eval_samples=eval_samples,
         eval_batch_size=max(batch_size, 128),
+        transposed_activations=False,
         name="image_classifier",
+    )
+
+
+def _network(table: str | Mapping[str, Any], images: np.ndarray, classes: int) -> Network:
+    builders = {kind: partial(build, images.shape[1:], classes) for kind, build in NETWORKS.items()}
+    return made("problem.network", table, builders, ())
+
+
+def _sources(data: Any, path: str | None, validation: Any) -> tuple[Pair, Pair | None]:
+    """Return the labeled training images, and the validation images if there are any."""
+    name = data if isinstance(data, str) else None
+    held_out = None
+    if name in IMAGE_SETS:
+        training, held_out = read_images(name, path)
+    elif path is not None:
+        raise Conflict(
+            "problem.path", f"Only {', '.join(IMAGE_SETS)} are read from a folder. Remove problem.path.", path
+        )
+    elif name == "digits":
+        table = scikit_table("digits.csv.gz")
+        training = table[:, :-1].reshape(-1, 8, 8, 1).astype(np.uint8), table[:, -1].astype(np.int32)
+    else:
+        training = _labeled_images("problem.data", data)
+    if validation is not None:
+        held_out = _labeled_images("problem.validation", validation)
+        _check_same_format(held_out[0], training[0])
+    return training, held_out
+
+
+def _downsampled(images: np.ndarray, side: int) -> np.ndarray:
+    """Average squares of pixels, rounding down for integers, and drop the incomplete ones at the edges."""
+    if check_integer("problem.downsample", side, 1, min(images.shape[1:3])) == 1:
+        return images
+    squares = np.lib.stride_tricks.sliding_window_view(images, (side, side), (1, 2))[:, ::side, ::side]
+    return (np.einsum("...ij->...", squares, dtype=np.float32, casting="unsafe") / side**2).astype(
+        images.dtype
     )
 
 
@@ -175,55 +244,40 @@ def _check_same_format(validation: np.ndarray, training: np.ndarray) -> None:
         )
 
 
-def _channel_statistics(dataset: Dataset) -> tuple[np.ndarray, np.ndarray]:
+def _channel_statistics(images: np.ndarray) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Estimate each color's mean and standard deviation, which is 1 for a constant color."""
-    rows = np.unique(np.arange(_STATISTICS_SAMPLES) * len(dataset) // _STATISTICS_SAMPLES)
-    pixels, _ = dataset.read(rows)
+    pixels = images[np.unique(np.arange(_STATISTICS_SAMPLES) * len(images) // _STATISTICS_SAMPLES)]
     mean = pixels.mean((0, 1, 2), np.float64)
     deviation = pixels.std((0, 1, 2), np.float64)
-    return mean, np.where(deviation > 0, deviation, 1.0)
+    return tuple(mean.tolist()), tuple(np.where(deviation > 0, deviation, 1.0).tolist())
 
 
-def _labeled_images(
-    name: str, path: str | None, labels_name: str, labels_path: str | None
-) -> tuple[np.ndarray, np.ndarray]:
-    """Load images ``(samples, height, width, colors)`` and their int32 labels.
-
-    ``name`` and ``labels_name`` are the settings that errors blame for the two paths.
-    """
-    allowed = "an .npz file with the arrays images and labels, or a .npy file of images"
-    suffix = os.path.splitext(path or "")[1].lower()
-    if path is None or suffix not in (".npz", ".npy"):
-        raise InvalidInput(name, path, allowed, "Write one with numpy.savez(path, images=..., labels=...).")
-    if suffix == ".npz":
-        if labels_path is not None:
-            message = (
-                f"The labels are read from the .npz file {path}, so the separate label file {labels_path} would not be used. "
-                f"Remove {labels_name}."
-            )
-            raise Conflict(labels_name, message, got=labels_path)
-        with files.reading(path, name, allowed) as file, zipfile.ZipFile(file) as archive:
-            stored_names = [entry.removesuffix(".npy") for entry in archive.namelist()]
-        # ARRAY_NAMES lists the accepted pairs of names for the images and the labels.
-        keys = next((pair for pair in ARRAY_NAMES if set(pair) <= set(stored_names)), None)
+def _labeled_images(name: str, source: Any) -> Pair:
+    """Load the user's images ``(samples, height, width, colors)`` and their int32 labels. Errors blame ``name``."""
+    allowed = (
+        f"one of digits, {', '.join(IMAGE_SETS)}, an .npz file with the arrays images and labels, "
+        "or a pair (images, labels) of arrays or .npy files"
+    )
+    if isinstance(source, tuple | list) and len(source) == 2:
+        images, labels = (_array(name, item) for item in source)
+    elif isinstance(source, str | os.PathLike) and os.fspath(source).lower().endswith(".npz"):
+        arrays = files.open_arrays(source, name, allowed)
+        keys = next((pair for pair in ARRAY_NAMES if set(pair) <= set(arrays)), None)
         if keys is None:
             raise InvalidInput(
-                name, str(path), allowed, f"This file holds the arrays {stored_names} instead."
+                name, str(source), allowed, f"This file holds the arrays {list(arrays)} instead."
             )
-        arrays = files.read_arrays(path, name, allowed, only=keys)
-        labels_name = name  # Errors in the labels now concern the same file.
         images, labels = (arrays[key] for key in keys)
     else:
-        allowed_labels = f"a .npy file with the labels of {path}"
-        if labels_path is None:
-            raise Conflict(
-                labels_name, f"A .npy file holds only the images. Set {labels_name} to {allowed_labels}."
-            )
-        with files.reading(path, name, allowed):
-            images = np.asarray(np.lib.format.open_memmap(path, "r"))
-        with files.reading(labels_path, labels_name, allowed_labels) as file:
-            labels = files.read_array(file, os.path.getsize(labels_path))
-    return _checked_images(name, images), _checked_labels(labels_name, labels, len(images))
+        raise InvalidInput(name, source, allowed, suggest(str(source), ["digits", *IMAGE_SETS]))
+    return _checked_images(name, images), _checked_labels(name, labels, len(images))
+
+
+def _array(name: str, source: Any) -> np.ndarray:
+    if not isinstance(source, str | os.PathLike):
+        return np.asarray(source)
+    with files.reading(source, name, "a .npy file"):
+        return np.asarray(np.lib.format.open_memmap(source, "r"))
 
 
 def _checked_images(name: str, array: np.ndarray) -> np.ndarray:

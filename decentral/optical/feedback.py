@@ -94,8 +94,8 @@ class Feedback:
             - ``"ternary"`` keeps the entries whose magnitude exceeds ``threshold``, and replaces each by its sign times the mean
               magnitude of the kept entries.
         k: The number of entries that ``"top_k"`` keeps. Ties go to the lower index.
-        threshold: The threshold of ``"ternary"``. For C > 2 classes, it must exceed 1/C, which is about the error of each wrong
-            class at initialization. A lower threshold would keep all these errors, and they would dominate the error of the
+        threshold: The threshold of ``"ternary"``. For C > 2 classes, it should exceed 1/C, which is about the error of each wrong
+            class at initialization. A lower threshold keeps all these errors, which at first dominate the error of the
             correct class. The default is 2/C for C outputs, limited to the range from 0.2 to 0.5.
         snr: The signal-to-noise ratio of the feedback, or None for no noise. Gaussian noise is added to each sample's signal,
             with a standard deviation of the signal's root mean square divided by ``snr``.
@@ -175,7 +175,7 @@ class Feedback:
                 "Remove the feedback, or choose a gradient-based algorithm."
             )
             raise Conflict("feedback", message, self.kind)
-        _checked_stages(self, problem)
+        _check_threshold(self, _checked_stages(self, problem))
 
     def as_dict(self) -> dict[str, Any]:
         """Return the settings that are not None as a dict, as they are written under ``feedback`` in an experiment file."""
@@ -537,7 +537,6 @@ def _checked_stages(feedback: Feedback, problem: Problem) -> Stages:
     ``scores`` describes that of the last layer.
     """
     stages = required_stages(problem, f"The feedback {feedback.kind!r}")
-    _check_threshold(feedback, stages)
     leading_shape = stages.scores.shape[:-1] or stages.scores.shape
     # A layer's width is the length of its feedback signal, which is 0 if no output can take one.
     widths = stages.widths
@@ -569,12 +568,9 @@ def _check_threshold(feedback: Feedback, stages: Stages) -> None:
     if classes <= 2:  # A single wrong class cannot outweigh the correct one.
         return
     if feedback.threshold is not None and has_classes and feedback.threshold <= 1 / classes:
-        raise InvalidInput(
-            "feedback.threshold",
-            feedback.threshold,
-            f"above 1/C = {1 / classes:g} for {classes} classes",
-            "At initialization, every wrong class has an error of about 1/C. A threshold of 1/C or less keeps all "
-            "these errors, which gives every sample nearly the same feedback.",
+        warn(
+            f"feedback.threshold = {feedback.threshold:g} is not above 1/C = {1 / classes:g}, the initial error of every wrong "
+            "class. All samples then get similar feedback at first, so training may start slowly or fail."
         )
 
 

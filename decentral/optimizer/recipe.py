@@ -22,6 +22,8 @@ class Recipe:
 
     kind: Any
     arguments: dict[str, Any]
+    static_arguments: tuple[str, ...] = ()
+    """The arguments that JAX does not trace, even if they are floats."""
     binding: Binding = Binding()
     """The layouts and the µP roles of the tensors, once an optimizer has been bound to a problem."""
 
@@ -31,7 +33,11 @@ class Recipe:
         The children are the values that JAX may trace: the floating-point arguments and an optimizer's learning-rate schedule.
         Everything else is static data.
         """
-        fixed = {name: value for name, value in self.arguments.items() if _is_fixed(value)}
+        fixed = {
+            name: value
+            for name, value in self.arguments.items()
+            if name in self.static_arguments or _is_fixed(value)
+        }
         traced = {name: value for name, value in self.arguments.items() if name not in fixed}
         children = [(jax.tree_util.GetAttrKey(name), value) for name, value in traced.items()]
         return children, (self.kind, tuple(traced), tuple(fixed.items()), self.binding)

@@ -1,9 +1,11 @@
-"""Learning-rate schedules."""
+"""Learning-rate schedules. Their lengths are described in updates, but may be in any of the ``UNITS``."""
 
 from __future__ import annotations
 
+import copy
 import inspect
 import itertools
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -11,18 +13,25 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from decentral.errors import Conflict, InvalidInput, check_choice, suggest
+from decentral._internal.pytrees import PyTree
+from decentral.errors import Conflict, InvalidInput, check_choice, check_number, suggest
 from decentral.optimizer.recipe import Recipe, check_hyperparameter
 
+UNITS = ("updates", "gradients", "samples", "epochs", "tokens", "seconds", "budget")
+"""The units in which a schedule may be stated."""
+_LENGTHS = ("steps", "warmup_steps", "decay_steps")
+_POSITION = "position"
+"""The entry of a schedule's arguments that :func:`at_position` sets, and that replaces the count of updates."""
 
-def _after_warmup(warmup_steps: int, schedule: optax.Schedule) -> optax.Schedule:
+
+def _after_warmup(warmup_steps: float, schedule: optax.Schedule) -> optax.Schedule:
     """Prepend a linear warm-up from 0 to 1. ``schedule`` counts its steps from the end of it."""
     if warmup_steps == 0:
         return schedule
     return optax.join_schedules([optax.linear_schedule(0.0, 1.0, warmup_steps), schedule], [warmup_steps])
 
 
-def constant(warmup_steps: int = 0) -> optax.Schedule:
+def constant(warmup_steps: float = 0) -> optax.Schedule:
     """Return a schedule whose learning-rate factor rises linearly from 0 to 1 in ``warmup_steps`` updates and then stays at 1.
 
     Args:
@@ -31,7 +40,7 @@ def constant(warmup_steps: int = 0) -> optax.Schedule:
     return _after_warmup(warmup_steps, optax.constant_schedule(1.0))
 
 
-def step(milestones: Sequence[int], decay: float = 0.1, warmup_steps: int = 0) -> optax.Schedule:
+def step(milestones: Sequence[float], decay: float = 0.1, warmup_steps: float = 0) -> optax.Schedule:
     """Return a learning-rate schedule that decays in steps, after an optional linear warm-up from 0 to 1.
 
     The schedule maps the number of updates so far to a factor that multiplies the learning rate.
@@ -49,7 +58,7 @@ def step(milestones: Sequence[int], decay: float = 0.1, warmup_steps: int = 0) -
 
 
 def goyal(
-    warmup_steps: int, factor: float = 1.0, milestones: Sequence[int] = (), decay: float = 0.1
+    warmup_steps: float, factor: float = 1.0, milestones: Sequence[float] = (), decay: float = 0.1
 ) -> optax.Schedule:
     """Return a learning-rate schedule with a linear warm-up from 1 to ``factor``, followed by step decay.
 
@@ -71,7 +80,7 @@ def goyal(
     return lambda count: (warm(count) if warmup_steps else factor) * decayed(count)
 
 
-def cosine(steps: int, final: float = 0.0, warmup_steps: int = 0) -> optax.Schedule:
+def cosine(steps: float, final: float = 0.0, warmup_steps: float = 0) -> optax.Schedule:
     """Return a learning-rate schedule with a linear warm-up to 1 and a cosine decay that ends at ``final`` at update ``steps``.
 
     This is ``optax.warmup_cosine_decay_schedule``. As there, ``steps`` includes the warm-up.
@@ -84,7 +93,7 @@ def cosine(steps: int, final: float = 0.0, warmup_steps: int = 0) -> optax.Sched
     return _after_warmup(warmup_steps, optax.cosine_decay_schedule(1.0, steps - warmup_steps, final))
 
 
-def linear(steps: int, final: float = 0.0, warmup_steps: int = 0) -> optax.Schedule:
+def linear(steps: float, final: float = 0.0, warmup_steps: float = 0) -> optax.Schedule:
     """Return a learning-rate schedule with a linear warm-up to 1 and a linear decay to ``final`` at update ``steps``.
 
     Args:
@@ -95,7 +104,7 @@ def linear(steps: int, final: float = 0.0, warmup_steps: int = 0) -> optax.Sched
     return _after_warmup(warmup_steps, optax.linear_schedule(1.0, final, steps - warmup_steps))
 
 
-def wsd(steps: int, decay_steps: int, final: float = 0.0, warmup_steps: int = 0) -> optax.Schedule:
+def wsd(steps: float, decay_steps: float, final: float = 0.0, warmup_steps: float = 0) -> optax.Schedule:
     """Return a warmup-stable-decay learning-rate schedule, which rises to 1, stays constant, and decays linearly to ``final``.
 
     The decay takes the last ``decay_steps`` of the ``steps`` updates.
@@ -117,26 +126,44 @@ SCHEDULES: dict[str, Callable[..., optax.Schedule]] = {
 
 @jax.tree_util.register_pytree_with_keys_class
 class LearningRateSchedule(Recipe):
-    """A factor that multiplies the learning rate, as a function of the number of updates that the optimizer has made.
+    """A factor that multiplies the learning rate, as a function of the progress of training.
 
-    For a worker's (inner) optimizer, the updates are its local steps. For an outer optimizer, they are the outer steps. A warm-up
-    starts at the factor 0, as in optax, so the first update changes only the optimizer's state, such as its momentum.
+    A warm-up starts at the factor 0, as in optax, so the first update changes only the optimizer's state, such as its momentum.
 
-    Floating-point arguments are pytree leaves, so one batched simulation can try several values of them. Step counts are static,
+    Factors such as ``final`` are pytree leaves, so one batched simulation can try several values of them. Lengths are static,
     so changing one causes a new compilation.
 
     Args:
         kind: The name of the schedule: "constant", "step", "goyal", "cosine", "linear" or "wsd" (see :doc:`/optimizers`).
+        unit: The unit of ``steps``, ``warmup_steps``, ``decay_steps`` and ``milestones``.
+
+            - ``"updates"`` counts the steps of this optimizer, such as one worker's local steps, or the outer steps.
+            - ``"gradients"``, ``"samples"``, ``"epochs"`` and ``"tokens"`` count what all workers together have applied
+              before the instant of an update, as the stops of the same names do.
+            - ``"seconds"`` is the simulated time.
+            - ``"budget"`` is the fraction of all gradients of the run. ``steps`` then defaults to 1.
+
         **arguments: The arguments of the function with that name in this module, such as ``steps`` and ``warmup_steps``.
 
     Raises:
-        InvalidInput: The kind or an argument is unknown, a step count or a factor is out of range, the milestones do not increase
+        InvalidInput: The kind or an argument is unknown, a length or a factor is out of range, the milestones do not increase
             or are inside the warm-up, or the phases do not fit into ``steps``.
+
+    Example:
+        >>> from decentral import LearningRateSchedule
+        >>> schedule = LearningRateSchedule("step", unit="epochs", warmup_steps=5, milestones=[150, 225])
+        >>> print(f"{schedule(2.5):.2f} {schedule(200):.2f}")
+        0.50 0.10
     """
 
-    def __init__(self, kind: str, **arguments: Any) -> None:
+    static_arguments = _LENGTHS
+
+    def __init__(self, kind: str, unit: str = "updates", **arguments: Any) -> None:
         check_choice("optimizer.schedule.kind", kind, SCHEDULES)
+        check_choice("optimizer.schedule.unit", unit, UNITS)
         parameters = inspect.signature(SCHEDULES[kind]).parameters
+        if unit == "budget" and "steps" in parameters:
+            arguments.setdefault("steps", 1)
         for name, value in arguments.items():
             key = f"optimizer.schedule.{name}"
             if name not in parameters:
@@ -144,17 +171,15 @@ class LearningRateSchedule(Recipe):
                     key,
                     value,
                     f"only the arguments of the schedule {kind!r}, which has no {name!r}",
-                    suggest(name, parameters),
+                    suggest(name, [*parameters, "unit"]),
                 )
             if name == "milestones":
-                arguments[name] = _milestones(key, value, arguments.get("warmup_steps", 0))
-            elif name in ("steps", "warmup_steps", "decay_steps"):
-                minimum = 0 if name == "warmup_steps" else 1
-                if type(value) is not int or value < minimum:
-                    raise InvalidInput(key, value, f"an integer, at least {minimum}")
+                arguments[name] = _milestones(key, value, unit)
+            elif name in _LENGTHS:
+                _check_length(key, value, unit, may_be_zero=name == "warmup_steps")
             else:
                 arguments[name] = check_hyperparameter(key, value)
-        defaults = {}
+        defaults = {} if unit == "updates" else {"unit": unit}
         for name, parameter in parameters.items():
             if parameter.default is not inspect.Parameter.empty:
                 defaults[name] = parameter.default
@@ -165,32 +190,84 @@ class LearningRateSchedule(Recipe):
                 )
         self.kind = kind
         self.arguments = defaults | arguments
-        # The decay takes at least one step. A schedule without `steps` always passes this check.
-        min_total_steps = arguments.get("warmup_steps", 0) + arguments.get("decay_steps", 1)
-        if arguments.get("steps", min_total_steps) < min_total_steps:
-            advice = "The setting steps is the total number of updates, so it must cover both the warm-up and the decay."
-            raise InvalidInput(
-                "optimizer.schedule.steps", arguments["steps"], f"at least {min_total_steps}", advice
-            )
+        _check_phases(arguments)
+
+    @property
+    def unit(self) -> str:
+        """The unit of the schedule's lengths."""
+        return self.arguments.get("unit", "updates")
 
     def __call__(self, count: Any) -> Any:
-        """Return the factor that multiplies the learning rate after ``count`` updates. JAX may trace the count."""
+        """Return the factor that multiplies the learning rate after ``count`` units. JAX may trace the count."""
+        arguments = dict(self.arguments)
+        arguments.pop("unit", None)
         # With an int32 count, JAX would compute the factor in float32 even if the parameters are float64.
-        return SCHEDULES[self.kind](**self.arguments)(jnp.asarray(count, dtype=float))
+        position = arguments.pop(_POSITION, jnp.asarray(count, dtype=float))
+        return SCHEDULES[self.kind](**arguments)(position)
 
 
-def _milestones(key: str, value: Any, warmup_steps: Any) -> tuple[int, ...]:
-    is_list = isinstance(value, Sequence) and not isinstance(value, str)
-    are_positive = is_list and all(type(count) is int and count > 0 for count in value)
-    if not are_positive or any(earlier >= later for earlier, later in itertools.pairwise(value)):
-        raise InvalidInput(key, value, "a strictly increasing list of positive integers")
-    if value and isinstance(warmup_steps, int) and int(value[0]) < warmup_steps:
+def _check_length(key: str, value: Any, unit: str, *, may_be_zero: bool = False) -> None:
+    if unit == "updates" and type(value) is not int:
         raise InvalidInput(
-            key,
-            value,
-            f"update counts of at least warmup_steps = {warmup_steps}, so that none is in the warm-up",
+            key, value, "an integer number of updates", "For another unit, set the schedule's unit."
         )
+    check_number(key, value, high=1.0 if unit == "budget" else math.inf, above=not may_be_zero)
+
+
+def _milestones(key: str, value: Any, unit: str) -> tuple[float, ...]:
+    allowed = "a strictly increasing list of positive numbers"
+    if isinstance(value, str) or not isinstance(value, Sequence):
+        raise InvalidInput(key, value, allowed)
+    for milestone in value:
+        _check_length(key, milestone, unit)
+    if any(earlier >= later for earlier, later in itertools.pairwise(value)):
+        raise InvalidInput(key, value, allowed)
     return tuple(value)
+
+
+def _check_phases(arguments: Mapping[str, Any]) -> None:
+    """Check that the warm-up ends before the decay begins."""
+    warmup_steps = arguments.get("warmup_steps", 0)
+    milestones = arguments.get("milestones")
+    if milestones and milestones[0] < warmup_steps:
+        allowed = f"values of at least warmup_steps = {warmup_steps}, so that none is in the warm-up"
+        raise InvalidInput("optimizer.schedule.milestones", list(milestones), allowed)
+    steps = arguments.get("steps", math.inf)
+    if steps <= warmup_steps or steps < warmup_steps + arguments.get("decay_steps", 0):
+        allowed = f"a total length that covers the warm-up of {warmup_steps} and the decay"
+        raise InvalidInput("optimizer.schedule.steps", steps, allowed)
+
+
+def _is_schedule(node: object) -> bool:
+    return isinstance(node, LearningRateSchedule)
+
+
+def schedules_of(tree: PyTree) -> list[LearningRateSchedule]:
+    """Return the schedules anywhere in an algorithm or an optimizer."""
+    return list(filter(_is_schedule, jax.tree.leaves(tree, is_leaf=_is_schedule)))
+
+
+def run_unit(algorithm: PyTree) -> str | None:
+    """Return the unit of the schedules that follow the run instead of an optimizer's updates, or None."""
+    units = sorted({schedule.unit for schedule in schedules_of(algorithm)} - {"updates"})
+    if len(units) > 1:
+        raise Conflict(
+            "optimizer.schedule.unit", f"The schedules have the units {units}. Give them the same one."
+        )
+    return units[0] if units else None
+
+
+def at_position(tree: PyTree, position: Any) -> PyTree:
+    """Return a copy of an algorithm or an optimizer whose schedules of the run are at ``position``."""
+
+    def positioned(node: Any) -> Any:
+        if not _is_schedule(node) or node.unit == "updates":
+            return node
+        schedule = copy.copy(node)
+        schedule.arguments = node.arguments | {_POSITION: position}
+        return schedule
+
+    return jax.tree.map(positioned, tree, is_leaf=_is_schedule)
 
 
 def times(factor: Any, schedule: optax.Schedule | None) -> Any:

@@ -56,7 +56,6 @@ __all__ = [
     "partition",
     "quadratic",
     "reversible",
-    "revnet",
     "softmax_from_arrays",
     "stack_shards",
     "transformer",

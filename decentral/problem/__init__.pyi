@@ -16,7 +16,6 @@ from decentral.model.language import language_model as language_model
 from decentral.model.losses import WeightedMean as WeightedMean
 from decentral.model.networks import mlp as mlp
 from decentral.model.networks import moe as moe
-from decentral.model.networks import revnet as revnet
 from decentral.model.networks import transformer as transformer
 from decentral.model.stage_functions import Stage as Stage
 from decentral.model.stage_functions import reversible as reversible

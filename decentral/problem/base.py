@@ -43,7 +43,6 @@ PROBLEMS = Kinds.of(
     mlp="mlp",
     transformer="transformer",
     moe="moe",
-    revnet="revnet",
 )
 """The function that builds each problem, by its ``kind`` in a spec. Use ``decentral.register`` to add your own."""
 PROBED_SAMPLES = 256

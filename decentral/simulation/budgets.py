@@ -1,10 +1,12 @@
-"""Conversion of a budget of rounds, samples, epochs or tokens to the number of gradients at which a protocol stops."""
+"""Conversion between gradients and the other units of stops and schedules, such as rounds, epochs and tokens."""
 
 from __future__ import annotations
 
 import dataclasses
 import math
 from collections.abc import Sequence
+
+import numpy as np
 
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import declared_requirements
@@ -16,13 +18,11 @@ from decentral.protocol import (
     Environment,
     Protocol,
     Stop,
-    StopAtEpochs,
     StopAtGradients,
     StopAtRounds,
-    StopAtTokens,
 )
 from decentral.protocol.base import traits_of
-from decentral.protocol.stop import Budget
+from decentral.trace.trace import Trace
 
 _OTHER_STOP = "Set the stop to a simulated time or a number of gradients instead."
 
@@ -60,7 +60,7 @@ def resolved_stop(
     if "dual_exchange" in requirements.patterns:
         reason = f"{type(algorithm).__name__} also computes gradients for its messages, which a budget of {unit} cannot count."
         raise Conflict(name, f"{reason} {_OTHER_STOP}", amount)
-    counts = {_gradients(stop, name, amount, problem) for problem in problems}
+    counts = {_gradients(unit, amount, problem) for problem in problems}
     if len(counts) > 1:
         reason = (
             f"The problems of the seeds need {min(counts):,} to {max(counts):,} gradients for this budget"
@@ -73,22 +73,50 @@ def resolved_stop(
     return StopAtGradients(counts.pop() * requirements.gradients_per_batch)
 
 
-def _gradients(stop: Budget, name: str, amount: float, problem: Problem) -> int:
-    """Return the gradients that use up ``amount`` of the stop's unit. ``name`` is its key in errors."""
-    samples = amount
+def schedule_positions(
+    unit: str, problems: Sequence[Problem], gradients_per_batch: int, trace: Trace
+) -> np.ndarray:
+    """Return the progress in a schedule's unit before the instant of each event, for a trace in any order."""
+    if unit == "seconds":
+        return trace.time_s
+    positions = np.zeros(len(trace))
+    event, worker = trace.applied
+    seed_of_gradient, worker_in_seed = np.divmod(worker, trace.n_workers)
+    time_s = trace.time_s[event]
+    by_time = np.argsort(time_s)
+    for seed_index, problem in enumerate(problems):
+        gradients = by_time[seed_of_gradient[by_time] == seed_index]
+        totals = np.arange(len(gradients) + 1.0)
+        if unit == "budget":
+            totals /= max(1, len(gradients))
+        elif unit != "gradients":
+            divisor = samples_per_unit(unit, problem, "optimizer.schedule.unit") * gradients_per_batch
+            totals[1:] = np.cumsum(problem.samples_of_workers[worker_in_seed[gradients]]) / divisor
+        is_of_seed = trace.seed_of_event == seed_index
+        positions[is_of_seed] = totals[np.searchsorted(time_s[gradients], trace.time_s[is_of_seed])]
+    return positions
+
+
+def samples_per_unit(unit: str, problem: Problem, name: str) -> float:
+    """Return the samples in one of the units ``"samples"``, ``"epochs"`` and ``"tokens"``. Errors blame ``name``."""
     if problem.samples_per_epoch is None:
-        reason = f"Stopping by samples, epochs or tokens needs a fixed data set, but the problem {problem.name!r} has none."
-        raise Conflict(name, f"{reason} {_OTHER_STOP}", amount)
-    if isinstance(stop, StopAtEpochs):
-        samples = amount * problem.samples_per_epoch
-    elif isinstance(stop, StopAtTokens):
-        if problem.tokens_per_sample is None:
-            message = (
-                f"The problem {problem.name!r} does not count tokens. Train on decentral.problem.Tokens, pass tokens_per_sample "
-                "to Problem.from_loss, or stop by time, gradients, samples or epochs."
-            )
-            raise Conflict(name, message, amount)
-        samples = amount / problem.tokens_per_sample
+        reason = f"Counting samples, epochs or tokens needs a fixed data set, but the problem {problem.name!r} has none."
+        raise Conflict(name, f"{reason} Count simulated seconds or gradients instead.")
+    if unit != "tokens":
+        return problem.samples_per_epoch if unit == "epochs" else 1
+    if problem.tokens_per_sample is None:
+        message = (
+            f"The problem {problem.name!r} does not count tokens. Train on decentral.problem.Tokens, pass tokens_per_sample "
+            "to Problem.from_loss, or count samples or epochs instead."
+        )
+        raise Conflict(name, message)
+    return 1 / problem.tokens_per_sample
+
+
+def _gradients(unit: str, amount: float, problem: Problem) -> int:
+    """Return the gradients that use up ``amount`` of a budget's unit."""
+    name = f"stop.{unit}"
+    samples = amount * samples_per_unit(unit, problem, name)
     batch_sizes = problem.samples_of_workers
     if batch_sizes.min() != batch_sizes.max():
         message = (

@@ -75,7 +75,7 @@ class Fingerprint(NamedTuple):
             "their executor, algorithm, kind of optimizer or initial state": tree_hash(self.states),
             _HYPERPARAMETERS: tree_hash(self.algorithms),
             "their events before the earlier stop": events.hexdigest(self.events, 0.0),
-            "their seeds, or in weights that depend on the rates of the whole run (rescale)": tree_hash(
+            "their seeds, or in values that depend on the whole run (rescale, or a schedule over the budget)": tree_hash(
                 self.weights
             ),
             _BATCHING: repr(self.batching),

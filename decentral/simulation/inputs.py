@@ -29,6 +29,7 @@ from decentral.errors import (
 from decentral.executor.devices import Devices, as_devices
 from decentral.executor.memory import size_of
 from decentral.executor.start import starts_differ
+from decentral.optimizer.schedules import run_unit
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.protocol.stop import as_stop
@@ -365,7 +366,7 @@ def _setup(
         devices=inputs.devices,
         trace_name=method.name,
         executor=executor,
-        may_stream=may_stream and executor == "batched",
+        may_stream=may_stream and executor == "batched" and run_unit(algorithm) is None,
         tuned=method.tuned,
     )
     return dataclasses.replace(setup, size=setup.checked_size(data_sets=inputs.n_data_sets))

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -28,10 +29,12 @@ from decentral.executor.memory import size_of
 from decentral.executor.program import ExecutionContext, Program, stack_algorithms
 from decentral.executor.start import Start, initial_model_states
 from decentral.executor.targets import Targets, targets_of
+from decentral.optimizer.schedules import run_unit
 from decentral.problem import stack_shards
 from decentral.problem.pipelining import check_same_stages
 from decentral.protocol import Requirements
 from decentral.simulation.agreement import require_same_on_ranks
+from decentral.simulation.budgets import schedule_positions
 from decentral.simulation.feedback import feedback_keys
 from decentral.simulation.fingerprint import Fingerprint
 from decentral.simulation.setup import Setup, check_workers
@@ -145,6 +148,7 @@ class Simulation:
 
         # `start` creates the initial states, and `targets` has the held-out data and the optima for metrics.
         self.start = Start(trace, self.problems, self.program, self.models, self.served, self.setup.initial)
+        self.positions = self._positions()
         self.context = self._context(algorithm, self._shards(is_batched), weights, neighbors)
         self.rates = relative_rates(trace, self.models)
         self.targets = self._targets()
@@ -168,7 +172,15 @@ class Simulation:
             element_bytes=self.element_bytes,
             unit_s=self.unit_s,
             used=frozenset(used_banks),
+            positions=self.positions,
         )
+
+    def _positions(self) -> Callable[[Trace], np.ndarray] | None:
+        """Return the function that places events on the learning-rate schedules, if these follow the run."""
+        unit = run_unit(self.algorithms[0])
+        if unit is None:
+            return None
+        return partial(schedule_positions, unit, self.problems, self.program.gradients_per_batch)
 
     def _program(self, hyperparameters_differ: bool, is_batched: bool) -> Program:
         """Return the static configuration that determines the compiled code."""
@@ -280,6 +292,7 @@ class Simulation:
             step_scale=scales.steps,
             neighbors=neighbors,
             model_state=initial_model_states(self.problems),
+            position=None if self.positions is None else np.zeros((), self.dtype),
         )
         return jax.tree.map(jnp.asarray, context)
 
@@ -518,6 +531,7 @@ class Simulation:
             self.context._replace(algorithm=None, shards=None, model_state=None),
             self.targets.recorded,
             self.unit_s,
+            self.positions and self.positions(self.window.trace)[: len(done)],
         )
         return Fingerprint(
             past=self._past_windows.copy(),

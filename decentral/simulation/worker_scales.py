@@ -22,6 +22,7 @@ from decentral.algorithm.averaging import accumulators_of
 from decentral.algorithm.base import WithOptimizer, optimizers_of, settings_of, with_step_scale
 from decentral.errors import Conflict
 from decentral.executor.program import Program, of_first_worker
+from decentral.optimizer.schedules import at_position
 from decentral.problem import Problem
 from decentral.simulation.weights import worker_weights
 from decentral.trace.ops import AVERAGE, PUSH
@@ -31,6 +32,9 @@ _LARGE_GRADIENT = 1e6
 """The size of a gradient's entries that exceeds any useful clipping threshold."""
 _PROBE_STEPS = 3
 """The number of steps that show how an optimizer treats a gradient. The first step of a warm-up is zero."""
+
+_PROBE_POSITION = 0.01
+"""An early point of a schedule of the run, at which its factor is positive."""
 
 
 class WorkerScales(NamedTuple):
@@ -148,7 +152,8 @@ def _response(algorithm: Algorithm, problem: Problem) -> _Response:
     optimizer = optimizers_of(algorithm).get("optimizer")
     if optimizer is None:
         return _Response.PROPORTIONAL
-    transformation = optimizer.transformation()
+    # A schedule of the run may be 0 after a few units, which would hide the optimizer's response.
+    transformation = at_position(optimizer, _PROBE_POSITION).transformation()
     params = _small_params(problem)
 
     @jax.jit

@@ -34,6 +34,8 @@ TIERS = {
     "exact": "a deterministic computation",
     "convex": "simulations of convex problems",
     "toy network": "simulations of small neural networks, which can show a mechanism but cannot reproduce a published result",
+    "real data": "simulations of small neural networks on real images or text, which can show a paper's effect but not its "
+    "numbers",
     "network on GPU": "simulations of neural networks of a realistic size",
 }
 """The kinds of evidence with which a statement is checked."""
@@ -157,7 +159,7 @@ class Claim:
         """The verdict as it is printed, which is worded differently for conjectures and for claims checked on a toy network."""
         if self.origin == "ours":
             return CONJECTURE_VERDICTS[self.verdict]
-        if self.tier == "toy network":
+        if self.tier in ("toy network", "real data"):
             return TOY_VERDICTS.get(self.verdict, self.verdict)
         return self.verdict
 

@@ -14,10 +14,10 @@ from decentral.plotting.canvas import curve
 from decentral.plotting.metrics import AXES
 from decentral.plotting.style import INK, styles
 from decentral.protocol import AllReduce, Overlapped, Pipeline, Requirements, StepCosts, Stop
-from decentral.results.result import RunFolder
 from decentral.topology import named
 from decentral.trace.ops import StageShape
 from decentral.trace.trace import Trace
+from paper_figures._lib.runs import Run
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -37,8 +37,8 @@ def series(label: str, color: str, line: str = "-", marker: str = "", **more: An
 
 def curves(
     axes: Axes,
-    run: RunFolder,
-    metric: str | Callable[[RunFolder, str], np.ndarray],
+    run: Run,
+    metric: str | Callable[[Run, str], np.ndarray],
     line_styles: Mapping[str, Mapping[str, Any]] | None = None,
     *,
     against: str = "time_s",
@@ -121,28 +121,28 @@ def legend_above(axes: Axes, title: str, columns: int = 4) -> None:
     )
 
 
-def final(run: RunFolder, algorithm: str, metric: str) -> np.ndarray:
+def final(run: Run, algorithm: str, metric: str) -> np.ndarray:
     """Return the value of a metric at the last evaluation point, shape ``(seeds,)``."""
     return run.metric(algorithm, metric)[:, -1]
 
 
-def above(run: RunFolder, algorithm: str, other: str, metric: str = "loss") -> np.ndarray:
+def above(run: Run, algorithm: str, other: str, metric: str = "loss") -> np.ndarray:
     """Return the final metric of ``algorithm`` minus that of ``other`` on the same seed, shape ``(seeds,)``."""
     return final(run, algorithm, metric) - final(run, other, metric)
 
 
-def seeds(run: RunFolder) -> int:
+def seeds(run: Run) -> int:
     """Return the number of seeds of a run."""
-    return len(run.manifest["seeds"])
+    return len(run.metric(run.algorithms[0], "time_s"))
 
 
-def relative(run: RunFolder, algorithm: str, metric: str = "distance_to_optimum") -> np.ndarray:
+def relative(run: Run, algorithm: str, metric: str = "distance_to_optimum") -> np.ndarray:
     """Return a metric divided by its initial value, shape ``(seeds, evaluations)``."""
     values = run.metric(algorithm, metric)
     return values / values[:, :1]
 
 
-def to_target(run: RunFolder, algorithm: str, axis: str, target: float = 1e-6) -> np.ndarray:
+def to_target(run: Run, algorithm: str, axis: str, target: float = 1e-6) -> np.ndarray:
     """Return the value of ``axis`` at which the distance to the optimum has fallen to ``target`` times its initial value.
 
     The result has shape ``(seeds,)`` and is infinite for seeds that never reach the target.
@@ -150,7 +150,7 @@ def to_target(run: RunFolder, algorithm: str, axis: str, target: float = 1e-6) -
     return np.asarray(time_to_target(run.metric(algorithm, axis), relative(run, algorithm), target))
 
 
-def edge_of_tuning(run: RunFolder, *algorithms: str) -> str:
+def edge_of_tuning(run: Run, *algorithms: str) -> str:
     """Return a sentence that names the algorithms whose best learning rate is on the edge of its grid, or an empty string.
 
     The sentence serves as the reason why a claim about these algorithms is undecided.

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import hashlib
 import importlib.metadata
+import json
 import re
 import shlex
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
 from itertools import count
 from pathlib import Path
 
 import decentral
+from decentral._internal.config.overrides import read_tables
 from decentral.errors import Conflict, InvalidInput, RunFailed
 from decentral.results import folder as folders
 from decentral.results.result import RunFolder
+from paper_figures._lib.stored import TABLES, StoredRun
 
 PACKAGE = Path(decentral.__file__).resolve().parent
 NOT_HASHED = ("apps", "cli", "loggers.py", "plotting", "testing.py")
@@ -28,6 +32,8 @@ LIBRARIES = ("jax", "jaxlib", "networkx", "numpy", "optax", "scipy")
 OUTDATED = "outdated"
 """The folder, among the run folders, that keeps the runs that were replaced."""
 LONGEST_NAME = 150
+
+Run = RunFolder | StoredRun
 
 
 @cache
@@ -60,12 +66,17 @@ class Experiment:
         overrides: Overrides as on the command line, such as ``("topology.kind=star",)``.
         folder: The name of the run folder. By default it consists of the name of the spec and the overrides.
         may_diverge: Whether a run that ends with a non-finite state is a valid result. Its earlier records are then used.
+        stored: The metrics to keep in a committed table, for an expensive experiment. The table replaces the run folder for
+            as long as the spec is unchanged, whatever the code.
+        prepare: A function that writes the input files of the full run.
     """
 
     spec: str
     overrides: tuple[str, ...] = ()
     folder: str = ""
     may_diverge: bool = False
+    stored: tuple[str, ...] = ()
+    prepare: Callable[[], None] | None = None
 
     @property
     def name(self) -> str:
@@ -97,6 +108,17 @@ class Experiment:
 
         return load_spec(self.spec, overrides=self.overrides, smoke=smoke)
 
+    @property
+    def table(self) -> Path:
+        """The file of the committed table."""
+        return TABLES / f"{self.name}.json"
+
+    @property
+    def spec_hash(self) -> str:
+        """A hash of the spec's values, which needs none of its input files."""
+        tables = read_tables(self.spec, overrides=self.overrides, smoke=False, category="experiments")
+        return hashlib.sha256(json.dumps(tables, sort_keys=True).encode()).hexdigest()
+
     def outdated(self, runs: Path, *, smoke: bool = False) -> str:
         """Return why the existing run folder is out of date, or an empty string if it is current or absent."""
         from decentral.experiment.hashing import source_hash
@@ -119,8 +141,15 @@ class Experiment:
             return f"it was made from another version of {self.spec}"
         return ""
 
-    def open(self, runs: Path, *, smoke: bool = False) -> RunFolder:
-        """Return the run, or raise ``InvalidInput`` if it is missing, unfinished or outdated."""
+    def open(self, runs: Path, *, smoke: bool = False) -> Run:
+        """Return the run or its table, or raise ``InvalidInput`` if it is missing, unfinished or outdated."""
+        if self.stored and not smoke:
+            if not self.table.is_file() or StoredRun.read(self.table).spec_hash != self.spec_hash:
+                raise Conflict(
+                    "run folder",
+                    f"{self.table} has no results of this spec. To compute them, run: decentral figures",
+                )
+            return StoredRun.read(self.table)
         path = self.path(runs, smoke=smoke)
         command = ["decentral", "figures", "--runs", str(runs)]
         if smoke:
@@ -156,6 +185,9 @@ class Experiment:
         """Run the experiment, or resume it if the same code began it. An outdated folder is set aside first."""
         from decentral.experiment.batch import run_alone
 
+        start_s = time.process_time()
+        if self.prepare and not smoke:
+            self.prepare()
         spec = self.load_spec(smoke=smoke)
         path = self.path(runs, smoke=smoke)
         self.set_aside(runs, smoke=smoke)
@@ -169,6 +201,8 @@ class Experiment:
         run = RunFolder(path)
         if not self._is_usable(run):
             raise RunFailed(run.manifest["error"])
+        if self.stored and not smoke:
+            StoredRun.of(run, self.stored, self.spec_hash, time.process_time() - start_s).write(self.table)
 
     def _is_usable(self, run: RunFolder) -> bool:
         return run.finished or (self.may_diverge and run.diverged)
@@ -189,9 +223,9 @@ class Runs:
     def __init__(self, root: Path, *, smoke: bool = False) -> None:
         self.root = root
         self.smoke = smoke
-        self._opened: dict[Experiment, RunFolder] = {}
+        self._opened: dict[Experiment, Run] = {}
 
-    def __getitem__(self, experiment: Experiment) -> RunFolder:
+    def __getitem__(self, experiment: Experiment) -> Run:
         if experiment not in self._opened:
             self._opened[experiment] = experiment.open(self.root, smoke=self.smoke)
         return self._opened[experiment]

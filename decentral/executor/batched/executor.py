@@ -99,6 +99,8 @@ class BatchedExecutor(Executor):
         self.plan = make_plan(
             trace, window.evaluations, self._widths, self._event_bytes(), self.layout.unit_s, self._carry
         )
+        if self.layout.positions is not None:
+            self.plan = dataclasses.replace(self.plan, position=self.layout.positions(trace))
         if is_first:
             # These sizes are array shapes of the compiled loop, so later windows must keep them.
             self.capacity, self.group_capacity = self._capacities(events)

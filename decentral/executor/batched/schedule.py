@@ -79,6 +79,7 @@ class BatchPlan:
             of shape ``(evaluations, permanent elements)``. The workers come first, then the servers, then the pipeline stages.
         final_write_s: The time of the last write to each permanent element in the whole trace, float64.
         group_entries: The number of entries in the largest table of each group op, over the whole run.
+        position: ``ExecutionContext.position`` for each event, or None.
     """
 
     trace: Trace
@@ -99,6 +100,7 @@ class BatchPlan:
     last_write_s: np.ndarray
     final_write_s: np.ndarray
     group_entries: dict[str, int]
+    position: np.ndarray | None = None
 
     @property
     def n_waves(self) -> int:
@@ -176,7 +178,8 @@ class BatchPlan:
             # self.entry_count lists the gradients of all reductions, one event after the other.
             first_gradient = self._first_entry[group_number[active]]
             entry_count = self.entry_count[np.repeat(first_gradient, n_terms) + term]
-        return {
+        position_input = {} if self.position is None else {"position": self.position[event].astype(dtype)}
+        return position_input | {
             "active": active,
             "elapsed": np.where(active[..., None], self.group_elapsed[group_number], 0.0).astype(dtype),
             # A group event is counted at its first operand.
@@ -219,7 +222,22 @@ class BatchPlan:
             wave_inputs.operands[:] = first_padding + np.arange(width, dtype=np.int32)[:, None]
             _fill(event_positions, event_inputs, code, first, last, wave_inputs)
             inputs_by_op[op.name] = wave_inputs._asdict()
+            if self.position is not None:
+                inputs_by_op[op.name]["position"] = self._wave_positions(code, first, last, capacity).astype(
+                    dtype
+                )
         return inputs_by_op
+
+    def _wave_positions(self, code: int, first: int, last: int, capacity: int) -> np.ndarray:
+        """Return ``position`` for the op ``code`` in the waves ``first:last``, as ``(capacity, width)``."""
+        assert self.position is not None
+        starts = self.wave_start[first : last + 1]
+        event = self.event[starts[0] : starts[-1]]
+        wave = np.repeat(np.arange(last - first), np.diff(starts))
+        is_of_op = self.trace.op[event] == code
+        positions = np.zeros((capacity, self.widths[code]))
+        positions[wave[is_of_op], self.column[event[is_of_op]]] = self.position[event[is_of_op]]
+        return positions
 
 
 class _Places(NamedTuple):

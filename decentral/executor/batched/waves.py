@@ -74,8 +74,14 @@ def results_of(
             inputs[operand.bank][op.name, position] if operand.reads else None
             for position, operand in enumerate(op.operands)
         )
-        apply = partial(program.apply, op, shapes, context)
-        outputs = jax.vmap(apply)(states, events["operands"], events["elapsed"], events["count"])
+
+        def apply(states, event, op=op):
+            at_event = context._replace(position=event.get("position"))
+            return program.apply(
+                op, shapes, at_event, states, event["operands"], event["elapsed"], event["count"]
+            )
+
+        outputs = jax.vmap(apply)(states, events)
         results |= {(op.name, position): output for position, output in enumerate(outputs)}
     return results
 
@@ -168,7 +174,7 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, stal
     ``group["entry_count"]`` has, for each term, the number of gradients that its sender has computed before.
     """
 
-    def update_server(state, seed_index, elapsed, count, slot, sender, weight, entry_count):
+    def update_server(state, seed_index, elapsed, count, slot, sender, weight, entry_count, position):
         def mean_gradient(point):
             def gradient_of(point, worker_in_seed, gradient_count):
                 worker = seed_index * program.n_workers + worker_in_seed
@@ -190,7 +196,7 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, stal
 
         # The server uses the random key of its first worker. `elapsed[0]` is the server's entry.
         first_worker = seed_index * program.n_workers
-        server = program.actor(context, state, first_worker, elapsed[0], count)
+        server = program.actor(context._replace(position=position), state, first_worker, elapsed[0], count)
         # step calls mean_gradient at the current parameters, and reduce at the stale ones.
         if stale_points is None:
             return step(mean_gradient, server)
@@ -201,7 +207,7 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, stal
 
     seed_indices = jnp.arange(group["active"].shape[0])
     seed_inputs = (group[name] for name in ("elapsed", "count", "slot", "sender", "weight", "entry_count"))
-    return jax.vmap(update_server)(states, seed_indices, *seed_inputs)
+    return jax.vmap(update_server)(states, seed_indices, *seed_inputs, group.get("position"))
 
 
 def _communicate(op: Op, program: Program, states, group: dict, context: ExecutionContext):
@@ -232,7 +238,9 @@ def _communicate(op: Op, program: Program, states, group: dict, context: Executi
         """Call ``function(actor, *values)`` for each worker, with its entry of each column."""
 
         def on_worker(state, worker, elapsed, count, *columns):
-            return function(program.actor(context, state, worker, elapsed, count), *columns)
+            position = group["position"][worker // n_workers] if "position" in group else None
+            actor = program.actor(context._replace(position=position), state, worker, elapsed, count)
+            return function(actor, *columns)
 
         return jax.vmap(on_worker)(states, all_workers, elapsed, count, *columns)
 

@@ -72,7 +72,7 @@ class SequentialExecutor(Executor):
         store = guarded_store(self.layout, plan, self.devices)
         self.interpreter = start_interpreter(self.layout, self._trace, store)
         self._reader = StateReader(self.layout, self.interpreter)
-        self._is_reordered = False
+        self._is_reordered = None
         # All ranks must execute the events in the same order.
         is_offloading = ranks.all_gather(bool(store.capacity_bytes < math.inf), name="offloading")
         self._choose_order(is_reordered=any(is_offloading))
@@ -84,6 +84,8 @@ class SequentialExecutor(Executor):
         self._is_reordered = is_reordered
         trace = with_consecutive_local_steps(self._trace, self._evaluations) if is_reordered else self._trace
         self.interpreter.clock = EventClock(trace, self.layout.unit_s)
+        if self.layout.positions is not None:
+            self.interpreter.positions = self.layout.positions(trace)
 
     def compile(self) -> None:
         """Do nothing, because this executor has no separate compilation phase.

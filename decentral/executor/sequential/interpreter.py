@@ -40,6 +40,9 @@ class EventInterpreter(Workspace):
         gradient: HostGradient | None = None,
     ) -> None:
         super().__init__(program, context, shapes, store, clock, gradient)
+        self.positions: np.ndarray | None = (
+            None  # The schedules' position at each event of the clock's trace.
+        )
         self._deliveries = Deliveries()
         self._uses = _Uses()
         store.next_use = self._uses.next_use
@@ -56,6 +59,8 @@ class EventInterpreter(Workspace):
             self._uses.event = event
             if op.is_mark:
                 continue
+            if self.positions is not None:
+                self.context[-1:] = scalars([self.positions[event]], self.dtype)
             if not op.is_group:
                 self._single(op, event)
             elif op.is_reduction:  # An all-reduce of gradients updates the global model.

@@ -1,4 +1,4 @@
-"""A small convolutional network with BatchNorm, dropout and augmentation."""
+"""A small convolutional network with BatchNorm and dropout."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MOST_CLASSES = 2**20
 
 @dataclass(frozen=True)
 class ConvNet(Network):
-    """The neural network that :func:`image_classifier` trains, as pure functions that a custom training loop can also use.
+    """The network ``"cnn"`` of :func:`image_classifier`, as pure functions that a custom training loop can also use.
 
     Each block consists of a 3 x 3 convolution, 2 x 2 max pooling, BatchNorm and ReLU. The pooling is omitted once a side of the
     image has a single pixel. Dropout and a linear layer follow the last block, and form the last stage. The network maps images
@@ -39,7 +39,6 @@ class ConvNet(Network):
         classes: The number of classes.
         channels: The number of output channels of each block.
         dropout: The dropout rate before the linear layer.
-        shift: The largest number of pixels by which a training image is randomly shifted along each axis.
 
     Raises:
         InvalidInput: An argument is out of range.
@@ -56,16 +55,18 @@ class ConvNet(Network):
     classes: int
     channels: tuple[int, ...] = (16, 32)
     dropout: float = 0.1
-    shift: int = 1
 
     def __post_init__(self) -> None:
         if not isinstance(self.channels, tuple | list) or not 1 <= len(self.channels) <= MOST_BLOCKS:
-            raise InvalidInput("problem.channels", self.channels, f"a list of 1 to {MOST_BLOCKS} integers")
-        channels = tuple(check_integer("problem.channels", count, 1, 2**16) for count in self.channels)
+            raise InvalidInput(
+                "problem.network.channels", self.channels, f"a list of 1 to {MOST_BLOCKS} integers"
+            )
+        channels = tuple(
+            check_integer("problem.network.channels", count, 1, 2**16) for count in self.channels
+        )
         object.__setattr__(self, "channels", channels)
         check_integer("classes", self.classes, 2, MOST_CLASSES)
-        check_number("problem.dropout", self.dropout, high=1.0, below=True)
-        check_integer("problem.shift", self.shift, 0, min(self.image_shape[:2]) - 1)
+        check_number("problem.network.dropout", self.dropout, high=1.0, below=True)
 
     def init(self, key: jax.Array) -> PyTree:
         """Return random initial parameters of the model in float32, drawn with the JAX random key ``key``."""
@@ -94,15 +95,10 @@ class ConvNet(Network):
     def blocks(self) -> list[Block]:  # noqa: D102
         first, *others = map(initial_statistics, self.channels)
         return [
-            Block("stem", self._stem, state=first),
+            Block("stem", _layer, state=first),
             *(Block(f"layer_{number}", _layer, state=state) for number, state in enumerate(others, 2)),
             Block("head", self._head),
         ]
-
-    def _stem(self, params: PyTree, state: PyTree, images: jax.Array, key: jax.Array | None) -> Output:
-        if key is not None and self.shift:
-            images = _shifted(images, self.shift, key)
-        return _layer(params, state, images, key)
 
     def _head(self, params: PyTree, state: None, x: jax.Array, key: jax.Array | None) -> Output:
         features = dropout(x.reshape(len(x), -1), self.dropout, key)
@@ -118,12 +114,3 @@ def _layer(params: PyTree, state: PyTree, x: jax.Array, key: jax.Array | None) -
     pooled = halved(convolved) if min(convolved.shape[1:3]) > 1 else convolved
     normalized, state = batch_norm(params, state, pooled, training=key is not None)
     return Output(jax.nn.relu(normalized).astype(x.dtype), state, intermediates={"layer": convolved})
-
-
-def _shifted(images: jax.Array, shift: int, key: jax.Array) -> jax.Array:
-    """Move each image by its own random offset, and repeat the border pixels where it leaves a gap."""
-    count, height, width, _ = images.shape
-    down, right = jax.random.randint(key, (2, count, 1), -shift, shift + 1, jnp.int32)
-    rows = jnp.clip(jnp.arange(height) + down, 0, height - 1)
-    columns = jnp.clip(jnp.arange(width) + right, 0, width - 1)
-    return images[jnp.arange(count)[:, None, None], rows[:, :, None], columns[:, None, :]]

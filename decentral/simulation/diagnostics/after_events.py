@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from decentral.algorithm.base import settings_of
+from decentral.optimizer.schedules import schedules_of
 from decentral.protocol.recorded import Recorded
 from decentral.simulation.diagnostics.findings import Finding, findings_of
 from decentral.simulation.diagnostics.poor_mixing import mixing_warning
@@ -118,6 +119,20 @@ def other_graph_constants(setup: Setup) -> Iterator[str]:
             )
 
 
+def unfinished_schedule(setup: Setup) -> Iterator[str]:
+    """Find a schedule in updates that ends long after a run whose number of updates depends on the links."""
+    events = _events(setup)
+    reductions = events.counts.get(ops.REDUCE.name, 0) / len(setup.seeds)
+    updates = reductions // setup.algorithms[0].events_per_update
+    for schedule in schedules_of(setup.algorithms[0]):
+        length = max(schedule.arguments.get("milestones") or [schedule.arguments.get("steps", 0)])
+        if reductions and schedule.unit == "updates" and updates < 0.9 * length:
+            yield (
+                f"the run makes {updates:.0f} updates, but its learning-rate schedule ends after {length}, because the links "
+                "decide the number of updates. Set the schedule's unit to 'budget', 'tokens' or 'epochs'."
+            )
+
+
 def of_problem(setup: Setup) -> Iterator[Finding]:
     """Run the checks that the problem declares."""
     yield from findings_of(setup, setup.problems[0].event_checks)
@@ -193,7 +208,14 @@ def _cumsum_per_worker(values: np.ndarray, sorted_workers: np.ndarray) -> np.nda
     return total - (total - values)[first_of_worker]
 
 
-CHECKS = (no_gradients, too_little_communication, of_problem, other_graph_constants, missing_weights)
+CHECKS = (
+    no_gradients,
+    too_little_communication,
+    unfinished_schedule,
+    of_problem,
+    other_graph_constants,
+    missing_weights,
+)
 """The checks of events that a protocol has generated."""
 REPLAY_CHECKS = (no_gradients, missing_weights)
 """The checks of events that the user has passed."""

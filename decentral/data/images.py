@@ -1,0 +1,175 @@
+"""MNIST, Fashion-MNIST, CIFAR-10 and CIFAR-100: where they are looked for, how they are read, and their download."""
+
+from __future__ import annotations
+
+import gzip
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral._internal import files
+from decentral.errors import Conflict
+
+Pair = tuple[np.ndarray, np.ndarray]
+"""A tuple ``(features, labels)`` of NumPy arrays."""
+ROOTS = ("data", "~/data", "/usr/share/datasets")
+"""The folders in which data sets are looked for by default. The first is where they are downloaded to."""
+
+
+class ImageSet(NamedTuple):
+    """The published files of a data set.
+
+    Attributes:
+        classes: The number of classes.
+        folders: The usual names of its folder. The first is that of a download.
+        training: The names of the training files, without ``.gz``.
+        test: The names of the test files.
+        url: The address of the folder that holds the downloads.
+        checksums: The SHA-256 of each download, from the lists of TensorFlow Datasets.
+    """
+
+    classes: int
+    folders: tuple[str, ...]
+    training: tuple[str, ...]
+    test: tuple[str, ...]
+    url: str
+    checksums: Mapping[str, str]
+
+
+_IDX_TRAINING = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte")
+_IDX_TEST = ("t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
+
+IMAGE_SETS = {
+    "mnist": ImageSet(
+        10,
+        ("mnist", "MNIST/raw"),
+        _IDX_TRAINING,
+        _IDX_TEST,
+        "https://storage.googleapis.com/cvdf-datasets/mnist",
+        {
+            "train-images-idx3-ubyte.gz": "440fcabf73cc546fa21475e81ea370265605f56be210a4024d2ca8f203523609",
+            "train-labels-idx1-ubyte.gz": "3552534a0a558bbed6aed32b30c495cca23d567ec52cac8be1a0730e8010255c",
+            "t10k-images-idx3-ubyte.gz": "8d422c7b0a1c1c79245a5bcf07fe86e33eeafee792b84584aec276f5a2dbc4e6",
+            "t10k-labels-idx1-ubyte.gz": "f7ae60f92e00ec6debd23a6088c31dbd2371eca3ffa0defaefb259924204aec6",
+        },
+    ),
+    "fashion_mnist": ImageSet(
+        10,
+        ("fashion-mnist", "FashionMNIST/raw"),
+        _IDX_TRAINING,
+        _IDX_TEST,
+        "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com",
+        {
+            "train-images-idx3-ubyte.gz": "3aede38d61863908ad78613f6a32ed271626dd12800ba2636569512369268a84",
+            "train-labels-idx1-ubyte.gz": "a04f17134ac03560a47e3764e11b92fc97de4d1bfaf8ba1a3aa29af54cc90845",
+            "t10k-images-idx3-ubyte.gz": "346e55b948d973a97e58d2351dde16a484bd415d4595297633bb08f03db6a073",
+            "t10k-labels-idx1-ubyte.gz": "67da17c76eaffca5446c3361aaab5c3cd6d1c2608764d35dfb1850b086bf8dd5",
+        },
+    ),
+    "cifar10": ImageSet(
+        10,
+        ("cifar10/cifar-10-batches-bin", "cifar-10-batches-bin"),
+        tuple(f"data_batch_{number}.bin" for number in range(1, 6)),
+        ("test_batch.bin",),
+        "https://www.cs.toronto.edu/~kriz",
+        {"cifar-10-binary.tar.gz": "c4a38c50a1bc5f3a1c5537f2155ab9d68f9f25eb1ed8d9ddda3db29a59bca1dd"},
+    ),
+    "cifar100": ImageSet(
+        100,
+        ("cifar100/cifar-100-binary", "cifar-100-binary"),
+        ("train.bin",),
+        ("test.bin",),
+        "https://www.cs.toronto.edu/~kriz",
+        {"cifar-100-binary.tar.gz": "58a81ae192c23a4be8b1804d68e518ed807d710a4eb253b1f2a199162a40d8ec"},
+    ),
+}
+"""The data sets by name."""
+
+
+def read_images(name: str, path: str | None) -> tuple[Pair, Pair]:
+    """Return the training and the test set, with uint8 images ``(samples, height, width, colors)`` and int32 labels."""
+    image_set = IMAGE_SETS[name]
+    folder = _folder(name, path)
+    read = _read_idx_pair if image_set.test == _IDX_TEST else _read_cifar
+    training, test = (
+        read(folder, names, image_set.classes) for names in (image_set.training, image_set.test)
+    )
+    if max(training[1].max(), test[1].max()) >= image_set.classes:
+        raise Conflict("problem.path", f"The files in {folder} have more classes than {name}.", got=path)
+    return training, test
+
+
+def _folder(name: str, path: str | None) -> Path:
+    image_set = IMAGE_SETS[name]
+    roots = [Path(root).expanduser() for root in (ROOTS if path is None else [path])]
+    candidates = [root / folder for root in roots for folder in image_set.folders]
+    # MNIST and Fashion-MNIST have the same file names, so only a folder that the user has named may hold them directly.
+    if path is not None:
+        candidates += roots
+    for folder in candidates:
+        if any(folder.glob(f"{image_set.test[0]}*")):
+            return folder
+    command = f"decentral download {name}" if path is None else f"decentral download {name} --to {path}"
+    message = f"The data set {name} is not in {' or '.join(map(str, roots))}. To get it, run: {command}"
+    if name.startswith("cifar"):
+        message = f"Only the binary version of CIFAR is read, because torchvision's is pickled and could run code. {message}"
+    raise Conflict("problem.path", message, got=path)
+
+
+def _read_idx_pair(folder: Path, names: tuple[str, ...], classes: int) -> Pair:
+    images, labels = (_read_idx(folder / name) for name in names)
+    if images.ndim != 3 or labels.shape != images.shape[:1]:
+        message = (
+            f"The images of shape {images.shape} in {folder} do not fit the labels of shape {labels.shape}."
+        )
+        raise Conflict("problem.path", message)
+    return images[..., None], labels.astype(np.int32)
+
+
+def _read_idx(path: Path) -> np.ndarray:
+    """Read an array of bytes in the IDX format, from the file or else from its gzipped version."""
+    is_compressed = not path.exists()
+    with files.reading(
+        f"{path}.gz" if is_compressed else path, "problem.path", "a complete IDX file"
+    ) as file:
+        content = gzip.decompress(file.read()) if is_compressed else file.read()
+        if len(content) < 4 or not content.startswith(b"\0\0\x08"):
+            raise ValueError("It does not start with the header of an array of bytes.")
+        shape = np.frombuffer(content, ">u4", count=content[3], offset=4)
+        return np.frombuffer(content, np.uint8, offset=4 + shape.nbytes).reshape(shape)
+
+
+def _read_cifar(folder: Path, names: tuple[str, ...], classes: int) -> Pair:
+    """Read records of a label and three color planes. CIFAR-100 has a coarse label before it."""
+    planes = (3, 32, 32)
+    label_bytes = 1 if classes == 10 else 2
+    record_bytes = label_bytes + math.prod(planes)
+    parts = []
+    for name in names:
+        with files.reading(
+            folder / name, "problem.path", f"a file with records of {record_bytes:,} bytes"
+        ) as file:
+            parts.append(np.fromfile(file, np.uint8).reshape(-1, record_bytes))
+            if not parts[-1].size:
+                raise ValueError("It is empty.")
+    records = np.concatenate(parts)
+    images = records[:, label_bytes:].reshape(-1, *planes).transpose(0, 2, 3, 1)
+    return np.ascontiguousarray(images), records[:, label_bytes - 1].astype(np.int32)
+
+
+def download(name: str, root: str, mirror: str | None = None) -> Path:
+    """Download a data set into ``root``, verify its checksums, and return its folder."""
+    import pooch
+
+    image_set = IMAGE_SETS[name]
+    folder = Path(root).expanduser() / image_set.folders[0]
+    for file, checksum in image_set.checksums.items():
+        is_archive = file.endswith(".tar.gz")
+        target = folder.parent if is_archive else folder
+        url = f"{(mirror or image_set.url).rstrip('/')}/{file}"
+        with files.blaming(url, "--mirror", f"the address of a folder with the original {file}"):
+            pooch.retrieve(url, checksum, file, target, pooch.Untar(extract_dir=".") if is_archive else None)
+    return folder

@@ -1,0 +1,68 @@
+"""The small tables of results that are committed, so that an expensive figure can be redrawn in seconds."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from decentral.results import folder as folders
+from decentral.results.result import RunFolder
+
+TABLES = Path(__file__).resolve().parents[1] / "results"
+"""The folder of the tables, with one JSON file per experiment."""
+
+
+@dataclass(frozen=True)
+class StoredRun:
+    """The part of a run folder that figures read.
+
+    Attributes:
+        spec_hash: The hash of the spec that the run was made from.
+        cpu_s: The CPU time of the run and its tuning.
+        tuning: The run's ``tuning.json``, or None.
+        metrics: ``metrics[algorithm][metric]`` as nested lists of shape ``(seeds, evaluations)``.
+    """
+
+    spec_hash: str
+    cpu_s: float
+    tuning: Any
+    metrics: dict[str, dict[str, list]]
+    diverged = False
+
+    @classmethod
+    def of(cls, run: RunFolder, metrics: Sequence[str], spec_hash: str, cpu_s: float) -> StoredRun:
+        """Keep some metrics of a run, to six significant digits."""
+        rounded = np.vectorize(lambda value: float(f"{value:.6g}"))
+        kept = {
+            name: {metric: rounded(run.metric(name, metric)).tolist() for metric in metrics}
+            for name in run.algorithms
+        }
+        return cls(spec_hash, round(cpu_s), run.tuning, kept)
+
+    @classmethod
+    def read(cls, path: Path) -> StoredRun:
+        """Read a table."""
+        return cls(**folders.read_json(path, "table of results"))
+
+    def write(self, path: Path) -> None:
+        """Write the table with one line per field and algorithm."""
+        fields = [
+            f' "{name}": {json.dumps(getattr(self, name))},' for name in ("spec_hash", "cpu_s", "tuning")
+        ]
+        rows = ",\n".join(f'  "{name}": {json.dumps(metrics)}' for name, metrics in self.metrics.items())
+        path.parent.mkdir(exist_ok=True)
+        folders.write_bytes(path, "\n".join(["{", *fields, ' "metrics": {', rows, " }", "}\n"]).encode())
+
+    @property
+    def algorithms(self) -> list[str]:
+        """The names of the algorithms."""
+        return list(self.metrics)
+
+    def metric(self, algorithm: str, metric: str) -> np.ndarray:
+        """Return a metric, shape ``(seeds, evaluations)``."""
+        return np.array(self.metrics[algorithm][metric], float)
