@@ -53,7 +53,7 @@ class Tune:
     target: float | None = None
     direction: str | None = None
     trials: int | None = None
-    problem: dict[str, Any] | None = None
+    problem: dict | None = None
 
     def __post_init__(self) -> None:
         check_integer("tune.seeds", self.seeds)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -68,7 +67,7 @@ NETWORKS = {
 def image_classifier(
     n: int,
     *,
-    network: str | Mapping[str, Any] = "cnn",
+    network: str | dict = "cnn",
     data: Any = "digits",
     path: str | None = None,
     validation: Any = None,
@@ -194,7 +193,7 @@ def image_classifier(
     )
 
 
-def _network(table: str | Mapping[str, Any], images: np.ndarray, classes: int) -> Network:
+def _network(table: str | dict, images: np.ndarray, classes: int) -> Network:
     builders = {kind: partial(build, images.shape[1:], classes) for kind, build in NETWORKS.items()}
     return made("problem.network", table, builders, ())
 

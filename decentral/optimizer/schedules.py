@@ -150,7 +150,7 @@ class LearningRateSchedule(Recipe):
             or are inside the warm-up, or the phases do not fit into ``steps``.
 
     Example:
-        >>> from decentral import LearningRateSchedule
+        >>> from decentral.optimizer import LearningRateSchedule
         >>> schedule = LearningRateSchedule("step", unit="epochs", warmup_steps=5, milestones=[150, 225])
         >>> print(f"{schedule(2.5):.2f} {schedule(200):.2f}")
         0.50 0.10

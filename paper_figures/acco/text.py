@@ -1,0 +1,59 @@
+"""ACCO, figure 5: the loss of a small GPT on English text against DDP and DPU, by tokens and by simulated time."""
+
+import gzip
+from pathlib import Path
+
+from decentral.errors import Conflict
+from decentral.results.folder import write_bytes
+from paper_figures._lib.claims import Claims
+from paper_figures._lib.helpers import above, edge_of_tuning, final
+from paper_figures._lib.runs import Experiment
+
+DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
+FOLDER = Path("data/gcide")
+BLOCK_BYTES = 2**16
+BLOCKS_PER_CYCLE = 20
+
+
+def write_texts() -> None:
+    """Split the dictionary into the spec's three files, each with entries from the whole alphabet."""
+    if not DICTIONARY.is_file():
+        raise Conflict(
+            "data", f"{DICTIONARY} is missing. On Debian or Ubuntu, run: sudo apt install dict-gcide"
+        )
+    text = gzip.decompress(DICTIONARY.read_bytes())
+    blocks = [text[start : start + BLOCK_BYTES] for start in range(0, len(text), BLOCK_BYTES)]
+    parts = {
+        "test": blocks[::BLOCKS_PER_CYCLE],
+        "validation": blocks[1::BLOCKS_PER_CYCLE],
+        "training": [block for index, block in enumerate(blocks) if index % BLOCKS_PER_CYCLE > 1],
+    }
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    for name, part in parts.items():
+        write_bytes(FOLDER / f"{name}.txt", b"".join(part))
+
+
+TEXT = Experiment("acco/text", stored=("time_s", "tokens", "updates", "validation_loss"), prepare=write_texts)
+EXPERIMENTS = (TEXT,)
+
+CAUSES = {}
+
+
+def claims(runs):
+    run = runs[TEXT]
+    source = "figure 5; the accepted range is ours"
+    checked = Claims("ACCO", CAUSES, origin="paper", source=source, tag="read", tier="real data")
+    for first, second, accepted in (
+        ("acco", "ddp", (-0.03, 0.03)),
+        ("dpu", "ddp", (0.03, None)),
+        ("dpu", "acco", (0.0, None)),
+    ):
+        statement = f"Test loss of {first} minus that of {second} after equal tokens (nats per byte)"
+        difference = above(run, first, second, "validation_loss")
+        checked.check("A4", statement, accepted, difference, undecided=edge_of_tuning(run, first, second))
+    speedup = final(run, "ddp", "time_s")[0] / final(run, "acco", "time_s")[0]
+    statement = "ACCO hides the all-reduce: time of DDP over that of ACCO, which is 2.9 / 2 without the first and last rounds"
+    checked.check(
+        "A4", statement, (1.4, 1.5), speedup, origin="ours", tag="derived", source="closed form", tier="exact"
+    )
+    return checked

@@ -1,0 +1,144 @@
+"""Schedules that follow the progress of a run, instead of the updates of one optimizer."""
+
+import numpy as np
+import pytest
+
+import decentral as dc
+from decentral.optimizer import LearningRateSchedule
+from tests.helpers.errors import raises_invalid
+
+RECORD = dc.Record(count=1)
+UNEQUAL = dc.Cluster(speeds=[1.0, 0.5, 0.3, 0.8], links=dc.Links(latency_s=0.3))
+X = np.random.default_rng(0).normal(size=(48, 3))
+
+
+def regression(n, **options):
+    """Return a problem with 48 samples in batches of 4, so that an epoch has 12 gradients."""
+
+    def loss(params, batch):
+        return ((batch @ params - 1) ** 2).mean()
+
+    return dc.Problem.from_loss(loss, np.zeros(3), X, n=n, batch_size=4, dtype="float64", **options)
+
+
+def sgd(**schedule):
+    return {"kind": "sgd", "learning_rate": 0.05, "schedule": schedule}
+
+
+def trained(problem, method, protocol=None, **options):
+    return dc.simulate(problem, "complete", method, protocol, record=RECORD, **options).model()
+
+
+@pytest.mark.parametrize(
+    ("unit", "per_update"),
+    [("gradients", 4), ("samples", 16), ("epochs", 1 / 3), ("tokens", 80), ("budget", 1 / 12)],
+)
+def test_under_an_all_reduce_every_unit_is_a_multiple_of_updates(unit, per_update):
+    problem, stop = regression(4, tokens_per_sample=5), dc.StopAtGradients(48)
+    in_updates = sgd(kind="cosine", steps=12, warmup_steps=3)
+    in_unit = sgd(kind="cosine", unit=unit, steps=12 * per_update, warmup_steps=3 * per_update)
+    expected, actual = (trained(problem, dc.SGD(optimizer), stop=stop) for optimizer in (in_updates, in_unit))
+    np.testing.assert_allclose(actual, expected, rtol=1e-12)
+
+
+@pytest.mark.parametrize("executor", ["batched", "sequential"])
+@pytest.mark.parametrize("method", [dc.Gossip, dc.ACCO, dc.LocalSGD])
+def test_unequal_workers_all_stop_learning_at_the_same_simulated_second(method, executor):
+    optimizer = sgd(kind="step", unit="seconds", milestones=[9.5], decay=0.0)
+    options = {"cluster": UNEQUAL, "executor": executor, "record": dc.Record(times_s=[5.0, 30.0, 60.0])}
+    protocol = dc.Rounds(local_steps=2) if method is dc.LocalSGD else None
+    losses = dc.simulate(regression(4), "ring", method(optimizer), protocol, stop=60.0, **options).metrics[
+        "loss"
+    ][0]
+    assert losses[1] < 0.999 * losses[0]
+    assert losses[2] == pytest.approx(losses[1], rel=1e-12)
+
+
+def test_acco_completes_a_schedule_of_the_budget_and_warns_of_one_in_updates():
+    def constant_slope(params, batch):
+        return params.sum()
+
+    problem = dc.Problem.from_loss(constant_slope, np.zeros(1), X, n=4, batch_size=4, dtype="float64")
+    options = {
+        "cluster": dc.Cluster(links=dc.Links(latency_s=1.0)),
+        "stop": dc.StopAtGradients(1600),
+        "record": RECORD,
+    }
+    with pytest.warns(dc.errors.RunWarning, match="schedule ends after 200"):
+        dc.simulate(problem, "complete", dc.ACCO(sgd(kind="cosine", steps=200)), **options)
+    result = dc.simulate(problem, "complete", dc.ACCO(sgd(kind="cosine", unit="budget")), **options)
+    # Each update subtracts its learning rate, and a complete cosine has the mean 1/2.
+    assert -result.model()[0] / (0.05 * result.metrics["updates"][0, -1]) == pytest.approx(0.5, abs=0.02)
+
+
+SCHEDULE = {"kind": "cosine", "unit": "epochs", "steps": 3, "warmup_steps": 0.5}
+OPTIMIZER = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.5, "schedule": SCHEDULE}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "method",
+    [
+        dc.A2CiD2(OPTIMIZER),
+        dc.DiLoCo(0.05, outer_optimizer=OPTIMIZER, local_steps=2),
+        dc.FedBuff(OPTIMIZER, local_steps=2),
+        dc.GradientTracking(OPTIMIZER),
+        dc.EXTRA(0.05, schedule=SCHEDULE),
+        dc.D2(0.05, schedule=SCHEDULE),
+        dc.LTADMM(0.05, schedule=SCHEDULE),
+        dc.QuasiGlobalMomentum(0.05, schedule=SCHEDULE),
+    ],
+    ids=lambda method: type(method).__name__,
+)
+def test_both_executors_follow_the_same_schedule_for_each_seed(method):
+    problem = regression(4)
+    options = {"cluster": UNEQUAL, "stop": dc.StopAtEpochs(4), "record": RECORD}
+    batched = dc.simulate(problem, "ring", method, seeds=[0, 1], executor="batched", **options)
+    sequential = dc.simulate(problem, "ring", method, seeds=[1], executor="sequential", **options)
+    losses = batched.metrics["loss"]
+    assert losses[1, -1] < losses[1, 0]
+    np.testing.assert_allclose(sequential.metrics["loss"][0], losses[1], rtol=1e-10)
+
+
+@pytest.mark.parametrize("method", [dc.EXTRA, dc.D2, dc.LTADMM, dc.QuasiGlobalMomentum])
+def test_a_method_without_an_optimizer_does_not_move_once_its_schedule_is_zero(method):
+    frozen = method(0.05, schedule={"kind": "step", "unit": "seconds", "milestones": [0.5], "decay": 0.0})
+    assert not trained(regression(4), frozen, stop=10.0).any()
+    with raises_invalid("algorithm.schedule.unit"):
+        method(0.05, schedule={"kind": "cosine", "steps": 10})
+
+
+@pytest.mark.slow
+def test_a_pipeline_counts_each_batch_once():
+    problem = dc.problem.mlp(3, hidden=(4, 4), batch_size=16, dtype="float64")
+    optimizer = sgd(kind="step", unit="samples", milestones=[160], decay=0.0)
+    result = dc.simulate(
+        problem, "path", dc.PETRA(optimizer), stop=dc.StopAtSamples(320), record=dc.Record(count=20)
+    )
+    losses, samples = result.metrics["loss"][0], result.metrics["samples"][0]
+    assert 160 <= samples[np.flatnonzero(np.diff(losses))[-1] + 1] <= 192
+
+
+def test_a_longer_run_cannot_continue_a_schedule_of_the_budget():
+    problem = regression(4)
+
+    def run(unit, steps, stop, **options):
+        method = dc.Gossip(sgd(kind="linear", unit=unit, steps=steps))
+        return dc.simulate(problem, "ring", method, stop=stop, record=RECORD, **options)
+
+    continued = run("epochs", 9, 20.0, resume_from=run("epochs", 9, 10.0))
+    np.testing.assert_allclose(continued.model(), run("epochs", 9, 20.0).model(), rtol=1e-12)
+    with raises_invalid("resume_from", "budget"):
+        run("budget", 1, 20.0, resume_from=run("budget", 1, 10.0))
+
+
+def test_bad_units_are_rejected():
+    with raises_invalid("optimizer.schedule.unit", "'epochs'", got="epoch"):
+        LearningRateSchedule("cosine", unit="epoch", steps=1)
+    with raises_invalid("optimizer.schedule.milestones", got=150):
+        LearningRateSchedule("step", unit="budget", milestones=[150])
+    with raises_invalid("optimizer.schedule.unit", "tokens"):
+        trained(regression(4), dc.Gossip(sgd(kind="cosine", unit="tokens", steps=9)), stop=5.0)
+    mixed = dc.DiLoCo(sgd(kind="cosine", unit="budget"), outer_optimizer=OPTIMIZER)
+    with raises_invalid("optimizer.schedule.unit", "budget", "epochs"):
+        trained(regression(4), mixed, stop=500.0)
