@@ -77,7 +77,7 @@ gossip
 #
 # ## Compare two methods on the same events
 #
-# A²CiD² keeps a second copy of the parameters on every worker. This copy acts as a momentum that spreads information through
+# A2CiD2 keeps a second copy of the parameters on every worker. This copy acts as a momentum that spreads information through
 # the graph faster, without any additional communication. The event times depend only on the seeds and not on the method, so
 # both runs see **the same exchanges and the same minibatches**, and any difference is due to the method.
 

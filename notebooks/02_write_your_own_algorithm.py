@@ -399,7 +399,7 @@ assert final_error(FixedADMM()) < 1e-6
 #
 # * To use your own model and data, call `decentral.Problem.from_sample_loss(loss, params, data)` with any JAX loss function.
 # * To train a neural network, use `problem.mlp(n=8)`, `image_classifier` or `transformer`. The algorithm's code does not change.
-# * For continuous dynamics between events, as in A²CiD², define `flow(state, dt)`. For default step sizes from theory, define
+# * For continuous dynamics between events, as in A2CiD2, define `flow(state, dt)`. For default step sizes from theory, define
 #   `resolve(problem, environment)`. The guide `docs/write_an_algorithm.md` covers both, and algorithms with a server.
 # * That guide also shows how to use the algorithm in specs. To add a protocol or an op, see `docs/write_a_protocol.md`.
 # * `docs/add_an_algorithm.py` is a short template that you can copy.

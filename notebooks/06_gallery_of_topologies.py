@@ -42,7 +42,7 @@ plotting.topology_figure(graphs, columns=6)
 #
 # * **χ₁** is the inverse of the smallest positive eigenvalue of the Laplacian. Gossip needs a time of about χ₁, measured in
 #   exchanges per worker, to shrink the slowest mode of disagreement by a factor of e.
-# * **χ₂** is half the largest effective resistance of an edge. Accelerated methods (A²CiD², DADAO) need a time of about √(χ₁χ₂),
+# * **χ₂** is half the largest effective resistance of an edge. Accelerated methods (A2CiD2, DADAO) need a time of about √(χ₁χ₂),
 #   which is shorter because χ₂ ≤ χ₁.
 #
 # All graphs below have the same communication budget, which is one exchange per worker and second on average.
@@ -60,7 +60,7 @@ for name, graph in sorted(graphs.items(), key=lambda entry: entry[1].chi_1):
 # ## Check the constants against simulations
 #
 # Every worker starts from different parameters, and the learning rate is zero, so the workers only average. We measure how fast
-# the consensus distance decays under gossip and under A²CiD², using the same sequence of exchanges for both.
+# the consensus distance decays under gossip and under A2CiD2, using the same sequence of exchanges for both.
 
 # %%
 seconds, seeds = (8.0, 2) if smoke else (150.0, 4)
@@ -105,7 +105,7 @@ figure, axes = plt.subplots(figsize=(5.6, 4.2), layout="constrained")
 chi_1 = np.array([graphs[name].chi_1 for name in shown])
 both = np.array([np.sqrt(graphs[name].chi_1 * graphs[name].chi_2) for name in shown])
 axes.plot(chi_1, rates["gossip"], "o", color="#3f90da", label="gossip vs. χ₁")
-axes.plot(both, rates["a2cid2"], "s", color="#bd1f01", label="A²CiD² vs. √(χ₁χ₂)")
+axes.plot(both, rates["a2cid2"], "s", color="#bd1f01", label="A2CiD2 vs. √(χ₁χ₂)")
 line = np.geomspace(0.5, chi_1.max() * 1.2, 2)
 axes.fill_between(
     line, line, 2 * line, color="#94a4a2", alpha=0.25, linewidth=0, label="1 to 2 times the constant"
@@ -130,7 +130,7 @@ plt.show()
 # its square in χ₁. The upper limit holds because each exchange removes half of the squared difference between its two workers.
 # The measured points are in or near the band. They are averages over a few seeds and a finite time.
 #
-# The momentum of A²CiD² helps on a path or a ring, but brings no gain on a well-connected graph.
+# The momentum of A2CiD2 helps on a path or a ring, but brings no gain on a well-connected graph.
 #
 # ## Optimize the edge rates
 #

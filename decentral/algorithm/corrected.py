@@ -23,8 +23,8 @@ class Corrected(Algorithm):
 
     Args:
         learning_rate: The constant step size.
-        schedule: A :class:`~decentral.optimizer.LearningRateSchedule` or its table, in another unit than updates. Its factor multiplies
-            each new gradient. The papers analyze only constant step sizes.
+        schedule: A :class:`~decentral.optimizer.LearningRateSchedule` or its table, in another unit than updates. Its factor
+            multiplies each new gradient. The papers analyze only constant step sizes.
     """
 
     learning_rate: float | None = None

@@ -16,10 +16,10 @@ from numpy.typing import ArrayLike
 from decentral._internal.host_memory import rare_collections
 from decentral._internal.metrics import METRICS, require_recorded
 from decentral.analysis.statistics import TIME_UNITS, axis_metric, mean_interval
-from decentral.errors import Conflict, InvalidInput, suggest
+from decentral.errors import Conflict, InvalidInput, check_choice, suggest
 from decentral.plotting.canvas import add_legend, add_note
 from decentral.plotting.names import proper_name
-from decentral.plotting.style import STYLE, paper_style, styles
+from decentral.plotting.style import STYLE, paper_style, styles, with_marker
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -47,6 +47,7 @@ _LABELS = AXES | {"minutes": "simulated time (min)", "hours": "simulated time (h
 
 
 _THIN = 0.8
+_HIGHLIGHTED = {"linewidth": 2.6, "linestyle": "-", "zorder": 3}
 MOST_NAMES = 24
 """The maximum number of algorithms that a legend lists."""
 MOST_WITH_BANDS = 3
@@ -54,6 +55,10 @@ MOST_WITH_BANDS = 3
 
 With more algorithms, these would hide the curves.
 """
+_HANDLE_CHARACTERS = 7
+"""The width of a legend entry's line and of the space around it, in characters."""
+_MARKERS = 5
+"""The number of markers on a curve."""
 _ERROR_BARS = 3
 """The number of error bars on a curve that has no band."""
 
@@ -68,6 +73,7 @@ def plot_metric(
     log: bool | None = None,
     names: Mapping[str, str] | None = None,
     venue: str | None = None,
+    highlight: str | None = None,
 ) -> ShownFigure:
     """Plot the learning curves of several algorithms, as means over the seeds with 95% confidence bands.
 
@@ -97,6 +103,7 @@ def plot_metric(
         names: A mapping from algorithm names to the labels that the legend shows instead. It does not affect the colors.
         venue: A publication venue such as ``"icml"`` (a key of :data:`~decentral.plotting.style.WIDTHS_IN`). The figure then has
             the width of that venue's columns, and no titles or notes.
+        highlight: The name of an algorithm whose line is thicker and drawn on top, while the others are paler.
 
     Returns:
         A matplotlib figure that is not registered with pyplot. :func:`~decentral.plotting.save_figure` writes it to a file.
@@ -110,7 +117,7 @@ def plot_metric(
     from decentral.plotting.figure import ShownFigure
 
     panels = _choose_panels(results, metric, x, venue)
-    line_styles = styles(results)
+    line_styles = _line_styles(results, highlight)
     layout = ConstrainedLayoutEngine()
     if venue is None:
         size = (0.6 + 3.7 * len(panels), 3.7)
@@ -133,6 +140,15 @@ def plot_metric(
             note = " ".join([_seeds_note(results), *dict.fromkeys(notes)])
             add_note(figure, note, characters_per_line=int(18 * figure.get_figwidth()))
     return figure
+
+
+def _line_styles(results: Results, highlight: str | None) -> dict[str, dict[str, Any]]:
+    line_styles = {name: with_marker(style) for name, style in styles(results).items()}
+    if highlight is not None:
+        check_choice("highlight", highlight, results)
+        for name, style in line_styles.items():
+            style |= _HIGHLIGHTED if name == highlight else {"alpha": 0.6}
+    return line_styles
 
 
 def _choose_panels(
@@ -206,10 +222,12 @@ def _legend_handles(
 def _fit_legend(figure: ShownFigure, handles: list[Line2D], title: str, character_in: float) -> None:
     """Add a legend with as many columns as fit, given the width of a character in inches."""
     width_in = figure.get_figwidth()
-    entries_in = [0.6 + character_in * len(str(handle.get_label())) for handle in handles]
+    entries_in = np.array(
+        [character_in * (_HANDLE_CHARACTERS + len(str(handle.get_label()))) for handle in handles]
+    )
     columns = len(handles)
-    if sum(entries_in) >= width_in:
-        columns = max(1, int(width_in / max(entries_in)))
+    while columns > 1 and sum(column.max() for column in np.array_split(entries_in, columns)) > width_in:
+        columns -= 1
     # The figure has space for one legend row, and must grow for each further row.
     rows = math.ceil(len(handles) / columns)
     figure.set_figheight(figure.get_figheight() + 2.5 * character_in * (rows - 1))
@@ -342,11 +360,13 @@ def _draw_panel(
         is_main = curve.metric == main_metric
         style = dict(line_styles[curve.algorithm])
         if not is_main:
-            style["linewidth"] = _THIN
+            style |= {"linewidth": _THIN, "marker": ""}
         elif not has_bands:
-            style["linewidth"] = 1.4
+            style.setdefault("linewidth", 1.4)
         mean = curve.mean if log_floor is None else np.where(curve.mean > 0, curve.mean, np.nan)
-        axes.plot(curve.x, mean, marker="o" if mean.size == 1 else None, **style)
+        # The markers of different curves are staggered so that they do not hide each other.
+        spacing = math.ceil(mean.size / _MARKERS) or 1
+        axes.plot(curve.x, mean, markevery=((number - 1) * spacing // len(curves), spacing), **style)
         if np.isnan(curve.half_width).all():  # A single seed has no confidence interval.
             continue
         if has_bands:

@@ -45,6 +45,8 @@ _PROPER_NAMES = {
     "d2": "D²",
     "gasloc": "GASLoC",
     "allreduce": "All-reduce",
+    "ddp": "DDP",
+    "backpropagation": "Backpropagation",
     "mulo": "µLO",
     "opticaldfa": "Optical DFA",
     "fedavg": "FedAvg",

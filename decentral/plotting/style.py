@@ -47,8 +47,10 @@ _LINES: tuple[str | tuple, ...] = (
     (0, (1, 1.2)),
     (0, (5, 1.2, 1, 1.2)),
     (0, (5, 1.2, 1, 1.2, 1, 1.2)),
+    (0, (9, 2)),
 )
-"""The line styles of algorithms, which are solid, dashed, dotted, dash-dotted and dash-dot-dotted."""
+"""The line styles of algorithms, which are solid, dashed, dotted, dash-dotted, dash-dot-dotted and long-dashed."""
+_MARKERS = "os^DvPX*"
 _PREFERRED = {
     name: (color, line)
     for line, names in zip(
@@ -59,12 +61,14 @@ _PREFERRED = {
             "dpu petra wp acco dfa demo asynclocalsgd streamingdiloco",
             "halos decoupleddiloco sparseloco fedbuff momentumlookahead ringleader extra d2",
             "gasloc quasiglobalmomentum relaysgd clippedgossip ltadmm sparta gpipe onefoneb",
+            "fedavg asyncsgd opticaldfa mulo muloco ringmaster rennala",
         ),
         strict=True,
     )
     for color, name in zip(_PALETTE, names.split(), strict=False)
 }
 """The color and line style of each built-in algorithm, by its name without punctuation."""
+_SYNONYMS = {"allreduce": "sgd", "ddp": "sgd", "backpropagation": "sgd", "1f1b": "onefoneb"}
 _MOST_SOLID = 4
 """The number of algorithms in a figure above which user-defined algorithms differ in line style as well as in color."""
 
@@ -109,12 +113,9 @@ _METADATA = {"png": {"Software": None}, "pdf": {"CreationDate": None}, "svg": {"
 def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
     """Choose a color and a line style for each algorithm of a figure.
 
-    Up to eight algorithms all get clearly different colors. Up to 40 algorithms all get different combinations of color and line
-    style. The order of the names does not matter.
-
-    A built-in algorithm has a preferred color and line style, so that it looks the same in different figures. Case and
-    punctuation in its name are ignored, so ``"d-psgd"`` and ``"dpsgd"`` look the same. If two algorithms in one figure prefer the
-    same color, only one of them is sure to get it.
+    A built-in algorithm has the same color and line style in every figure. Case and punctuation in its name are ignored, so
+    ``"d-psgd"`` and ``"dpsgd"`` look the same. Other names get the least used colors. Up to 48 algorithms all get different
+    combinations of color and line style. The order of the names does not matter.
 
     Args:
         names: The names of all algorithms in the figure.
@@ -123,17 +124,14 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
         For each name, the keyword arguments ``color`` and ``linestyle`` of matplotlib's ``plot``.
     """
     names = sorted(set(names))
-    normalized_names = {name: re.sub("[^a-z0-9]", "", name.lower()) for name in names}
-    preferred = {
-        name: style for key, style in _PREFERRED.items() for name in names if normalized_names[name] == key
-    }
     chosen: dict[str, tuple[str, Any]] = {}
-    # A style is a pair (color, line). Of the names that prefer a color, the first in _PREFERRED gets it.
-    for name, style in preferred.items():
-        if all(style[0] != color for color, _ in chosen.values()):
+    for name in names:
+        key = re.sub("[^a-z0-9]", "", name.lower())
+        style = _PREFERRED.get(_SYNONYMS.get(key, key))
+        if style and style not in chosen.values():
             chosen[name] = style
     # The others take the least used style. Ties go to the least used color, and then to the cheapest line.
-    for name in [*preferred, *names]:
+    for name in names:
         if name in chosen:
             continue
         # Starting from a hash of the name makes it likely that the name has the same color in other figures.
@@ -141,14 +139,8 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
         candidates = [(color, line) for line in _LINES for color in _PALETTE[start:] + _PALETTE[:start]]
         style_uses = Counter(chosen.values())
         color_uses = Counter(color for color, _ in chosen.values())
-        line_uses = Counter(line for _, line in chosen.values())
-        # A name keeps its preferred line if it can. Otherwise, lines vary only in a crowded figure.
-        if name in preferred:
-            line_costs = {line: int(line != preferred[name][1]) for line in _LINES}
-        elif len(names) > _MOST_SOLID:
-            line_costs = line_uses
-        else:
-            line_costs = dict.fromkeys(_LINES, 0)
+        # Lines vary only in a crowded figure.
+        line_costs = Counter(line for _, line in chosen.values() if len(names) > _MOST_SOLID)
         costs = {
             (color, line): (style_uses[color, line], color_uses[color], line_costs[line])
             for color, line in candidates
@@ -157,11 +149,17 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
     return {name: {"color": chosen[name][0], "linestyle": chosen[name][1]} for name in names}
 
 
+def with_marker(style: dict[str, Any]) -> dict[str, Any]:
+    """Add a marker to one of the :func:`styles`, so that any two of them also differ when printed in gray."""
+    index = _PALETTE.index(style["color"]) + _LINES.index(style["linestyle"])
+    return style | {"marker": _MARKERS[index % len(_MARKERS)], "markersize": 4.5}
+
+
 def colors(names: Iterable[str]) -> dict[str, str]:
     """Choose a color for each algorithm of a figure. The colors are those of :func:`styles`.
 
     Args:
-        names: The names of all algorithms in the figure. With more than eight names, colors repeat.
+        names: The names of all algorithms in the figure. Colors may repeat, so draw lines with :func:`styles`.
 
     Returns:
         A dictionary from each name to its color.

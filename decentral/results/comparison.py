@@ -17,6 +17,7 @@ import numpy as np
 from decentral._internal import files, lazy_names
 from decentral.errors import Conflict, InvalidInput, quoted, suggest, warn
 from decentral.results import folder as folders
+from decentral.results.common_target import with_shared_targets
 from decentral.results.result import Result, RunFolder, details_html
 from decentral.results.saving import save_results
 from decentral.results.sweep import Sweep, is_sweep
@@ -171,7 +172,7 @@ class Comparison:
         paths = dict.fromkeys(str(result.place.run.path) for result in self if result.place)
         where = self.folder or ", ".join(paths)
         with files.blaming(where, "summary", advice=folders.DAMAGED):
-            return table(list(self), columns, names, format, hours=hours)
+            return table(with_shared_targets(list(self)), columns, names, format, hours=hours)
 
     def plot(
         self,
@@ -182,6 +183,7 @@ class Comparison:
         names: Mapping[str, str] | None = None,
         title: str = "",
         venue: str | None = None,
+        highlight: str | None = None,
     ) -> Figure:
         """Plot a metric with one line per result, which shows the mean over the seeds and its 95% confidence interval.
 
@@ -196,6 +198,7 @@ class Comparison:
             venue: A publication venue, which is ``"icml"``, ``"neurips"``, ``"iclr"``, ``"jmlr"`` or ``"ieee"``. The figure then
                 has the column width of that venue and no explanatory text. State in your caption that the bands are 95%
                 confidence intervals.
+            highlight: The name of a result, such as that of your own method, whose line is thicker and drawn on top.
 
         Returns:
             A matplotlib figure. A notebook displays it if it is the last value of a cell, and
@@ -213,7 +216,14 @@ class Comparison:
         labels = {name: renamed(name, result, names) for name, result in self.results.items()}
         labels = {name: label for name, label in labels.items() if label != name or name in names}
         return lazy_names.plot_metric(
-            self.metrics, metric, against, title=title, log=log, names=labels, venue=venue
+            self.metrics,
+            metric,
+            against,
+            title=title,
+            log=log,
+            names=labels,
+            venue=venue,
+            highlight=highlight,
         )
 
     def to_dataframe(self) -> DataFrame:

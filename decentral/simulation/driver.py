@@ -11,8 +11,8 @@ import numpy as np
 from decentral._internal import ranks
 from decentral._internal.progress import bar
 from decentral.errors import Interrupted, InvalidInput, StopRun, collected_warnings
+from decentral.results.common_target import with_target
 from decentral.results.result import Callback, Evaluation, Result, without_large_state
-from decentral.simulation.common_target import with_target
 from decentral.simulation.diagnostics.divergence import Diverged, remedy
 from decentral.simulation.diagnostics.findings import issue
 from decentral.simulation.outcome import RunOutcome

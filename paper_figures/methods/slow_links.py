@@ -15,7 +15,7 @@ from paper_figures._lib.runs import Experiment
 ERROR = "distance_to_optimum"
 NAMES = {
     "gossip": "Gossip",
-    "a2cid2": "A²CiD²",
+    "a2cid2": "A2CiD2",
     "dadao": "DADAO",
     "ring-all-reduce": "Ring all-reduce",
     "tree-all-reduce": "Tree all-reduce",

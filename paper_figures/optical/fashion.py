@@ -15,7 +15,7 @@ CAUSES = {}
 def claims(runs):
     run = runs[FASHION]
     source = "95.8 % optical against 97.7 % digital on MNIST; the accepted range is ours"
-    checked = Claims("optical", CAUSES, origin="paper", source=source, tag="not checked", tier="real data")
+    checked = Claims("Optical", CAUSES, origin="paper", source=source, tag="not checked", tier="real data")
     for first, second, accepted, origin in (
         ("dfa", "optical_dfa", (0.0, 3.0), "paper"),
         ("optical_dfa", "shallow", (0.0, None), "ours"),

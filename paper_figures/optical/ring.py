@@ -12,8 +12,8 @@ EXPERIMENTS = tuple(RINGS.values())
 SMOKE_EXPERIMENTS = (RINGS["label"],)
 RING = {
     "backprop": series("backpropagation", INK, marker="o"),
-    "dfa-shared": series("DFA, shared OPU", BLUE, marker="D"),
-    "dfa-private": series("DFA, one OPU per worker", RED, marker="^"),
+    "dfa-shared": series("DFA, shared matrices", BLUE, marker="D"),
+    "dfa-private": series("DFA, matrices per worker", RED, marker="^"),
     "shallow": series("shallow", GRAY, marker="s"),
 }
 
@@ -29,7 +29,7 @@ def draw(runs):
         "rate 0.05, momentum 0.9 and batch size 16 for 390 rounds. Mean and range of the averaged model's accuracy over "
         f"{seeds(runs[RINGS['label']])} seeds. With data split by label, each worker has one or two classes."
     )
-    title = "On a ring, DFA with a shared OPU nearly matches backpropagation, but separate OPUs lose accuracy"
+    title = "On a ring, DFA with shared ideal matrices nearly matches backpropagation, but separate ones lose accuracy"
     rings = shown(runs)
     with canvas(title, columns=len(rings), panel=(4.4, 3.6), note=note) as (figure, (row,)):
         for axes, (kind, experiment) in zip(row, rings.items(), strict=True):

@@ -16,7 +16,7 @@ def claims(runs):
     checked = Claims("PETRA", CAUSES, origin="paper", source=source, tag="read", tier="real data")
     statement = "RevNet-18: test accuracy of PETRA minus that of backpropagation (points)"
     difference = 100 * above(run, "petra", "backpropagation", "validation_accuracy")
-    checked.check("P4", statement, (-0.7, None), difference, undecided=edge_of_tuning(run, *run.algorithms))
+    checked.check("P6", statement, (-0.7, None), difference, undecided=edge_of_tuning(run, *run.algorithms))
     speedup = final(run, "backpropagation", "time_s")[0] / final(run, "petra", "time_s")[0]
     statement = "On 10 stages: time of backpropagation over that of PETRA for the same epochs"
     checked.check("P6", statement, (9.0, 10.0), speedup, source="table 1", tier="exact")

@@ -140,7 +140,8 @@ def test_the_recorded_block_forward_inverse_and_gradient():
             for k in (1, 2)
         }
 
-    stages = problem.revnet(3, widths=(4,), blocks=(1,), batch_size=2, dtype="float64").stages
+    network = {"kind": "revnet18", "widths": (4,), "blocks_per_group": 1}
+    stages = problem.image_classifier(3, network=network, batch_size=2, dtype="float64").stages
     state = jax.tree.map(jnp.ones_like, stages.arguments[1][1])
     block = stages[1]
     key = jax.random.key(0)
@@ -282,13 +283,17 @@ def test_what_a_variant_keeps(variant):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["revnet", "moe"])
+@pytest.mark.parametrize("name", ["image_classifier", "moe"])
 def test_other_models(name):
     """The batched and sequential executors agree on stages of several kinds and shapes."""
     language = {"blocks": 2, "width": 8, "reversible": True}
-    arguments = {"revnet": {"widths": (2, 3), "blocks": (1, 2)}}.get(name, language)
-    stages = {"revnet": 5}.get(name, 4)
-    task = getattr(problem, name)(stages, batch_size=4, dtype="float64", **arguments)
+    revnet = {
+        "network": {"kind": "revnet18", "widths": (2, 3), "blocks_per_group": 1},
+        "crop": 1,
+        "flip": True,
+    }
+    arguments = language if name == "moe" else revnet
+    task = getattr(problem, name)(4, batch_size=4, dtype="float64", **arguments)
     # Adam is avoided because it normalizes gradients, and the gradient of a bias before a BatchNorm is only rounding error.
     algorithm = PETRA(optimizer=SGD)
     trace = timeline(task, Pipeline(), StopAtGradients(25), algorithm=algorithm)

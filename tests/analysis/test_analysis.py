@@ -310,16 +310,31 @@ def test_every_algorithm_has_a_distinct_style():
     assert len({(look["color"], str(look["linestyle"])) for look in many.values()}) == 40
 
 
-def test_any_eight_names_get_clearly_different_colors():
+def test_a_method_looks_the_same_in_any_company_and_differs_in_more_than_color():
     from decentral.algorithm import ALGORITHMS
 
     generator = np.random.default_rng(0)
-    pool = [*ALGORITHMS, "all-reduce", "ringmaster", "D-PSGD", "mine", "gossip, lr 0.1", "gossip, lr 0.2"]
-    for _ in range(200):
-        names = generator.choice(pool, 8, replace=False).tolist()
-        # For comparison, orange and red in petroff10 are 0.31 apart, and its khaki and silver 0.25.
-        assert pdist([to_rgb(color) for color in colors(names).values()]).min() > 0.35, names
+    methods = [*(set(ALGORITHMS) - {"sgd"}), "all-reduce", "ringmaster", "optical_dfa"]
+    for _ in range(10):
+        chosen = generator.choice(sorted(methods), 6, replace=False).tolist()
+        names = [*chosen, "mine", "gossip, lr 0.1"]
         assert styles(names) == styles(reversed(names))
+        assert all(styles(names)[name] == styles([name])[name] for name in chosen)
+    own = colors("abcdefgh").values()
+    # For comparison, orange and red in petroff10 are 0.31 apart, and its khaki and silver 0.25.
+    assert pdist([to_rgb(color) for color in own]).min() > 0.35
+    curve = {"time_s": [[0, 1]], "loss": [[1.0, 0.5]]}
+    (axes,) = plot_metric(dict.fromkeys(["gossip", "a2cid2", "dadao", "mine"], curve), "loss").axes
+    assert len({line.get_marker() for line in axes.lines}) == 4
+
+
+def test_a_highlighted_method_is_thicker_and_on_top():
+    curves = dict.fromkeys(["mine", "gossip"], results()["gossip"])
+    mine, gossip = plot_metric(curves, "suboptimality", highlight="mine").axes[0].lines
+    assert mine.get_linewidth() > gossip.get_linewidth()
+    assert mine.get_zorder() > gossip.get_zorder()
+    with raises_invalid("highlight", "'mine'", got="min"):
+        plot_metric(curves, highlight="min")
 
 
 def test_an_overview_of_eight_methods_has_error_bars_and_no_worst_worker():

@@ -41,7 +41,12 @@ def tables(**changes) -> dict:
     return {
         "name": "tiny",
         "topology": {"kind": "ring", "n": 3},
-        "problem": {"kind": "image_classifier", "channels": [2], "batch_size": 8, "eval_samples": 32},
+        "problem": {
+            "kind": "image_classifier",
+            "network": {"kind": "cnn", "channels": [2]},
+            "batch_size": 8,
+            "eval_samples": 32,
+        },
         "stop": {"kind": "time", "time_s": 8.0},
         "record": {"times_s": [2.0, 4.0, 6.0, 8.0]},
         "algorithm": {"kind": "gossip", "optimizer": {"kind": "sgd", "learning_rate": 0.1}},

@@ -171,9 +171,12 @@ def test_packaged_experiments_are_valid(name):
     """``--smoke`` must be smaller in workers, seeds, time or gradients."""
     import_plugins_of(name)
     full, smoke = load_spec(name), load_spec(name, smoke=True)
-    length = "time_s" if full.stop.kind == "time" else "gradients"
-    size, smaller = (spec.topology.n * spec.seeds * getattr(spec.stop, length) for spec in (full, smoke))
-    assert smaller < size
+    length = "time_s" if full.stop.kind == "time" else full.stop.kind
+    if smoke.stop.kind == full.stop.kind:
+        size, smaller = (spec.topology.n * spec.seeds * getattr(spec.stop, length) for spec in (full, smoke))
+        assert smaller < size
+    else:
+        assert smoke.stop.gradients < 20
 
 
 def test_seeds_drive_all_draws_but_those_of_a_table_with_its_own_seed():

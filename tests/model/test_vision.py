@@ -8,16 +8,19 @@ import numpy as np
 import pytest
 import scipy.ndimage
 
+import decentral
 from decentral.problem import ConvNet, image_classifier
 from tests.helpers.errors import raises_invalid
 
 KEY = jax.random.key(0)
 IMAGES = np.random.default_rng(0).integers(256, size=(40, 6, 5, 3), dtype=np.uint8)
 LABELS = np.arange(40) % 4
+LINEAR = {"kind": "mlp", "hidden": []}
+CNN = {"kind": "cnn", "channels": [2]}
 
 
 def tiny(**options):
-    return image_classifier(2, **{"channels": (2,), "batch_size": 4} | options)
+    return image_classifier(2, **{"network": CNN, "batch_size": 4} | options)
 
 
 def saved(folder, name="data.npz", **arrays) -> str:
@@ -39,7 +42,7 @@ def everything(samples):
 
 
 def test_batch_norm_tracks_statistics_and_uses_them_in_evaluation():
-    network, images = ConvNet((6, 5, 3), 4, (2,), dropout=0.0, shift=0), IMAGES.astype(np.float32) / 50
+    network, images = ConvNet((6, 5, 3), 4, (2,), dropout=0.0), IMAGES.astype(np.float32) / 50
     params, logits = jax.jit(network.init)(KEY), forward(network)
     kernel = np.asarray(params[0]["kernel"])
     hidden = np.stack(
@@ -54,28 +57,78 @@ def test_batch_norm_tracks_statistics_and_uses_them_in_evaluation():
     np.testing.assert_allclose(alone[0], trained[0], atol=1e-5)
 
 
-@pytest.mark.slow
-def test_each_training_image_gets_its_own_shift_and_dropout_follows_the_key():
-    network, image = ConvNet((6, 5, 3), 4, (2,), dropout=0.0), IMAGES[0].astype(np.float32) / 50
-    params, state, copies = jax.jit(network.init)(KEY), network.initial_state(), np.stack([image] * 200)
-    found, (running, _) = forward(network)(params, state, copies, KEY)
-    padded = np.pad(image, [(1, 1), (1, 1), (0, 0)], "edge")
-    shifts = np.stack([padded[i : i + 6, j : j + 5] for i, j in itertools.product(range(3), repeat=2)])
-    seen = {"mean": running["mean"] * 10, "variance": (running["variance"] - 0.9) * 10}
-    expected, _ = forward(network)(params, [seen, None], shifts)
-    distances = np.abs(np.asarray(found)[:, None] - np.asarray(expected)).max(-1)
-    assert distances.min(1).max() < 1e-3
-    assert set(distances.argmin(1)) == set(range(9))
-    loss = jax.jit(ConvNet((6, 5, 3), 4, (2,), dropout=0.5, shift=0).loss)
-    assert (
-        len({float(loss(params, state, (copies[:4], LABELS[:4]), jax.random.key(k))[0]) for k in (0, 0, 1)})
-        == 2
-    )
+def network_inputs(problem, images, key=None):
+    """Return the images as the first layer sees them, for a problem whose network is ``LINEAR`` with a class per pixel."""
+    identity = [{"weight": np.eye(90, dtype=np.float32)}]
+    return np.asarray(problem.model.network.apply(identity, None, images, key).value).reshape(images.shape)
+
+
+def standardized(images):
+    return (images - IMAGES.mean((0, 1, 2))) / IMAGES.std((0, 1, 2))
+
+
+@pytest.mark.parametrize(("crop", "flip"), [(1, False), (0, True), (1, True)])
+def test_each_training_image_gets_its_own_crop_and_flip(crop, flip):
+    problem = tiny(network=LINEAR, data=(IMAGES, LABELS), crop=crop, flip=flip)
+    copies = np.stack([IMAGES[0]] * 300)
+    padded = np.pad(IMAGES[0], [(crop, crop), (crop, crop), (0, 0)])
+    variants = [padded[i : i + 6, j : j + 5] for i, j in itertools.product(range(2 * crop + 1), repeat=2)]
+    if flip:
+        variants += [variant[:, ::-1] for variant in variants]
+    seen = network_inputs(problem, copies, KEY)
+    distances = np.abs(seen[:, None] - standardized(np.stack(variants))).max((2, 3, 4))
+    assert distances.min(1).max() < 1e-4
+    assert set(distances.argmin(1)) == set(range(len(variants)))
+    np.testing.assert_allclose(network_inputs(problem, copies[:2]), standardized(copies[:2]), atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("network", "parameters", "stages"),
+    [("resnet18", 11_173_962, 10), ("resnet20", 272_474, 11), ("revnet18", 11_185_802, 10)],
+)
+def test_sizes_of_the_residual_networks(network, parameters, stages):
+    """With a 7 x 7 stem and 1,000 classes, this RevNet has the 12.2 million parameters that its authors report."""
+    problem = tiny(network=network, data=(np.zeros((40, 32, 32, 3), np.uint8), np.arange(40) % 10))
+    assert (problem.n_parameters, len(problem.model.network.blocks())) == (parameters, stages)
+
+
+def test_downsampling_averages_squares_of_both_sets():
+    problem = tiny(data=(IMAGES, LABELS), validation=(IMAGES, LABELS), downsample=2)
+    expected = IMAGES[:, :, :4].reshape(40, 3, 2, 2, 2, 3).mean((2, 4)).astype(np.uint8)
+    for samples in (problem.data[0].dataset, problem.validation):
+        np.testing.assert_array_equal(everything(samples)[0], expected)
+
+
+def test_tuning_on_held_out_images_never_reads_the_test_set(tmp_path):
+    """The test labels are wrong, so that no learning at all would win on them."""
+    labels = np.arange(200) % 2
+    images = np.broadcast_to(labels[:, None, None], (200, 2, 2)).astype(np.uint8)
+    files = {
+        "data": saved(tmp_path, images=images, labels=labels),
+        "validation": saved(tmp_path, "test.npz", images=images, labels=1 - labels),
+    }
+    spec = {
+        "name": "tuned",
+        "topology": {"kind": "complete", "n": 1},
+        "problem": {"kind": "image_classifier", "network": LINEAR} | files,
+        "algorithm": {"kind": "sgd", "protocol": "all_reduce"},
+        "stop": {"kind": "gradients", "gradients": 20},
+        "record": {"count": 1},
+        "tune": {
+            "seeds": 1,
+            "problem": {"validation": files["data"]},
+            "algorithm": {"optimizer": {"learning_rate": [1e-9, 0.5, 1e-8]}},
+        },
+    }
+    with pytest.warns(decentral.errors.GridEdgeWarning):
+        (result,) = decentral.run(spec, out=tmp_path / "run")
+    assert result.algorithm.optimizer.arguments["learning_rate"] == 0.5
+    assert result.metrics["validation_accuracy"][0, -1] == 0
 
 
 def test_dirichlet_partition_is_skewed_and_leaves_out_the_validation_set():
     skewed, iid = (
-        image_classifier(8, channels=(2,), **options)
+        image_classifier(8, network=CNN, **options)
         for options in ({"partition": "dirichlet", "alpha": 0.1}, {})
     )
     shares = [
@@ -95,18 +148,15 @@ def test_all_file_layouts_give_the_same_standardized_images(tmp_path):
         {"data": saved(tmp_path, images=IMAGES, labels=LABELS)},
         {"data": saved(tmp_path, "torch.npz", x=np.moveaxis(IMAGES, 3, 1) / 255, y=LABELS.astype(float))},
         {"data": saved(tmp_path, "keras.npz", x_train=IMAGES, y_train=LABELS[:, None])},
-        {"data": str(tmp_path / "x.npy"), "labels": str(tmp_path / "y.npy")},
+        {"data": (str(tmp_path / "x.npy"), tmp_path / "y.npy")},
+        {"data": (IMAGES, LABELS.tolist())},
     ]
-    validation = saved(tmp_path, "validation.npz", images=IMAGES[:3], labels=[0, 1, 6])
-    expected = (IMAGES - IMAGES.mean((0, 1, 2))) / IMAGES.std((0, 1, 2))
     for layout in layouts:
-        images, labels = everything(
-            tiny(**layout, validation=layout["data"], validation_labels=layout.get("labels")).data[0].dataset
-        )
-        np.testing.assert_allclose(images, expected, atol=1e-5)
+        problem = tiny(**layout, validation=layout["data"], network=LINEAR)
+        images, labels = everything(problem.data[0].dataset)
+        np.testing.assert_allclose(network_inputs(problem, images), standardized(IMAGES), atol=1e-5)
         np.testing.assert_array_equal(labels, LABELS)
-    problem = tiny(**layouts[0], validation=validation)
-    np.testing.assert_allclose(everything(problem.validation)[0], expected[:3], atol=1e-5)
+    problem = tiny(**layouts[0], validation=(IMAGES[:3], [0, 1, 6]))
     assert jax.eval_shape(problem.initial, KEY)[-1]["bias"].shape == (7,)
 
 
@@ -116,7 +166,7 @@ def test_npy_file_is_not_copied(tmp_path):
     np.save(tmp_path / "y.npy", np.arange(len(images)) % 2)
     tracemalloc.start()
     try:
-        tiny(data=str(tmp_path / "x.npy"), labels=str(tmp_path / "y.npy"))
+        tiny(data=(tmp_path / "x.npy", tmp_path / "y.npy"))
         assert tracemalloc.get_traced_memory()[1] < images.nbytes / 4
     finally:
         tracemalloc.stop()
@@ -146,18 +196,33 @@ def test_files_that_do_not_fit_together_are_rejected(tmp_path):
     for images in (IMAGES[:, :5], IMAGES / 255):
         with raises_invalid("problem.validation", "uint8", "(6, 5, 3)"):
             tiny(data=data, validation=saved(tmp_path, "other.npz", images=images, labels=LABELS))
-    with raises_invalid("problem.labels", got="y.npy"):
-        tiny(data=data, labels="y.npy")
-    with raises_invalid("problem.labels", "x.npy"):
-        tiny(data="x.npy")
-    for path in ("missing.npz", "folder"):
+    with raises_invalid("problem.validation_fraction"):
+        tiny(data=data, validation=data, validation_fraction=0.1)
+    with raises_invalid("problem.path", got="here"):
+        tiny(data=data, path="here")
+    for path in ("missing.npz", "x.npy", "cifar"):
         with raises_invalid("problem.data", got=path):
             tiny(data=path)
 
 
 @pytest.mark.parametrize(
-    ("name", "value"), [("channels", ()), ("shift", 8), ("dropout", 1.0), ("model_state", "shared")]
+    ("name", "value"), [("crop", 8), ("flip", "yes"), ("downsample", 0), ("model_state", "shared")]
 )
 def test_bad_arguments_are_rejected(name, value):
     with raises_invalid(f"problem.{name}", got=value):
         tiny(**{name: value})
+
+
+@pytest.mark.parametrize(
+    ("name", "network"),
+    [
+        ("kind", "resnet"),
+        ("channels", {"kind": "cnn", "channels": []}),
+        ("dropout", {"kind": "cnn", "dropout": 1.0}),
+        ("widths", {"kind": "revnet18", "widths": 8}),
+        ("channels", {"kind": "resnet20", "channels": [8]}),
+    ],
+)
+def test_bad_networks_are_rejected(name, network):
+    with raises_invalid(f"problem.network.{name}"):
+        tiny(network=network)

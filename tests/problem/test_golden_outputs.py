@@ -22,12 +22,16 @@ DATA = {
 }
 NETWORKS = {
     "mlp": lambda: problem.mlp(2, hidden=(12,), blocks=2, batch_size=5),
-    "revnet": lambda: problem.revnet(2, widths=(4, 8), blocks=(1, 1), batch_size=5),
+    "revnet": lambda: problem.image_classifier(
+        2, network={"kind": "revnet18", "widths": (4, 8), "blocks_per_group": 1}, batch_size=5
+    ),
     "moe": lambda: problem.moe(2, width=8, length=6, sequences=40, validation_sequences=8, batch_size=5),
     "language_model": lambda: problem.language_model(
         2, sequence_length=6, width=8, layers=2, heads=2, batch_size=5
     ),
-    "image_classifier": lambda: problem.image_classifier(2, channels=(3, 5), batch_size=5),
+    "image_classifier": lambda: problem.image_classifier(
+        2, network={"kind": "cnn", "channels": (3, 5)}, crop=1, batch_size=5
+    ),
 }
 
 

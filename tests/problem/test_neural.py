@@ -40,11 +40,10 @@ LANGUAGE = {
 TEXT = {"width": 8, "layers": 1, "heads": 2, "sequence_length": 8}
 SMALL = {
     "mlp": {"hidden": (8,)},
-    "revnet": {"widths": (2, 3), "blocks": (1, 1)},
     "transformer": LANGUAGE,
     "moe": LANGUAGE | {"experts": 3, "expert_width": 4},
 }
-KINDS = ["mlp", "revnet", "transformer", "moe"]
+KINDS = ["mlp", "transformer", "moe"]
 LANGUAGE_KINDS = ["moe", "transformer"]
 SHUFFLED = {"partition": "shared", "batch_size": 4, "sampling": "shuffle"}
 
@@ -97,7 +96,7 @@ def test_at_first_every_class_is_about_as_likely(kind):
     """The loss is averaged over all possible labels."""
     problem = small(kind)
     assert problem.dtype == np.float32
-    params, classes = problem.initial(KEY), 10 if kind in ("mlp", "revnet") else 4
+    params, classes = problem.initial(KEY), 10 if kind == "mlp" else 4
     evaluate = functools.partial(
         jax.jit(problem.model.network.evaluate), params, problem.model.initial_state()
     )
@@ -114,7 +113,7 @@ def test_sizes_are_the_documented_ones():
         shapes = jax.eval_shape(PROBLEMS[kind](1, **options).initial, KEY)
         return sum(leaf.size for leaf in jax.tree.leaves(shapes))
 
-    assert [size("mlp"), size("mlp", data="mnist", hidden=(128,))] == [2410, 101_770]
+    assert size("mlp") == 2410
     assert size("transformer") == 26_504
     assert size("moe") == 14_024
 
@@ -233,7 +232,7 @@ def test_recorded_loads_add_up_and_balance_is_part_of_the_objective_only():
     [
         ("moe", SMALL["moe"] | {"balance": 10.0}),
         ("language_model", TEXT | {"dropout": 0.3, "reversible": True}),
-        ("image_classifier", {"channels": (2, 3)}),
+        ("image_classifier", {"network": {"kind": "resnet18", "widths": (2, 3), "blocks_per_group": 1}}),
     ],
 )
 def test_stages_compute_the_objective_and_the_state_of_the_whole_network(kind, options):
@@ -559,7 +558,6 @@ topology.n = 4
 stop.time_s = 8.0
 """
 SPECS = {
-    "revnet": 'data = "digits"\nwidths = [2, 3]\nblocks = [1, 1]\ninitialization = "he_normal"',
     "moe": 'data = "markov"\nwidth = 8\nblocks = 1\nlength = 8\nexperts = 3\ntop_k = 1',
 }
 
@@ -588,10 +586,9 @@ def test_a_spec_of_a_network_runs(kind, tmp_path):
         ("mlp", {"data": "digit"}, raises_invalid("problem.data", "'digits'", got="digit")),
         ("mlp", {"data": "markov"}, raises_invalid("problem.data", got="markov")),
         ("transformer", {"data": "digits"}, raises_invalid("problem.data", got="digits")),
-        ("revnet", {"data": "clusters"}, raises_invalid("problem.data", "(16,)")),
         ("mlp", {"data": "libsvm"}, raises_invalid("problem.path", got=None)),
         ("mlp", {"data": "libsvm", "path": "nowhere.svm"}, raises_invalid("problem.path", got="nowhere.svm")),
-        ("revnet", {"data": "cifar10", "path": "nowhere"}, raises_invalid("problem.path", got="nowhere")),
+        ("mlp", {"data": "cifar10", "path": "nowhere"}, raises_invalid("problem.path", got="nowhere")),
         ("mlp", {"path": "here"}, raises_invalid("problem.path", "'digits'", got="here")),
         (
             "mlp",
@@ -605,7 +602,6 @@ def test_a_spec_of_a_network_runs(kind, tmp_path):
         ("mlp", {"hidden": (0,)}, raises_invalid("problem.hidden", got=0)),
         ("mlp", {"partition": "shared", "n": 0}, raises_invalid("problem.n", got=0)),
         ("mlp", {"batch_size": 500, "sampling": "shuffle"}, raises_invalid("problem.batch_size", got=500)),
-        ("revnet", {"widths": 8}, raises_invalid("problem.widths", got=8)),
         ("mlp", {"reversible": True}, raises_invalid("problem.blocks", got=0)),
         ("transformer", {"width": 9}, raises_invalid("problem.heads", 9)),
         ("moe", {"experts": 2, "top_k": 3}, raises_invalid("problem.top_k", 1, 2)),

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
+from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from decentral._internal.metrics import DECIDING, require_direction
 from decentral.analysis.statistics import AXES, time_to_target_summary
-from decentral.results.record import Record
 from decentral.results.result import Info, Result
+
+if TYPE_CHECKING:
+    from decentral.results.record import Record
 
 LEAST_IMPROVEMENT = 0.25
 """The share of the best method's improvement below which a method does not set the default target."""
@@ -35,12 +38,32 @@ def with_target(results: Sequence[Result], record: Record) -> list[Result]:
     if record.target_direction:
         target["direction"] = direction
 
-    def with_entry(result: Result) -> Result:
-        # The entry is computed when it is first read.
-        deferred = {("to_target",): partial(_to_target, result, target)}
-        return dataclasses.replace(result, info=Info(result.info, deferred))
+    return [_with_entry(result, target) for result in results]
 
-    return [with_entry(result) for result in results]
+
+def with_shared_targets(results: Sequence[Result]) -> list[Result]:
+    """Give the results of one problem the default target of a joint run, if they have different ones."""
+    targeted = [result for result in results if result.info.get("to_target")]
+    if len({result.info["to_target"]["target"] for result in targeted}) < 2:
+        return list(results)
+    groups = defaultdict(list)
+    for result in targeted:
+        entry = result.info["to_target"]
+        direction = require_direction(entry["metric"], entry.get("direction"))
+        groups[result.info.get("problem_hash", result.name), entry["metric"], direction].append(result)
+    changed = {}
+    for (_, metric, direction), group in groups.items():
+        level = _default_level(group, metric, direction)
+        if level is not None and len({result.info["to_target"]["target"] for result in group}) > 1:
+            target = {"metric": metric, "target": level, "direction": direction}
+            changed |= {result.name: _with_entry(result, target) for result in group}
+    return [changed.get(result.name, result) for result in results]
+
+
+def _with_entry(result: Result, target: dict[str, Any]) -> Result:
+    # The entry is computed when it is first read.
+    deferred = {("to_target",): partial(_to_target, result, target)}
+    return dataclasses.replace(result, info=Info(result.info, deferred))
 
 
 def _default_level(results: Sequence[Result], metric: str, direction: str) -> float | None:
