@@ -70,7 +70,12 @@ def _add_figures(commands: Commands) -> None:
     )
     parser.set_defaults(single_threaded=True)
     parser.add_argument(
-        "--paper", metavar="NAME", help="select one paper (dadao, a2cid2, ...) or one script (dadao/rate)"
+        "--paper",
+        metavar="NAME",
+        help="select the gallery, one paper (dadao, ...) or one script (dadao/rate)",
+    )
+    parser.add_argument(
+        "--recompute", action="store_true", help="ignore the committed tables of results (takes hours)"
     )
     parser.add_argument(
         "--runs", metavar="DIR", help="the folder that holds the runs (default: runs/figures)"
@@ -136,7 +141,12 @@ def figures(options: argparse.Namespace) -> int:
     runs = Path(options.runs or build.RUNS)
     out = Path(options.out) if options.out else None
     failed = build.make_figures(
-        paper=options.paper, smoke=options.smoke, runs=runs, out=out, jobs=options.jobs
+        paper=options.paper,
+        smoke=options.smoke,
+        recompute=options.recompute,
+        runs=runs,
+        out=out,
+        jobs=options.jobs,
     )
     return 1 if failed else 0
 

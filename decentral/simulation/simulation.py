@@ -373,12 +373,11 @@ class Simulation:
                 self.executor.advance(
                     piece.first_wave, piece.end_wave, piece.first_section, piece.end_section
                 )
-        ends_at_evaluation = piece.evaluation >= 0
-        if ends_at_evaluation:
+        if piece.evaluation >= 0:
             with self._timed("record"):
                 self._record_evaluation(piece.evaluation)
         self.position += 1
-        if self.done and not ends_at_evaluation:
+        if self.done and not self.has_diverged and self.events[-1] < len(self.trace):
             self._check_final_state()
         self.is_in_step = False
 

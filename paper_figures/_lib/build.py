@@ -27,17 +27,29 @@ from paper_figures._lib.runs import Experiment, Runs
 
 RUNS = Path("runs") / "figures"
 SCRIPTS = Path(__file__).resolve().parents[1]
+GALLERY = (
+    "a2cid2/fashion",
+    "acco/text",
+    "cost/optical",
+    "dadao/star300",
+    "mulo/transfer",
+    "optical/fashion",
+    "petra/fashion",
+)
+"""The scripts that README.md shows."""
 
 
 def find_scripts(paper: str | None = None, package: Path = SCRIPTS) -> list[Path]:
     """Return the sorted files of the scripts that match ``paper``, or of all scripts.
 
     ``paper`` is a paper (``"a2cid2"``), one of its scripts (``"a2cid2/order"``), or the name of a script alone
-    (``"slow_links"``). The first words of a name are enough.
+    (``"slow_links"``). The first words of a name are enough. ``"gallery"`` selects :data:`GALLERY`.
     """
     scripts = sorted(package.glob("[!_]*/[!_]*.py"))
     if paper is None:
         return scripts
+    if paper == "gallery":
+        return [package / f"{name}.py" for name in GALLERY]
     prefix = paper.removesuffix(".py").strip("/").replace("/", "_") + "_"
     matches = [script for script in scripts if f"{figure_name(script)}_".startswith(prefix)]
     matches = matches or [script for script in scripts if f"{script.stem}_".startswith(prefix)]
@@ -108,6 +120,7 @@ def make_figures(
     *,
     paper: str | None = None,
     smoke: bool = False,
+    recompute: bool = False,
     runs: Path = RUNS,
     out: Path | None = None,
     jobs: int | None = None,
@@ -122,6 +135,7 @@ def make_figures(
     Args:
         paper: The selection of scripts, as in :func:`find_scripts`.
         smoke: Whether to use the small smoke-test runs. The table of claims is then not changed.
+        recompute: Whether to run the experiments that have a committed table too, and to replace their tables.
         runs: The directory in which run folders are looked up and created.
         out: The directory to which the figures are written. The default is ``runs``.
         jobs: The number of processes. The default is one per GPU or core.
@@ -141,7 +155,7 @@ def make_figures(
     start_cpu_s = time.process_time()
     earlier_claims = {} if smoke else read_table(root)
 
-    queue = _TaskQueue(root, scripts, runs, out or runs, smoke)
+    queue = _TaskQueue(root, scripts, runs, out or runs, smoke, recompute)
     log(
         f"Figure scripts: {len(scripts)}. Experiments: {len(queue.experiments)}, of which {len(queue.missing)} must be run."
     )
@@ -172,7 +186,9 @@ class _TaskQueue:
     ``tasks`` holds ``(function, *arguments)`` by name. The launcher consumes it while it is changed in place.
     """
 
-    def __init__(self, root: Path, scripts: Sequence[Path], runs: Path, out: Path, smoke: bool) -> None:
+    def __init__(
+        self, root: Path, scripts: Sequence[Path], runs: Path, out: Path, smoke: bool, recompute: bool
+    ) -> None:
         self.root = root
         self.runs = runs
         self.out = out
@@ -186,7 +202,7 @@ class _TaskQueue:
         self.tasks: dict[str, tuple] = {
             name: (_run_experiment, experiment, runs, smoke)
             for name, experiment in self.experiments.items()
-            if not _is_ready(experiment, runs, smoke)
+            if (recompute and experiment.stored) or not _is_ready(experiment, runs, smoke)
         }
         self.missing = set(self.tasks)
         self._queue_ready_scripts()

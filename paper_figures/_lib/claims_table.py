@@ -56,8 +56,8 @@ def markdown_table(checked: ClaimsByScript) -> str:
         f"* **Conjecture of ours.** {ORIGINS['ours']} A conjecture that is not confirmed is no evidence against any paper.",
         "",
         "This page counts all statements, and lists those that failed or could not be decided. [claims.json](claims.json) "
-        "contains every statement with its source, accepted range and measured value. Some were not checked against the source; "
-        "they have the tag `not checked` there.",
+        "contains every statement with its source, accepted range and measured value. The column *from memory* counts the "
+        "claims whose wording we could not check against the paper or its code, and each such entry says so.",
         "",
         "The *tier* is the kind of evidence:",
         "",
@@ -99,9 +99,11 @@ def _count_table(claims: Sequence[Claim], noun: str, verdicts: Sequence[str]) ->
     counts_by_topic["**all**"] = totals
 
     columns = [verdict for verdict in verdicts if totals[verdict]]
-    lines = [_row("topic", f"{noun}s", *columns), _row("---", *["---:"] * (1 + len(columns)))]
+    unchecked = Counter(claim.paper for claim in claims if claim.tag == "not checked")
+    unchecked["**all**"] = unchecked.total()
+    lines = [_row("topic", f"{noun}s", *columns, "from memory"), _row("---", *["---:"] * (2 + len(columns)))]
     for topic, counts in counts_by_topic.items():
-        cells = [counts[verdict] or "" for verdict in columns]
+        cells = [*(counts[verdict] or "" for verdict in columns), unchecked[topic] or ""]
         lines.append(_row(topic, counts.total(), *cells))
     return lines
 
@@ -118,6 +120,8 @@ def _entry(claim: Claim, script: str) -> list[str]:
         f"Script: [{script.partition('/')[2]}](../{script}).",
         f"  * Verdict: {verdict}.",
     ]
+    if claim.tag == "not checked":
+        lines[0] += " (From memory.)"
     if claim.cause:
         lines.append(f"  * {claim.cause}")
     return lines

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from decentral.analysis.statistics import time_to_target
+from decentral.analysis.statistics import mean_interval, time_to_target
 from decentral.cluster import Cluster
 from decentral.plotting.canvas import curve
 from decentral.plotting.metrics import AXES
-from decentral.plotting.style import INK, styles
+from decentral.plotting.names import proper_name
+from decentral.plotting.style import INK, styles, with_marker
 from decentral.protocol import AllReduce, Overlapped, Pipeline, Requirements, StepCosts, Stop
 from decentral.topology import named
 from decentral.trace.ops import StageShape
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
 GUIDE = {"color": INK, "linewidth": 0.9, "linestyle": (0, (4, 3))}
 """The style of reference lines that are not measurements, such as targets, theoretical curves and slopes."""
-
+_BACKDROP = {"facecolor": "white", "linewidth": 0, "pad": 1}
 
 LOCKSTEP = Pipeline(backward=1.0, reconstruct=0.0, turn=1.0)
 """PETRA's pipeline with the timing that its paper uses to count delays, in which every pass takes one tick."""
@@ -64,6 +65,54 @@ def curves(
         values = run.metric(name, metric) if isinstance(metric, str) else metric(run, name)
         curve(axes, run.metric(name, against), values, **{"label": name, **common, **style})
     axes.set_xlabel(AXES[against])
+
+
+def method_lines(run: Run, labels: Mapping[str, str] | None = None) -> dict[str, dict[str, Any]]:
+    """Return the usual name, color, line and marker of each algorithm of a run. ``labels`` replaces some names."""
+    labels = labels or {}
+    line_styles = styles(run.algorithms)
+    return {
+        name: with_marker(line_styles[name]) | {"label": labels.get(name, proper_name(name))}
+        for name in run.algorithms
+    }
+
+
+def percent_correct(run: Run, algorithm: str) -> np.ndarray:
+    """Return the test accuracy in percent, shape ``(seeds, evaluations)``."""
+    return 100 * run.metric(algorithm, "validation_accuracy")
+
+
+def zoom(axes: Axes, first: int) -> None:
+    """Limit the vertical axis to the curves from their evaluation ``first`` on, which the initial values would compress."""
+    values = np.concatenate([np.asarray(line.get_ydata())[first:] for line in axes.lines])
+    margin = 0.08 * np.ptp(values)
+    axes.set_ylim(values.min() - margin, values.max() + margin)
+
+
+def differences(
+    axes: Axes, by_name: Mapping[str, np.ndarray], lines: Mapping[str, Mapping[str, Any]]
+) -> None:
+    """Draw each algorithm's paired differences from a baseline, shape ``(seeds,)``, as a mean with its 95% interval."""
+    for place, (name, values) in enumerate(by_name.items()):
+        mean, half_width = mean_interval(values)
+        axes.errorbar(
+            mean, place, xerr=half_width, color=lines[name]["color"], marker=lines[name]["marker"], capsize=3
+        )
+        text = f"{lines[name]['label']}: {mean:+.3g} ± {half_width:.2g}"
+        axes.annotate(
+            text, (0.03, place - 0.2), xycoords=axes.get_yaxis_transform(), fontsize=8, bbox=_BACKDROP
+        )
+    axes.axvline(0, zorder=1, **GUIDE)
+    axes.set(yticks=[], ylim=(len(by_name) - 0.6, -0.6), xmargin=0.1)
+
+
+def tuned_rates(run: Run, lines: Mapping[str, Mapping[str, Any]]) -> str:
+    """Return the chosen learning rates as a phrase for a figure's note."""
+    entries = run.tuning["algorithms"]
+    return ", ".join(
+        f"{lines[name]['label']} {entry['chosen']['optimizer.learning_rate']:g}"
+        for name, entry in entries.items()
+    )
 
 
 def dots(axes: Axes, x: float, values: ArrayLike, marker: str = "o", **style: Any) -> None:

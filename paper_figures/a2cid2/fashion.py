@@ -2,8 +2,20 @@
 
 import numpy as np
 
+from decentral.plotting.canvas import canvas
 from paper_figures._lib.claims import Claims
-from paper_figures._lib.helpers import above, edge_of_tuning
+from paper_figures._lib.helpers import (
+    above,
+    curves,
+    differences,
+    edge_of_tuning,
+    legend_above,
+    method_lines,
+    percent_correct,
+    seeds,
+    tuned_rates,
+    zoom,
+)
 from paper_figures._lib.runs import Experiment
 
 STORED = ("time_s", "epochs", "validation_loss", "validation_accuracy")
@@ -23,6 +35,48 @@ def ring(runs, n: int):
 def points(run, first: str, second: str) -> np.ndarray:
     """Return the difference of two final test accuracies in percentage points, for each seed."""
     return 100 * above(run, first, second, "validation_accuracy")
+
+
+def lines_of(run) -> dict:
+    lines = method_lines(run, {"gossip-2": "Gossip at twice the rate"})
+    lines["gossip-2"] |= {"color": lines["gossip"]["color"], "linestyle": "--", "marker": "^"}
+    return lines
+
+
+def draw_curves(loss_axes, accuracy_axes, run) -> None:
+    for axes, metric, label in (
+        (loss_axes, "validation_loss", "test loss"),
+        (accuracy_axes, percent_correct, "test accuracy (%)"),
+    ):
+        curves(axes, run, metric, lines_of(run), against="epochs", band="interval", linewidth=1.4)
+        axes.set_ylabel(label)
+        zoom(axes, first=3)
+
+
+def draw(runs):
+    largest = ring(runs, 64)
+    setting = (
+        "A 196-64-64-64-10 MLP on Fashion-MNIST at 14 x 14 pixels, evaluated at the average model. Means of "
+        f"{seeds(largest)} seeds with 95 % intervals. Learning rates are tuned on held-out training images."
+    )
+    note = (
+        f"{setting} The workers share 10 epochs with batch size 32, and the rate falls tenfold after 5 and 7.5. Gossip and "
+        "A2CiD2 make one exchange per gradient. The last row is paired by seed. "
+        f"Rates on 64 workers: {tuned_rates(largest, lines_of(largest))}."
+    )
+    with canvas("", rows=3, columns=3, panel=(3.7, 2.5), note=note) as (figure, rows):
+        for (loss_axes, accuracy_axes, paired_axes), n in zip(rows.T, RINGS, strict=True):
+            run = ring(runs, n)
+            draw_curves(loss_axes, accuracy_axes, run)
+            loss_axes.set_title(f"Ring of {n}")
+            gains = {name: points(run, name, "gossip") for name in ("a2cid2", "gossip-2", "all-reduce")}
+            differences(paired_axes, gains, lines_of(run))
+            paired_axes.set_xlabel("final accuracy minus gossip's (points)")
+        legend_above(rows[0, 0], "A2CiD2 against gossip and all-reduce on Fashion-MNIST")
+    with canvas("", columns=2, panel=(3.9, 2.7), note=setting) as (summary, (row,)):
+        draw_curves(*row, largest)
+        legend_above(row[0], "64 workers on a ring")
+    return {"a2cid2_fashion": figure, "a2cid2_fashion_64": summary}
 
 
 CAUSES = {}

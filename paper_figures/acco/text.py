@@ -3,10 +3,24 @@
 import gzip
 from pathlib import Path
 
+from matplotlib.ticker import EngFormatter
+
 from decentral.errors import Conflict
+from decentral.plotting.canvas import canvas
 from decentral.results.folder import write_bytes
 from paper_figures._lib.claims import Claims
-from paper_figures._lib.helpers import above, edge_of_tuning, final
+from paper_figures._lib.helpers import (
+    above,
+    curves,
+    differences,
+    edge_of_tuning,
+    final,
+    legend_above,
+    method_lines,
+    seeds,
+    tuned_rates,
+    zoom,
+)
 from paper_figures._lib.runs import Experiment
 
 DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
@@ -35,6 +49,30 @@ def write_texts() -> None:
 
 TEXT = Experiment("acco/text", stored=("time_s", "tokens", "updates", "validation_loss"), prepare=write_texts)
 EXPERIMENTS = (TEXT,)
+
+
+def draw(runs):
+    run = runs[TEXT]
+    lines = method_lines(run)
+    note = (
+        "A GPT with 2 layers of width 64 on the bytes of an English dictionary (GCIDE), with AdamW and a cosine schedule. Each "
+        "update has 4,096 tokens from 8 workers. A micro-batch takes 1 s and an all-reduce 0.9 s. The first 40 updates of DPU "
+        f"are not delayed. Means of {seeds(run)} seeds with 95 % intervals, paired by seed on the right. Learning rates are "
+        f"tuned on a separate validation text: {tuned_rates(run, lines)}."
+    )
+    with canvas("", columns=3, panel=(3.7, 3.2), note=note) as (figure, ((by_tokens, by_time, paired_axes),)):
+        for axes, against in ((by_tokens, "tokens"), (by_time, "time_s")):
+            curves(axes, run, "validation_loss", lines, against=against, band="interval", linewidth=1.4)
+            axes.set_ylabel("test loss (nats per byte)")
+            zoom(axes, first=1)
+        by_tokens.xaxis.set_major_formatter(EngFormatter(sep=""))
+        differences(
+            paired_axes, {name: above(run, name, "ddp", "validation_loss") for name in ("acco", "dpu")}, lines
+        )
+        paired_axes.set_xlabel("final loss minus DDP's (nats per byte)")
+        legend_above(by_tokens, "ACCO against DDP and DPU on English text")
+    return figure
+
 
 CAUSES = {}
 

@@ -1,13 +1,47 @@
 """Optical DFA: the published network with a simulated OPU, against digital DFA and a shallow control, on Fashion-MNIST."""
 
+from decentral.plotting.canvas import canvas
 from paper_figures._lib.claims import Claims
-from paper_figures._lib.helpers import above, edge_of_tuning
+from paper_figures._lib.helpers import (
+    above,
+    curves,
+    differences,
+    edge_of_tuning,
+    legend_above,
+    method_lines,
+    percent_correct,
+    seeds,
+    tuned_rates,
+    zoom,
+)
 from paper_figures._lib.runs import Experiment
 
 FASHION = Experiment(
     "optical/dfa_fashion", stored=("time_s", "epochs", "validation_loss", "validation_accuracy")
 )
 EXPERIMENTS = (FASHION,)
+
+
+def draw(runs):
+    run = runs[FASHION]
+    lines = method_lines(run, {"dfa": "Digital DFA", "shallow": "Last layer only"})
+    note = (
+        "A 784-1024-1024-10 tanh network on Fashion-MNIST, with Adam and batch size 256. The simulated OPU takes errors that "
+        f"are ternarized at 0.1, and has binary mirrors and an 8-bit camera. Means of {seeds(run)} seeds with 95 % intervals, "
+        f"paired by seed on the right. Learning rates are tuned on held-out training images: {tuned_rates(run, lines)}."
+    )
+    with canvas("", columns=2, panel=(4.4, 3.2), note=note) as (figure, ((axes, paired_axes),)):
+        curves(axes, run, percent_correct, lines, against="epochs", band="interval", linewidth=1.4)
+        axes.set_ylabel("test accuracy (%)")
+        zoom(axes, first=1)
+        gains = {
+            name: 100 * above(run, name, "shallow", "validation_accuracy") for name in ("optical_dfa", "dfa")
+        }
+        differences(paired_axes, gains, lines)
+        paired_axes.set_xlabel("final accuracy minus the last layer's alone (points)")
+        legend_above(axes, "Optical against digital direct feedback alignment on Fashion-MNIST")
+    return figure
+
 
 CAUSES = {}
 
