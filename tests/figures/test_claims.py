@@ -111,9 +111,10 @@ def test_conjectures_are_counted_and_listed_apart_from_claims(tier):
     ]
     assert [one.verdict_text for one in ours] == ["confirmed", "not confirmed", "inconclusive"]
     _, claims, conjectures = markdown_table({"paper_figures/a.py": [claim(), *ours]}).split("\n## ")
-    assert "| **all** | 1 | 1 |\n" in claims
+    assert "| **all** | 1 | 1 |  |\n" in claims
     assert "X1" not in claims
-    assert "| **all** | 3 | 1 | 1 | 1 |\n" in conjectures
+    assert "| **all** | 3 | 1 | 1 | 1 |  |\n" in conjectures
+    assert "| **all** | 1 | 1 | 1 |\n" in markdown_table({"paper_figures/a.py": [claim(tag="not checked")]})
     assert conjectures.count("**X1.**") == 2
 
 

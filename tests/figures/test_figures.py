@@ -17,6 +17,7 @@ from decentral.plotting.canvas import canvas
 from decentral.protocol import AllReduce, Pipeline, StopAtGradients, StopAtTime
 from paper_figures._lib import runs as run_folders
 from paper_figures._lib.build import (
+    GALLERY,
     experiments_of,
     figure_name,
     find_scripts,
@@ -133,6 +134,27 @@ def test_a_run_of_other_code_is_made_again_and_the_old_folder_is_kept(root, monk
     message = experiment.set_aside(runs)
     (second,) = set((runs / "outdated").iterdir()) - {kept}
     assert str(second) in message
+
+
+@pytest.mark.slow
+def test_a_committed_table_replaces_the_run_until_the_spec_changes(root, monkeypatch):
+    monkeypatch.setattr(run_folders, "TABLES", root / "results")
+    experiment = Experiment(str(root / "tiny.toml"), folder="tiny", stored=("loss",))
+    assert_rejected(experiment, root / "runs")
+    experiment.make(root / "runs")
+    losses = decentral.load(root / "runs" / "tiny")["gossip"].metrics["loss"]
+    assert experiment.open(root / "elsewhere").metric("gossip", "loss") == pytest.approx(losses, rel=1e-5)
+    (root / "tiny.toml").write_text(SPEC.replace("n = 4", "n = 5"))
+    assert_rejected(experiment, root / "runs")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["a2cid2/fashion", "acco/text", "optical/fashion", "petra/fashion"])
+def test_the_committed_tables_give_the_recorded_claims(name, tmp_path):
+    (script,) = find_scripts(name)
+    table = json.loads((ROOT / "docs" / "claims.json").read_text())
+    recorded = [claim["measured"] for claim in table[f"paper_figures/{name}.py"]]
+    assert [claim.measured for claim in publish(script, tmp_path, tmp_path)] == pytest.approx(recorded)
 
 
 def test_an_interrupted_run_is_left_for_resuming_only_to_the_same_code(root, monkeypatch):
@@ -298,7 +320,7 @@ def test_the_gallery_quotes_the_recorded_measurements():
     table = json.loads((ROOT / "docs" / "claims.json").read_text())
     gallery = (ROOT / "paper_figures" / "README.md").read_text().partition("<!-- gallery ends -->")[0]
     sections = gallery.split("\n## ")[1:]
-    assert len(sections) == 7
+    assert sorted(re.findall(r"--paper (\w+/\w+)", gallery)) == sorted(GALLERY)
     for section in sections:
         (script,) = re.findall(r"--paper ([\w/]+)", section)
         assert len(find_scripts(script)) == 1

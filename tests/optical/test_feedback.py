@@ -251,7 +251,7 @@ def test_unsupported_problems_and_algorithms_are_rejected():
     duals, ring = problem.quadratic(3, d=3, dtype="float32"), topology.named("ring", n=3)
     with raises_invalid("feedback", "'dual'", got="dfa"):
         simulate(duals, ring, decentral.MSDA(feedback=Feedback()), protocol=Rounds(), stop=3.0)
-    with raises_invalid("feedback.threshold", 10, got=0.1):
+    with pytest.warns(decentral.errors.RunWarning, match="feedback.threshold = 0.1"):
         trained(Feedback(error="ternary", threshold=0.1))
     with raises_invalid("problem", 65537):
         trained(Feedback(matrix="optical"), mlp(hidden=(REGION + 1,)))

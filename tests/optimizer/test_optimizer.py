@@ -229,14 +229,14 @@ def test_flattening_gives_back_what_was_there():
         ({"schedule": GOYAL | {"milestones": 30}}, raises_invalid("optimizer.schedule.milestones", got=30)),
         (
             {"schedule": GOYAL | {"milestones": [-1, 20]}},
-            raises_invalid("optimizer.schedule.milestones", got=[-1, 20]),
+            raises_invalid("optimizer.schedule.milestones", got=-1),
         ),
         (
             {"schedule": GOYAL | {"warmup_steps": -1}},
             raises_invalid("optimizer.schedule.warmup_steps", got=-1),
         ),
         ({"schedule": GOYAL | {"factor": -1.0}}, raises_invalid("optimizer.schedule.factor", got=-1.0)),
-        ({"schedule": {"kind": "cosine", "steps": 0}}, raises_invalid("optimizer.schedule.steps", 1)),
+        ({"schedule": {"kind": "cosine", "steps": 0}}, raises_invalid("optimizer.schedule.steps", got=0)),
         ({"weight_decay": -0.1}, raises_invalid("optimizer.weight_decay", got=-0.1)),
         (
             {"weight_decay": 0.1, "decay": "matrix"},

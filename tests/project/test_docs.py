@@ -38,7 +38,7 @@ NOT_RUN = {
     "docs/leaderboard.md": 1,
     "docs/learned.md": 1,
     "docs/live.md": 1,
-    "docs/paper_figures.md": 1,
+    "docs/paper_figures.md": 2,
     "docs/write_an_algorithm.md": 2,
 }
 """The number of blocks on each page that are marked as not run, so that none is added by accident."""

@@ -270,3 +270,21 @@ def test_a_comparison_is_a_container_of_named_results(tmp_path):
     assert runs[0] is runs["a"] is a
     assert runs[-1] is b
     assert dict(runs) == dict(runs.items()) == {"a": a, "b": b}
+
+
+def test_separate_runs_of_one_problem_share_the_target_of_a_joint_run():
+    problem, other = (decentral.problem.quadratic(n=4, d=3, seed=seed) for seed in (0, 1))
+    methods = {"slow": decentral.Gossip(0.02), "fast": decentral.Gossip(0.1)}
+    options = {"stop": 10.0, "record": decentral.Record(count=5)}
+    separate = {
+        name: decentral.simulate(problem, "ring", method, **options) for name, method in methods.items()
+    }
+    unrelated = decentral.simulate(other, "ring", methods["slow"], **options)
+
+    def rows(comparison):
+        table = comparison.table(["target", "time_s_to_target"], format="csv")
+        return [(row["target"], row["time_s_to_target"]) for row in csv.DictReader(io.StringIO(table))]
+
+    *shared, own = rows(decentral.Comparison(separate | {"unrelated": unrelated}))
+    assert shared == rows(decentral.compare(problem, "ring", methods, **options))
+    assert [own] == rows(decentral.Comparison([unrelated]))
