@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Mapping
 from typing import Any, TypeVar
 
 import jax
@@ -10,8 +11,8 @@ import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import Algorithm, fill, known, pytree
-from decentral.errors import Conflict, check_number
-from decentral.optimizer.schedules import as_schedule
+from decentral.errors import Conflict, InvalidInput, check_choice, check_number
+from decentral.optimizer.schedules import UNITS, as_schedule
 from decentral.protocol.base import Environment
 
 Own = TypeVar("Own", bound="Corrected")
@@ -35,10 +36,17 @@ class Corrected(Algorithm):
         if self.learning_rate is not None:
             check_number("learning_rate", self.learning_rate)
         if self.schedule is not None:
-            object.__setattr__(self, "schedule", as_schedule(self.schedule))
-            if self.schedule.unit == "updates":
-                message = "This method has no optimizer that counts updates. Set the schedule's unit, for example to 'budget'."
-                raise Conflict("algorithm.schedule.unit", message)
+            # There is no optimizer that could count updates.
+            unit = (
+                self.schedule.get("unit")
+                if isinstance(self.schedule, Mapping)
+                else getattr(self.schedule, "unit", None)
+            )
+            check_choice("algorithm.schedule.unit", unit, UNITS[1:])
+            try:
+                object.__setattr__(self, "schedule", as_schedule(self.schedule))
+            except InvalidInput as error:
+                raise error.renamed(error.name.replace("optimizer", "algorithm")) from None
 
     def _scheduled(self, tree: PyTree) -> PyTree:
         """Multiply by the schedule's factor at the current event."""

@@ -21,11 +21,13 @@ class QuasiGlobalMomentumState(NamedTuple):
         x: The worker's parameters at the start of the round.
         half: The parameters after the gradient step and before mixing.
         momentum: The running mean of the worker's movement per round, divided by the learning rate.
+        factor: The schedule's factor in the latest step, or an empty tuple without a schedule.
     """
 
     x: PyTree
     half: PyTree
     momentum: PyTree
+    factor: PyTree = ()
 
 
 @pytree
@@ -37,7 +39,8 @@ class QuasiGlobalMomentum(Corrected):
     .. math:: x_i' = \sum_j W_{ij} (x_j - \gamma (\beta m_j + g_j)), \qquad m_i' = \mu m_i + (1 - \mu) (x_i - x_i') / \gamma
 
     Args:
-        learning_rate: The constant step size :math:`\gamma`, which must be given.
+        learning_rate: The step size :math:`\gamma`, which must be given.
+        schedule: A schedule that multiplies :math:`\gamma`, in another unit than updates.
         beta: The weight :math:`\beta` of the momentum in a step.
         mu: The decay :math:`\mu` of the momentum.
         nesterov: Whether the direction of a step is :math:`g + \beta (\beta m + g)`.
@@ -45,7 +48,7 @@ class QuasiGlobalMomentum(Corrected):
     References:
         Lin, Karimireddy, Stich, Jaggi: Quasi-global momentum: Accelerating decentralized deep learning on heterogeneous data,
         ICML 2021. The updates are checked against recorded runs of https://github.com/epfml/quasi-global-momentum (commit
-        d1d2f75). Unlike that code, we have no weight decay, and a schedule scales the gradients instead of the steps.
+        d1d2f75). Unlike that code, we have no weight decay.
     """
 
     beta: float = 0.9
@@ -64,26 +67,32 @@ class QuasiGlobalMomentum(Corrected):
         return Requirements(patterns=("mix",), exact_rounds=True)
 
     def init(self, params, key) -> QuasiGlobalMomentumState:
-        return QuasiGlobalMomentumState(params, params, jax.tree.map(jnp.zeros_like, params))
+        factor = () if self.schedule is None else jnp.zeros((), jax.tree.leaves(params)[0].dtype)
+        return QuasiGlobalMomentumState(params, params, jax.tree.map(jnp.zeros_like, params), factor)
 
     def update(self, state, gradient, key) -> QuasiGlobalMomentumState:
         def leaf(x, momentum, gradient):
             direction = self.beta * momentum + gradient
             if self.nesterov:
                 direction = self.beta * direction + gradient
-            return x - self.learning_rate * direction
+            return x - self.learning_rate * self._scheduled(direction)
 
-        return state._replace(half=jax.tree.map(leaf, state.x, state.momentum, self._scheduled(gradient)))
+        half = jax.tree.map(leaf, state.x, state.momentum, gradient)
+        return state._replace(half=half, factor=() if self.schedule is None else self.schedule(0))
 
     def message(self, state, local, key):
         return state.half, state
 
     def receive(self, state, message, mine, weight) -> QuasiGlobalMomentumState:
-        def leaf(momentum, old, new):
-            return self.mu * momentum + (1 - self.mu) * (old - new) / self.learning_rate
+        step_size = self.learning_rate
+        if self.schedule is not None:  # A round without a step adds nothing to the momentum.
+            step_size = jnp.where(state.factor > 0, state.factor * step_size, jnp.inf)
 
-        return QuasiGlobalMomentumState(
-            message, message, jax.tree.map(leaf, state.momentum, state.x, message)
+        def leaf(momentum, old, new):
+            return self.mu * momentum + (1 - self.mu) * (old - new) / step_size
+
+        return state._replace(
+            x=message, half=message, momentum=jax.tree.map(leaf, state.momentum, state.x, message)
         )
 
     def conserved(self, state):

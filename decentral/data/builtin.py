@@ -188,7 +188,7 @@ def image_files(name: str, /, *, path: str | None = None, scaling: str = "standa
     """Load one of ``IMAGE_SETS`` in float32, with its test set as the validation set."""
     training, test = read_images(name, path)
     dataset = DataSet(*training, *test, IMAGE_SETS[name].classes)
-    return _scaled(dataset.mapped(np.float32), scaling, largest=255)
+    return _scaled(dataset.mapped(lambda x: x.astype(np.float32)), scaling, largest=255)
 
 
 def _scaled(pixels: DataSet, scaling: str, largest: int) -> DataSet:

@@ -170,6 +170,9 @@ def download(name: str, root: str, mirror: str | None = None) -> Path:
         is_archive = file.endswith(".tar.gz")
         target = folder.parent if is_archive else folder
         url = f"{(mirror or image_set.url).rstrip('/')}/{file}"
-        with files.blaming(url, "--mirror", f"the address of a folder with the original {file}"):
+        advice = (
+            "The download failed: {error} Check the network and --to, or pass another address as --mirror."
+        )
+        with files.blaming(url, "download", "a reachable file with the published checksum", advice):
             pooch.retrieve(url, checksum, file, target, pooch.Untar(extract_dir=".") if is_archive else None)
     return folder

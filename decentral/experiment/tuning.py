@@ -24,6 +24,7 @@ import numpy as np
 
 from decentral._internal import ranks
 from decentral._internal.config.grid import Point, on_edge, points
+from decentral._internal.config.overrides import changed, flat
 from decentral.analysis.statistics import missing_and_mean, time_to_target
 from decentral.errors import Conflict, GridEdgeWarning, RunFailed, collected_warnings
 from decentral.executor.batched.executor import BatchedExecutor
@@ -86,7 +87,7 @@ def _trial_problems(experiment: Experiment) -> tuple[Any, ...]:
         )
         raise Conflict("tune.problem", message, changes)
     # The cache knows problems by the identity of their table, so all rounds of trials must use the same one.
-    table = {**experiment.problems[0], **changes}
+    table = changed({"problem": experiment.problems[0]}, dict(flat({"problem": changes})), "tune")["problem"]
     key = "trials", id(experiment.problems[0]), repr(changes)
     return (experiment.cache.get(key, lambda: table)[0],)
 

@@ -22,7 +22,7 @@ from decentral.errors import (
     check_flag,
     check_integer,
     checks_keywords,
-    suggest,
+    warn,
 )
 from decentral.model.training import ModelProblem
 from decentral.model.zoo.adapter import shared_model
@@ -114,7 +114,7 @@ def image_classifier(
             before the height or after the width. Labels are class indices that start at 0.
         path: The folder of a named data set, or its parent, such as torchvision's ``root``. By default, it is looked for in
             ``./data``, ``~/data`` and ``/usr/share/datasets``.
-        validation: Your own validation images, in the same form as ``data``. The default is the test set of a named data set.
+        validation: Your own validation images, as an ``.npz`` file or a pair. The default is the test set of a named data set.
         validation_fraction: The fraction of ``data`` that is held out for validation instead, for example for tuning. The
             default is 0.2 if there is no other validation set.
         downsample: The side of the squares of pixels that are averaged into one, which makes training cheaper.
@@ -175,7 +175,12 @@ def image_classifier(
 
     check_integer("problem.crop", crop, 0, min(images.shape[1:3]) - 1)
     check_flag("problem.flip", flip)
-    preprocessed = Preprocessed(_network(network, images, classes), *_channel_statistics(images), crop, flip)
+    mean, deviation = _channel_statistics(images)
+    if compute_dtype and images.dtype.kind == "f" and np.any(np.abs(mean) > 16 * np.array(deviation)):
+        warn(
+            f"The pixels are far from 0, so {compute_dtype} rounds away most of their variation. Subtract their mean."
+        )
+    preprocessed = Preprocessed(_network(network, images, classes), mean, deviation, crop, flip)
     return ModelProblem(
         shared_model(preprocessed, dtype=dtype, compute_dtype=compute_dtype),
         training_set,
@@ -220,13 +225,13 @@ def _sources(data: Any, path: str | None, validation: Any) -> tuple[Pair, Pair |
 
 
 def _downsampled(images: np.ndarray, side: int) -> np.ndarray:
-    """Average squares of pixels, rounding down for integers, and drop the incomplete ones at the edges."""
+    """Average squares of pixels, and drop the incomplete ones at the edges."""
     if check_integer("problem.downsample", side, 1, min(images.shape[1:3])) == 1:
         return images
     squares = np.lib.stride_tricks.sliding_window_view(images, (side, side), (1, 2))[:, ::side, ::side]
-    return (np.einsum("...ij->...", squares, dtype=np.float32, casting="unsafe") / side**2).astype(
-        images.dtype
-    )
+    means = np.einsum("...ij->...", squares, dtype=np.float32, casting="unsafe") / side**2
+    # Rounding down loses little if the pixels use the range of a byte, and keeps the data set small.
+    return means.astype(np.uint8) if images.dtype == np.uint8 and means.max() > 127 else means
 
 
 def _check_same_format(validation: np.ndarray, training: np.ndarray) -> None:
@@ -254,8 +259,7 @@ def _channel_statistics(images: np.ndarray) -> tuple[tuple[float, ...], tuple[fl
 def _labeled_images(name: str, source: Any) -> Pair:
     """Load the user's images ``(samples, height, width, colors)`` and their int32 labels. Errors blame ``name``."""
     allowed = (
-        f"one of digits, {', '.join(IMAGE_SETS)}, an .npz file with the arrays images and labels, "
-        "or a pair (images, labels) of arrays or .npy files"
+        "an .npz file with the arrays images and labels, or a pair (images, labels) of arrays or .npy files"
     )
     if isinstance(source, tuple | list) and len(source) == 2:
         images, labels = (_array(name, item) for item in source)
@@ -268,7 +272,8 @@ def _labeled_images(name: str, source: Any) -> Pair:
             )
         images, labels = (arrays[key] for key in keys)
     else:
-        raise InvalidInput(name, source, allowed, suggest(str(source), ["digits", *IMAGE_SETS]))
+        advice = f"problem.data may also be one of digits, {', '.join(IMAGE_SETS)}."
+        raise InvalidInput(name, source, allowed, advice)
     return _checked_images(name, images), _checked_labels(name, labels, len(images))
 
 

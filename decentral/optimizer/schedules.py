@@ -186,7 +186,7 @@ class LearningRateSchedule(Recipe):
             elif name not in arguments:
                 raise Conflict(
                     f"optimizer.schedule.{name}",
-                    f"The schedule {kind!r} needs the argument {name}. Add it to optimizer.schedule.",
+                    f"The schedule {kind!r} needs the argument {name}. Add it to its table.",
                 )
         self.kind = kind
         self.arguments = defaults | arguments

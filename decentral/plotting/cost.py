@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, SupportsFloat
 
 import numpy as np
 
+from decentral.plotting.names import proper_name
 from decentral.plotting.style import STYLE, styles
 
 if TYPE_CHECKING:
@@ -86,7 +87,7 @@ def breakdown_figure(
             axes.text(
                 total_s * units_per_s, row, f"  {total_s * units_per_s:.3g} {unit}", va="center", fontsize=8
             )
-        axes.set_yticks(range(len(parts)), list(parts))
+        axes.set_yticks(range(len(parts)), list(map(proper_name, parts)))
         axes.set_ylim(len(parts) - 0.4, -0.6)  # The first algorithm is at the top.
         axes.set_xlim(0, 1.12 * max(totals_s) * units_per_s)
         axes.set_xlabel(f"time per step ({unit})")
@@ -109,7 +110,9 @@ def utilization_figure(
         axes = figure.add_subplot()
         for name, style in styles(curves).items():
             bytes_per_s, utilization = np.transpose(curves[name])
-            axes.semilogx(8 * bytes_per_s / 1e9, 100 * utilization, label=name, marker=".", **style)
+            axes.semilogx(
+                8 * bytes_per_s / 1e9, 100 * utilization, label=proper_name(name), marker=".", **style
+            )
         axes.axhline(100 * target, color="gray", linewidth=0.8)
         axes.set(title=title, xlabel="bandwidth per node (Gb/s)", ylabel="utilization (%)", ylim=(0, 102))
         axes.legend()

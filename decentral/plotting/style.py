@@ -151,7 +151,7 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
 
 def with_marker(style: dict[str, Any]) -> dict[str, Any]:
     """Add a marker to one of the :func:`styles`, so that any two of them also differ when printed in gray."""
-    index = _PALETTE.index(style["color"]) + _LINES.index(style["linestyle"])
+    index = _PALETTE.index(style["color"]) + 3 * _LINES.index(style["linestyle"])
     return style | {"marker": _MARKERS[index % len(_MARKERS)], "markersize": 4.5}
 
 

@@ -38,11 +38,11 @@ def with_target(results: Sequence[Result], record: Record) -> list[Result]:
     if record.target_direction:
         target["direction"] = direction
 
-    return [_with_entry(result, target) for result in results]
+    return [_with_entry(result, target, is_given=record.target is not None) for result in results]
 
 
 def with_shared_targets(results: Sequence[Result]) -> list[Result]:
-    """Give the results of one problem the default target of a joint run, if they have different ones."""
+    """Give the results of one problem the same target: the one that the user gave, or else that of a joint run."""
     targeted = [result for result in results if result.info.get("to_target")]
     if len({result.info["to_target"]["target"] for result in targeted}) < 2:
         return list(results)
@@ -53,16 +53,19 @@ def with_shared_targets(results: Sequence[Result]) -> list[Result]:
         groups[result.info.get("problem_hash", result.name), entry["metric"], direction].append(result)
     changed = {}
     for (_, metric, direction), group in groups.items():
-        level = _default_level(group, metric, direction)
-        if level is not None and len({result.info["to_target"]["target"] for result in group}) > 1:
-            target = {"metric": metric, "target": level, "direction": direction}
-            changed |= {result.name: _with_entry(result, target) for result in group}
+        entries = [result.info["to_target"] for result in group]
+        given_levels = [entry["target"] for entry in entries if entry.get("is_given")]
+        level = given_levels[0] if given_levels else _default_level(group, metric, direction)
+        target = {"metric": metric, "target": level, "direction": direction}
+        for result, entry in zip(group, entries, strict=True):
+            if level not in (None, entry["target"]) and not entry.get("is_given"):
+                changed[result.name] = _with_entry(result, target)
     return [changed.get(result.name, result) for result in results]
 
 
-def _with_entry(result: Result, target: dict[str, Any]) -> Result:
+def _with_entry(result: Result, target: dict[str, Any], *, is_given: bool = False) -> Result:
     # The entry is computed when it is first read.
-    deferred = {("to_target",): partial(_to_target, result, target)}
+    deferred = {("to_target",): partial(_to_target, result, target, is_given)}
     return dataclasses.replace(result, info=Info(result.info, deferred))
 
 
@@ -99,7 +102,7 @@ def _learners(results: Sequence[Result], metric: str, sign: int) -> Sequence[Res
     ]
 
 
-def _to_target(result: Result, target: dict[str, Any]) -> dict[str, Any]:
+def _to_target(result: Result, target: dict[str, Any], is_given: bool) -> dict[str, Any]:
     axes = [axis for axis in AXES if axis in result.metrics]
     summaries = {axis: time_to_target_summary(result.time_to_target(**target, axis=axis)) for axis in axes}
-    return {"to_target": target | summaries}
+    return {"to_target": target | summaries | ({"is_given": True} if is_given else {})}

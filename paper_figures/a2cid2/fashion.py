@@ -64,6 +64,10 @@ def draw(runs):
         "A2CiD2 make one exchange per gradient. The last row is paired by seed. "
         f"Rates on 64 workers: {tuned_rates(largest, lines_of(largest))}."
     )
+    for n in RINGS:
+        on_edge = edge_of_tuning(ring(runs, n), *largest.algorithms)
+        if on_edge:
+            note += f" On {n} workers, {on_edge}."
     with canvas("", rows=3, columns=3, panel=(3.7, 2.5), note=note) as (figure, rows):
         for (loss_axes, accuracy_axes, paired_axes), n in zip(rows.T, RINGS, strict=True):
             run = ring(runs, n)

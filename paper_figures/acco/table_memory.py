@@ -49,8 +49,9 @@ def gigabytes(method: str, n=WORKERS):
     layout = Layout(dp=n, workers=n if sharding == "none" else 1, global_batch=n, sharding=sharding)
     cluster = of_device(device("A100-SXM4-80GB"), n, 1, 1e9)
     costs = costs_of(kind)
-    if costs.state_shards > 1:
-        costs = dataclasses.replace(costs, state_shards=n)
+    # In the table, the layout alone decides what an all-reduce shards.
+    is_sharded = costs.state_shards > 1 and kind != "all_reduce"
+    costs = dataclasses.replace(costs, state_shards=n if is_sharded else 1)
     found = memory(Measured(PARAMETERS, 2 * PARAMETERS), layout, cluster, costs)
     return found.allocated_bytes / 1e9
 

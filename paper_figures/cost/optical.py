@@ -101,7 +101,7 @@ def draw(runs):
                 draw_costs(axes, measure, batch)
                 axes.set(xscale="log", yscale="log", xlabel="n = m", title=f"{label.capitalize()}, {of}")
             row[0].set_ylabel(f"{measure} per vector")
-        title = "An OPU can beat a large dense product, but loses to the fast transform at every size"
+        title = "An OPU can beat a large dense product, but not a fast transform, whose matrix is structured instead of Gaussian"
         legend_above(panels[0, 0], title)
     return figure
 

@@ -28,7 +28,7 @@ def data(tmp_path, monkeypatch):
         )
 
 
-@pytest.mark.filterwarnings("ignore:.*feedback.threshold")
+@pytest.mark.filterwarnings("ignore:.*(feedback.threshold|schedule ends after)")
 @pytest.mark.parametrize("name", [path.stem for path in sorted(FULL.glob("*.toml"))])
 def test_a_few_steps_change_every_model(name):
     for result in decentral.run(f"full/{name}", smoke=True, out="run"):

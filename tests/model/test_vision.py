@@ -97,6 +97,9 @@ def test_downsampling_averages_squares_of_both_sets():
     expected = IMAGES[:, :, :4].reshape(40, 3, 2, 2, 2, 3).mean((2, 4)).astype(np.uint8)
     for samples in (problem.data[0].dataset, problem.validation):
         np.testing.assert_array_equal(everything(samples)[0], expected)
+    binary = (IMAGES > 127).astype(np.uint8), LABELS
+    halved, _ = everything(tiny(data=binary, validation=binary, downsample=2).validation)
+    assert halved.mean() == pytest.approx(binary[0][:, :, :4].mean())
 
 
 def test_tuning_on_held_out_images_never_reads_the_test_set(tmp_path):

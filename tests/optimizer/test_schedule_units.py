@@ -101,9 +101,12 @@ def test_both_executors_follow_the_same_schedule_for_each_seed(method):
 
 
 @pytest.mark.parametrize("method", [dc.EXTRA, dc.D2, dc.LTADMM, dc.QuasiGlobalMomentum])
-def test_a_method_without_an_optimizer_does_not_move_once_its_schedule_is_zero(method):
-    frozen = method(0.05, schedule={"kind": "step", "unit": "seconds", "milestones": [0.5], "decay": 0.0})
-    assert not trained(regression(4), frozen, stop=10.0).any()
+def test_a_method_without_an_optimizer_stops_learning_once_its_schedule_is_zero(method):
+    frozen = method(0.01, schedule={"kind": "step", "unit": "budget", "milestones": [0.3], "decay": 0.0})
+    result = dc.simulate(regression(4), "ring", frozen, stop=40.0, record=dc.Record(count=2))
+    first, middle, last = result.metrics["loss"][0]
+    assert middle < first
+    assert last == pytest.approx(middle, rel=1e-12)
     with raises_invalid("algorithm.schedule.unit"):
         method(0.05, schedule={"kind": "cosine", "steps": 10})
 
@@ -126,8 +129,10 @@ def test_a_longer_run_cannot_continue_a_schedule_of_the_budget():
         method = dc.Gossip(sgd(kind="linear", unit=unit, steps=steps))
         return dc.simulate(problem, "ring", method, stop=stop, record=RECORD, **options)
 
-    continued = run("epochs", 9, 20.0, resume_from=run("epochs", 9, 10.0))
-    np.testing.assert_allclose(continued.model(), run("epochs", 9, 20.0).model(), rtol=1e-12)
+    with pytest.warns(dc.errors.RunWarning, match="schedule ends after 6"):
+        first_half = run("epochs", 6, 10.0)
+    continued = run("epochs", 6, 20.0, resume_from=first_half)
+    np.testing.assert_allclose(continued.model(), run("epochs", 6, 20.0).model(), rtol=1e-12)
     with raises_invalid("resume_from", "budget"):
         run("budget", 1, 20.0, resume_from=run("budget", 1, 10.0))
 

@@ -146,7 +146,7 @@ def test_times_to_different_targets_are_not_judged_against_each_other(target, ju
     for name, (metric, level), times in (("a", ("loss", 0.5), 1 + SEEDS), ("b", target, 6 + SEEDS + JITTER)):
         mean, half_width = map(float, mean_interval(times))
         reached = {"mean": mean, "half_width": half_width, "seeds": 4, "reached": 4}
-        output = {"metric": metric, "target": level} | dict.fromkeys(axes, reached)
+        output = {"metric": metric, "target": level, "is_given": True} | dict.fromkeys(axes, reached)
         summary["algorithms"][name]["to_target"] = output
         arrays[f"{name}/{metric}"] = arrays[f"{name}/loss"]  # from 1 to 0 in a straight line
         arrays |= {f"{name}/{axis}": np.stack([0 * times, times / (1 - level)], axis=1) for axis in axes}
@@ -288,3 +288,7 @@ def test_separate_runs_of_one_problem_share_the_target_of_a_joint_run():
     *shared, own = rows(decentral.Comparison(separate | {"unrelated": unrelated}))
     assert shared == rows(decentral.compare(problem, "ring", methods, **options))
     assert [own] == rows(decentral.Comparison([unrelated]))
+    given = decentral.simulate(
+        problem, "ring", methods["fast"], stop=10.0, record={"count": 5, "target": 0.75}
+    )
+    assert {target for target, _ in rows(decentral.Comparison(separate | {"given": given}))} == {"0.75"}

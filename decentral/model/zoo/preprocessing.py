@@ -44,8 +44,8 @@ class Preprocessed(Network):
                 key, augmentation_key = jax.random.split(key)
                 images = self._augmented(images, augmentation_key)
             dtype = jax.tree.leaves(params)[0].dtype
-            standardized = (images - jnp.array(self.mean, dtype)) / jnp.array(self.deviation, dtype)
-            return first.forward(params, state, standardized, key)
+            mean, deviation = jnp.array([self.mean, self.deviation], jnp.promote_types(dtype, jnp.float32))
+            return first.forward(params, state, ((images - mean) / deviation).astype(dtype), key)
 
         return [dataclasses.replace(first, forward=forward), *others]
 

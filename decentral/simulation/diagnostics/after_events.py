@@ -6,9 +6,10 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from decentral.algorithm.base import settings_of
+from decentral.algorithm.base import declared_requirements, settings_of
 from decentral.optimizer.schedules import schedules_of
 from decentral.protocol.recorded import Recorded
+from decentral.simulation.budgets import schedule_positions
 from decentral.simulation.diagnostics.findings import Finding, findings_of
 from decentral.simulation.diagnostics.poor_mixing import mixing_warning
 from decentral.simulation.graph_constants import has_graph_constants
@@ -120,16 +121,23 @@ def other_graph_constants(setup: Setup) -> Iterator[str]:
 
 
 def unfinished_schedule(setup: Setup) -> Iterator[str]:
-    """Find a schedule in updates that ends long after a run whose number of updates depends on the links."""
-    events = _events(setup)
-    reductions = events.counts.get(ops.REDUCE.name, 0) / len(setup.seeds)
-    updates = reductions // setup.algorithms[0].events_per_update
-    for schedule in schedules_of(setup.algorithms[0]):
+    """Find a schedule that ends long after the run, except one in updates whose number the user can foresee."""
+    algorithm = setup.algorithms[0]
+    reductions = _events(setup).counts.get(ops.REDUCE.name, 0) / len(setup.seeds)
+    for schedule in schedules_of(algorithm):
         length = max(schedule.arguments.get("milestones") or [schedule.arguments.get("steps", 0)])
-        if reductions and schedule.unit == "updates" and updates < 0.9 * length:
+        reached = length
+        if schedule.unit not in ("updates", "budget"):
+            per_batch = declared_requirements(algorithm).gradients_per_batch
+            reached = schedule_positions(schedule.unit, setup.problems, per_batch, setup.trace).max(initial=0)
+        elif (
+            schedule.unit == "updates" and reductions
+        ):  # The links decide the number of overlapped all-reduces.
+            reached = reductions // algorithm.events_per_update
+        if reached < 0.8 * length:
             yield (
-                f"the run makes {updates:.0f} updates, but its learning-rate schedule ends after {length}, because the links "
-                "decide the number of updates. Set the schedule's unit to 'budget', 'tokens' or 'epochs'."
+                f"the run ends after {reached:.3g} {schedule.unit}, but its learning-rate schedule ends after {length:g}. "
+                "To fit the schedule to the run, set its unit to 'budget'."
             )
 
 
