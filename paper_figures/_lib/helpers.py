@@ -98,7 +98,8 @@ def differences(
         axes.errorbar(
             mean, place, xerr=half_width, color=lines[name]["color"], marker=lines[name]["marker"], capsize=3
         )
-        text = f"{lines[name]['label']}: {mean:+.3g} ± {half_width:.2g}"
+        decimals = 2 if half_width >= 0.1 else 3
+        text = f"{lines[name]['label']}: {mean:+.{decimals}f} ± {half_width:.{decimals}f}"
         axes.annotate(
             text, (0.03, place - 0.2), xycoords=axes.get_yaxis_transform(), fontsize=8, bbox=_BACKDROP
         )

@@ -38,7 +38,7 @@ def points(run, first: str, second: str) -> np.ndarray:
 
 
 def lines_of(run) -> dict:
-    lines = method_lines(run, {"gossip-2": "Gossip at twice the rate"})
+    lines = method_lines(run, {"gossip-2": "Gossip, twice the exchanges"})
     lines["gossip-2"] |= {"color": lines["gossip"]["color"], "linestyle": "--", "marker": "^"}
     return lines
 
@@ -50,7 +50,7 @@ def draw_curves(loss_axes, accuracy_axes, run) -> None:
     ):
         curves(axes, run, metric, lines_of(run), against="epochs", band="interval", linewidth=1.4)
         axes.set_ylabel(label)
-        zoom(axes, first=3)
+        zoom(axes, first=2)
 
 
 def draw(runs):
@@ -83,7 +83,15 @@ def draw(runs):
     return {"a2cid2_fashion": figure, "a2cid2_fashion_64": summary}
 
 
-CAUSES = {}
+CAUSES = {
+    "a2cid2 minus that of gossip-2": (
+        "Our setting: in 10 epochs of a small MLP, A2CiD2 gains about half as much as twice the exchanges do. The paper's "
+        "equality is for ResNet-50 on ImageNet."
+    ),
+    "larger on 64 workers": (
+        "Our setting: the gain is about a quarter of a point on both rings, and five seeds cannot resolve a smaller difference."
+    ),
+}
 
 
 def claims(runs):

@@ -14,8 +14,8 @@ SHOWN = 128
 """The width whose losses are drawn against simulated seconds."""
 RATES = {"mup": (0.003, 0.01, 0.03, 0.1, 0.3), "standard": (0.001, 0.003, 0.01, 0.03, 0.1)}
 OPTIMIZERS = {  # (parametrization, optimizer) -> label, color, line style, marker.
-    ("mup", "learned"): ("µLO", RED, "-", "o"),
-    ("standard", "learned"): ("LO, standard", BLUE, "-", "o"),
+    ("mup", "learned"): ("µLO (our weights)", RED, "-", "o"),
+    ("standard", "learned"): ("Standard LO (our weights)", BLUE, "-", "o"),
     ("mup", "adam"): ("µAdam", RED, "--", "s"),
     ("standard", "adam"): ("Adam", BLUE, "--", "s"),
     ("mup", "hand-made"): ("hand-made, µP", RED, "-", "D"),
