@@ -24,7 +24,7 @@ class StoredRun:
     Attributes:
         spec_hash: The hash of the spec that the run was made from.
         cpu_s: The CPU time of the run and its tuning.
-        tuning: The run's ``tuning.json``, or None.
+        tuning: The run's ``tuning.json`` without its copy of the spec, or None.
         metrics: ``metrics[algorithm][metric]`` as nested lists of shape ``(seeds, evaluations)``.
     """
 
@@ -42,7 +42,8 @@ class StoredRun:
             name: {metric: rounded(run.metric(name, metric)).tolist() for metric in metrics}
             for name in run.algorithms
         }
-        return cls(spec_hash, round(cpu_s), run.tuning, kept)
+        tuning = run.tuning and {key: value for key, value in run.tuning.items() if key != "spec"}
+        return cls(spec_hash, round(cpu_s), tuning, kept)
 
     @classmethod
     def read(cls, path: Path) -> StoredRun:

@@ -33,7 +33,7 @@ def draw(runs):
     with canvas("", columns=2, panel=(4.4, 3.2), note=note) as (figure, ((axes, paired_axes),)):
         curves(axes, run, percent_correct, lines, against="epochs", band="interval", linewidth=1.4)
         axes.set_ylabel("test accuracy (%)")
-        zoom(axes, first=1)
+        zoom(axes, first=2)
         gains = {
             name: 100 * above(run, name, "shallow", "validation_accuracy") for name in ("optical_dfa", "dfa")
         }
@@ -43,7 +43,11 @@ def draw(runs):
     return figure
 
 
-CAUSES = {}
+CAUSES = {
+    "of dfa minus that of optical_dfa": (
+        "Our setting: at a constant learning rate, the final accuracy varies too much for three seeds to exclude a gap of 0."
+    ),
+}
 
 
 def claims(runs):
