@@ -3,6 +3,7 @@
 from functools import cache
 
 import numpy as np
+from matplotlib.ticker import EngFormatter
 
 from decentral._internal.config.overrides import read_tables
 from decentral.executor.memory import size_of
@@ -66,6 +67,7 @@ def draw(runs):
             curves(axes, run, percent_correct, lines, against=against, band="interval", linewidth=1.4)
             axes.set_ylabel("test accuracy (%)")
             zoom(axes, first=1)
+        by_time.xaxis.set_major_formatter(EngFormatter(sep=""))
         by_time.set_xlabel("simulated time (forward passes of a stage)")
         differences(
             paired_axes, {"petra": 100 * above(run, "petra", "backpropagation", "validation_accuracy")}, lines
@@ -80,7 +82,12 @@ def draw(runs):
     return figure
 
 
-CAUSES = {}
+CAUSES = {
+    "test accuracy of PETRA minus": (
+        "Probably our setting: stale gradients limit PETRA to a quarter of backpropagation's learning rate, and it has 3 epochs "
+        "to catch up instead of the paper's 300. We have not tested a longer run."
+    ),
+}
 
 
 def claims(runs):
