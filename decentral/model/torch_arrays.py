@@ -35,7 +35,9 @@ def to_torch(array: Any) -> torch.Tensor:
     """Return a tensor that shares the memory of a JAX array. DLPack orders its use after the array's computation."""
     if isinstance(array, torch.Tensor):
         return array
-    return torch.from_dlpack(array) if isinstance(array, jax.Array) else torch.from_numpy(np.array(array))
+    if isinstance(array, np.ndarray) and array.dtype.isbuiltin == 1:  # This excludes bfloat16.
+        return torch.from_numpy(np.array(array))
+    return torch.from_dlpack(array if isinstance(array, jax.Array) else jnp.asarray(array))
 
 
 def to_jax(tensor: torch.Tensor, device: Any) -> jax.Array:

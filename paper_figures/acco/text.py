@@ -74,7 +74,12 @@ def draw(runs):
     return figure
 
 
-CAUSES = {}
+CAUSES = {
+    "of acco minus that of ddp": (
+        "Probably our setting: ACCO's best learning rate is half of DDP's, and in 610 updates that leaves a small gap, which "
+        "lies on our bound."
+    ),
+}
 
 
 def claims(runs):

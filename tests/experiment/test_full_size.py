@@ -66,6 +66,7 @@ def torch_logits(params, images):
     return x.mean((2, 3)) @ head["weight"] + head["bias"]
 
 
+@pytest.mark.filterwarnings("ignore:.*schedule ends after")
 def test_three_steps_of_the_a2cid2_recipe_equal_a_pytorch_loop():
     torch = pytest.importorskip("torch")
     spec = tomllib.loads((FULL / "a2cid2_cifar10.toml").read_text())
