@@ -56,7 +56,7 @@ def mlp(
     Args:
         n: The number of workers.
         data: The data set: ``"digits"``, ``"clusters"``, ``"mixture"``, ``"parity"``, ``"teacher"``, ``"libsvm"``, or
-            one of the image files of :func:`image_classifier`, such as ``"fashion_mnist"``.
+            one of the image files of ``image_classifier``, such as ``"fashion_mnist"``.
         path: The file of ``"libsvm"``, or the folder of image files.
         scaling: The scaling of pixels. ``"standard"`` (the default) standardizes them, and ``"range"`` maps them to [0, 1].
         hidden: The width of each hidden layer.

@@ -94,7 +94,7 @@ def image_classifier(
         n: The number of workers.
         network: The name of a network, or a table with the name as its ``kind`` and some of these settings:
 
-            - ``"mlp"``: ``hidden``, ``activation``, ``initialization`` and ``parametrization``, as in :func:`mlp`.
+            - ``"mlp"``: ``hidden``, ``activation``, ``initialization`` and ``parametrization``, as in ``problem.mlp``.
             - ``"cnn"``: ``channels`` and ``dropout``, as in :class:`ConvNet`.
             - ``"resnet20"`` and ``"resnet18"`` (He et al., 2016), with torchvision's blocks and initialization, a 3 x 3 first
               convolution and no max pooling: ``widths`` and ``blocks_per_group``. Unlike the paper's ResNet-20, ours has
