@@ -33,7 +33,7 @@ from decentral.model.torch_arrays import (
     seed_of,
     seeded,
     tensors_by_name,
-    to_buffer,
+    to_jax,
     to_numpy,
     to_torch,
 )
@@ -221,7 +221,7 @@ class TorchModel(Model):
             parameter.grad = None
             return gradient
 
-        buffers = [to_buffer(buffer, device) for buffer in joined(packing, pop_gradient)]
+        buffers = [to_jax(buffer, device) for buffer in joined(packing, pop_gradient)]
         if used:  # A batch without weight has no backward pass.
             self.used_parameters = self.used_parameters.union(used)
             self.unused_parameters = self.unused_parameters.union(unused)
@@ -233,7 +233,7 @@ class TorchModel(Model):
         for tensor in joined(packing, lambda name: self._checked_buffer(name, self._buffer(name))):
             if _exceeds_int32(tensor):
                 raise _overflow(next(name for name in self._state if _exceeds_int32(self._buffer(name))))
-            arrays.append(to_buffer(tensor.to(self._stored_dtype(tensor), copy=True), device))
+            arrays.append(to_jax(tensor.to(self._stored_dtype(tensor), copy=True), device))
         return Packed(arrays, packing)
 
     def _accumulate(self, batches: Sequence[PyTree], device: torch.device) -> torch.Tensor | float:

@@ -17,7 +17,6 @@ from decentral._internal.jaxpr.packing import Packed, Packing, Segment
 from decentral.data.datasets import seeded_globally
 
 _XLA_ALIGNMENT = 64
-_SMALL_BYTES = 2**17
 
 
 def to_numpy(tensor: torch.Tensor) -> np.ndarray:
@@ -35,8 +34,6 @@ def to_torch(array: Any) -> torch.Tensor:
     """Return a tensor that shares the memory of a JAX array. DLPack orders its use after the array's computation."""
     if isinstance(array, torch.Tensor):
         return array
-    if isinstance(array, np.ndarray) and array.dtype.isbuiltin == 1:  # This excludes bfloat16.
-        return torch.from_numpy(np.array(array))
     return torch.from_dlpack(array if isinstance(array, jax.Array) else jnp.asarray(array))
 
 
@@ -45,11 +42,6 @@ def to_jax(tensor: torch.Tensor, device: Any) -> jax.Array:
     flat = tensor.detach().contiguous().view(-1)
     flat = flat.clone() if flat.data_ptr() % _XLA_ALIGNMENT else flat
     return jax.dlpack.from_dlpack(flat.view(tensor.shape), device=device)
-
-
-def to_buffer(tensor: torch.Tensor, device: Any) -> jax.Array | np.ndarray:
-    """Convert a tensor to an argument of a compiled function, which copies a small one faster than DLPack shares it."""
-    return to_numpy(tensor) if tensor.is_cpu and tensor.nbytes < _SMALL_BYTES else to_jax(tensor, device)
 
 
 def tensors_by_name(arrays: Packed | Mapping[str, Any], *, copy: bool = False) -> dict[str, torch.Tensor]:
