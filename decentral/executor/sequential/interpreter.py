@@ -40,9 +40,8 @@ class EventInterpreter(Workspace):
         gradient: HostGradient | None = None,
     ) -> None:
         super().__init__(program, context, shapes, store, clock, gradient)
-        self.positions: np.ndarray | None = (
-            None  # The schedules' position at each event of the clock's trace.
-        )
+        # This is the position of the learning-rate schedules at each event of the clock's trace.
+        self.positions: np.ndarray | None = None
         self._deliveries = Deliveries()
         self._uses = _Uses()
         store.next_use = self._uses.next_use
