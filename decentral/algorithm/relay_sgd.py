@@ -74,7 +74,7 @@ class RelaySGD(WithOptimizer):
         if is_neighbor.values.sum() != 2 * (n_workers - 1):
             message = "RelaySGD needs a tree, because a cycle would relay a model twice."
             raise Conflict(
-                "topology", f"{message} Use 'path', 'star' or networkx.minimum_spanning_tree(graph)."
+                "topology", f"{message} Use 'binary_tree' or networkx.minimum_spanning_tree(graph)."
             )
         if (
             self.normalization == "initial"

@@ -97,6 +97,12 @@ def star(n: int) -> nx.Graph:
 
 
 @_listed
+def binary_tree(n: int) -> nx.Graph:
+    """Return a binary tree of ``n`` nodes, in which node i has the children 2i + 1 and 2i + 2."""
+    return nx.full_rary_tree(2, n)
+
+
+@_listed
 def complete(n: int) -> nx.Graph:
     """Return the complete graph on ``n`` nodes, in which every pair of nodes is adjacent.
 

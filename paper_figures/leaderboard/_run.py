@@ -138,7 +138,8 @@ def _score(run: Any) -> Score | None:
     (result,) = decentral.load(run.folder)
     if result.diverged_seeds:
         return None
-    losses = np.asarray(result.metrics["loss"][:, -1], float)
+    metric = "validation_loss" if "validation_loss" in result.metrics else "loss"
+    losses = np.asarray(result.metrics[metric][:, -1], float)
     if "tune" not in run.tables:
         return Score(losses)
     (tuning,) = json.loads((run.folder / "tuning.json").read_text())["algorithms"].values()

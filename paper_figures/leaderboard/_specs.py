@@ -76,7 +76,9 @@ def grid_of(board: Table, method: str) -> Grid:
 
 def run_spec(board: Table, method: str, name: str) -> Table:
     """Return the spec of a run that tunes and evaluates one method of a board spec."""
-    spec = board | {"name": name, "algorithm": [board["algorithm"][method]]}
+    algorithm = dict(board["algorithm"][method])
+    topology = algorithm.pop("topology", board["topology"])
+    spec = board | {"name": name, "topology": topology, "algorithm": [algorithm]}
     tune = spec.pop("tune")
     grid = grid_of(board, method)
     if grid:
