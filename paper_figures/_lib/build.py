@@ -32,7 +32,7 @@ GALLERY = (
     "acco/text",
     "cost/optical",
     "dadao/star300",
-    "mulo/transfer",
+    "mulo/fashion",
     "optical/fashion",
     "petra/fashion",
 )

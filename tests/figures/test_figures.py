@@ -215,7 +215,7 @@ def test_different_overrides_have_different_folders():
 @pytest.mark.parametrize(
     ("paper", "expected"),
     [
-        ("mulo", ["mulo_coordinates", "mulo_local", "mulo_staleness", "mulo_transfer", "mulo_width"]),
+        ("mulo", ["mulo_coordinates", "mulo_fashion", "mulo_local", "mulo_staleness"]),
         ("dadao/rate", ["dadao_rate"]),
         ("a2cid2_table_chi", ["a2cid2_table_chi"]),
         ("slow_links", ["methods_slow_links"]),

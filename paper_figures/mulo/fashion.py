@@ -1,0 +1,103 @@
+"""MuLO (µLO), figure 3 and table 1: 1,000 steps against a tuned µAdam, at up to eight times the width of meta-training."""
+
+import numpy as np
+
+from decentral.plotting.canvas import canvas, curve
+from decentral.plotting.style import styles, with_marker
+from paper_figures._lib.claims import Claims, ratio_over_seeds
+from paper_figures._lib.helpers import (
+    GUIDE,
+    curves,
+    edge_of_tuning,
+    final,
+    legend_above,
+    seeds,
+    ticks,
+    zoom,
+)
+from paper_figures._lib.runs import Experiment
+
+WIDTHS = (64, 128, 256, 512)
+"""The first is the widest network in meta-training."""
+BASELINES = {"muadam": "µAdam", "muadam-cosine": "µAdam with cosine decay"}
+LABELS = {"mulo": "µLO (our weights)", **BASELINES}
+LINES = {name: with_marker(styles(LABELS)[name]) | {"label": label} for name, label in LABELS.items()}
+STORED = ("time_s", "updates", "validation_loss", "validation_accuracy")
+
+
+def experiment(spec: str, width: int) -> Experiment:
+    hidden = f"problem.network.hidden={[width] * 3}"
+    return Experiment(f"mulo/{spec}", (hidden,), f"mulo-{spec}-{width}", stored=STORED)
+
+
+EXPERIMENTS = tuple(experiment(spec, width) for width in WIDTHS for spec in ("fashion", "fashion_adam"))
+SMOKE_EXPERIMENTS = EXPERIMENTS[:2]
+
+
+def run_of(runs, optimizer: str, width: int):
+    """Return the run that has an optimizer at a width. A smoke test has only the smallest width."""
+    spec = "fashion_adam" if optimizer in BASELINES else "fashion"
+    return runs[experiment(spec, WIDTHS[0] if runs.smoke else width)]
+
+
+def final_losses(runs, optimizer: str) -> np.ndarray:
+    """Return the final test losses, shape ``(seeds, widths)``."""
+    return np.transpose(
+        [final(run_of(runs, optimizer, width), optimizer, "validation_loss") for width in WIDTHS]
+    )
+
+
+def draw(runs):
+    note = (
+        "An MLP with three hidden layers in µP on Fashion-MNIST at 7 x 7 pixels, with batch size 64. We meta-trained µLO "
+        "once, on the same training images at widths 16, 32 and 64, and do not tune it. The learning rates of µAdam are tuned at "
+        f"each width on held-out training images. Means of {seeds(runs[EXPERIMENTS[0]])} seeds with 95 % intervals."
+    )
+    titles = {WIDTHS[0]: f"Width {WIDTHS[0]}, the widest in meta-training", WIDTHS[-1]: f"Width {WIDTHS[-1]}"}
+    with canvas("", rows=2, columns=2, panel=(4.4, 2.9), note=note) as (figure, (by_steps, by_widths)):
+        for axes, (width, title) in zip(by_steps, titles.items(), strict=True):
+            for name, line in LINES.items():
+                run = run_of(runs, name, width)
+                curves(axes, run, "validation_loss", {name: line}, against="updates", band="interval")
+            axes.set(title=title, xlabel="steps", ylabel="test loss")
+            zoom(axes, first=1)
+        draw_widths(*by_widths, runs)
+        legend_above(by_steps[0], "µLO against a tuned µAdam on Fashion-MNIST")
+    return figure
+
+
+def draw_widths(loss_axes, paired_axes, runs) -> None:
+    for name, line in LINES.items():
+        curve(loss_axes, WIDTHS, final_losses(runs, name), "interval", **line)
+    for name in BASELINES:
+        excess = final_losses(runs, name) - final_losses(runs, "mulo")
+        curve(paired_axes, WIDTHS, excess, "interval", **LINES[name])
+    loss_axes.set(title="After 1,000 steps", ylabel="test loss")
+    paired_axes.set(title="Paired by seed (above 0, µLO is better)", ylabel="test loss minus µLO's")
+    paired_axes.axhline(0, **GUIDE)
+    for axes in (loss_axes, paired_axes):
+        axes.set(xscale="log", xlabel="width")
+        ticks(axes, WIDTHS)
+
+
+CAUSES = {}
+
+
+def claims(runs):
+    source = "figure 3 and table 1; the accepted range is ours"
+    checked = Claims("µLO", CAUSES, origin="paper", source=source, tag="read", tier="real data")
+    learned = final_losses(runs, "mulo")
+    statement = "µLO transfers to wider networks: test loss at width 512 over that at 64"
+    checked.check("U5", statement, (None, 1.05), ratio_over_seeds(learned[:, -1], learned[:, 0]))
+
+    widest = run_of(runs, "mulo", WIDTHS[-1]).metric("mulo", "validation_loss")
+    statement = "µLO keeps improving at width 512: test loss after 500 steps minus that after 1,000"
+    checked.check("U7", statement, (0.0, None), widest[:, 5] - widest[:, -1])
+
+    ours = {"origin": "ours", "tag": "derived", "source": "table 1, extended to a baseline with a schedule"}
+    for name, attributes in (("muadam", {}), ("muadam-cosine", ours)):
+        statement = f"Width 512: test loss of a tuned {BASELINES[name]} minus that of µLO"
+        excess = final_losses(runs, name)[:, -1] - learned[:, -1]
+        on_edge = edge_of_tuning(run_of(runs, name, WIDTHS[-1]), name)
+        checked.check("Tab. 1", statement, (0.0, None), excess, undecided=on_edge, **attributes)
+    return checked
