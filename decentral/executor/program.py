@@ -20,6 +20,7 @@ from decentral.errors import Conflict
 from decentral.executor.edge_weights import EdgeWeights
 from decentral.executor.instructions import INSTRUCTIONS, STAGE_INSTRUCTIONS, Actor
 from decentral.optimizer.schedules import at_position
+from decentral.problem.base import take
 from decentral.problem.model_state import StateRule, scaled
 from decentral.problem.stage_pass import StagePass, for_problem, read_batches
 from decentral.trace.ops import Op
@@ -105,7 +106,7 @@ class Program:
         """Return the algorithm of a seed's worker, for whole models or one ``kind`` of stage, with any model state."""
         algorithm = context.algorithm
         if self.per_seed:
-            algorithm = jax.tree.map(lambda leaf: leaf[seed_index], algorithm)
+            algorithm = take(algorithm, seed_index)
         algorithm = of_worker(algorithm, worker)
         if context.step_scale is not None:
             algorithm = with_step_scale(algorithm, context.step_scale[seed_index * self.n_workers + worker])
@@ -114,9 +115,7 @@ class Program:
         if self.model_state is None:
             return algorithm
         algorithm = for_problem(algorithm, self.problem, kind)
-        return self.model_state.wrap(
-            algorithm, jax.tree.map(lambda leaf: leaf[seed_index], context.model_state)
-        )
+        return self.model_state.wrap(algorithm, take(context.model_state, seed_index))
 
     def actor(
         self, context: ExecutionContext, state, worker, elapsed, count, kind: str = "", seed_index=None
@@ -126,18 +125,17 @@ class Program:
         ``elapsed`` is the time since the state's last write, and ``count`` the number of earlier such events on it. ``kind``
         is that of a pipeline stage, or empty. The hyperparameters are those of ``seed_index``, by default the worker's.
         """
+        own_seed_index = take(context.seed_of, worker)
         if seed_index is None:
-            seed_index = context.seed_of[worker]
-        worker_in_seed = worker - context.seed_of[worker] * self.n_workers
+            seed_index = own_seed_index
+        worker_in_seed = worker - own_seed_index * self.n_workers
         algorithm = self.algorithm_of(context, seed_index, worker_in_seed, kind)
         oracle = self._oracle(context, algorithm, worker)
-        reset_state = None
-        if context.start is not None:
-            reset_state = jax.tree.map(lambda leaf: leaf[worker], context.start)
+        reset_state = take(context.start, worker)
         actor = Actor(
-            state, elapsed, count, algorithm, oracle, context.keys[worker], reset_state, worker_in_seed
+            state, elapsed, count, algorithm, oracle, take(context.keys, worker), reset_state, worker_in_seed
         )
-        actor = actor._replace(seed_key=context.keys[seed_index * self.n_workers], periods=self.periods)
+        actor = actor._replace(seed_key=take(context.keys, seed_index * self.n_workers), periods=self.periods)
         if context.neighbors is not None:
             actor = actor._replace(neighbors=context.neighbors[worker])
         if context.exchange_weights is not None:
@@ -146,10 +144,10 @@ class Program:
             return actor
         # A pipeline stage also needs the means to compute its part of the model on a batch.
         batch_reader = partial(
-            read_batches, self.readers or [self.problem], context.shards, context.shard_of[worker]
+            read_batches, self.readers or [self.problem], context.shards, take(context.shard_of, worker)
         )
         stage_index = worker_in_seed % self.problem.workers_per_model
-        feedback_key = None if context.feedback_keys is None else context.feedback_keys[worker]
+        feedback_key = take(context.feedback_keys, worker)
         gradient_key = actor.stream(Draw.GRADIENT)
         return actor._replace(
             stage=StagePass(
@@ -169,7 +167,7 @@ class Program:
         def unscaled(params, key, count):
             if self.gradients_per_batch > 1:
                 count //= self.gradients_per_batch
-            arguments = (params, context.shards, context.shard_of[worker], key, count)
+            arguments = (params, context.shards, take(context.shard_of, worker), key, count)
             if context.feedback_keys is None:
                 return gradient(*arguments)
             return gradient(*arguments, context.feedback_keys[worker])
@@ -238,7 +236,7 @@ def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm,
         arrays = [as_hyperparameter(value, dtype) for value in values]
         stacked_leaves.append(np.stack(np.broadcast_arrays(*arrays)))
     varies = any((by_seed != by_seed[:1]).any() for by_seed in stacked_leaves)
-    leaves = [jnp.asarray(by_seed if varies else by_seed[0]) for by_seed in stacked_leaves]
+    leaves = [jax.device_put(by_seed if varies else by_seed[0]) for by_seed in stacked_leaves]
     return jax.tree.unflatten(structure, leaves), varies
 
 

@@ -552,8 +552,13 @@ def to_float64(tree: PyTree) -> PyTree:
 
 
 def take(tree: PyTree, worker: jax.Array) -> PyTree:
-    """Select one worker's entry of every leaf. An index beyond the end selects the last."""
-    return jax.tree.map(lambda leaf: leaf.at[worker].get(mode="clip"), tree)
+    """Select the entries of one or several workers from every leaf. Indices are clipped to the valid range."""
+    return jax.tree.map(lambda leaf: _entry(leaf, worker), tree)
+
+
+@jax.jit(inline=True)  # A run traces this hundreds of times, for a few shapes.
+def _entry(array: jax.Array, index: jax.Array) -> jax.Array:
+    return array.at[index].get(mode="clip", wrap_negative_indices=False)
 
 
 def starting_point(

@@ -283,8 +283,8 @@ class Simulation:
         context = ExecutionContext(
             algorithm=algorithm,
             shards=shards,
-            shard_of=jnp.asarray(shard_of, jnp.int32),
-            seed_of=jnp.asarray(seed_of, jnp.int32),
+            shard_of=shard_of.astype(np.int32),
+            seed_of=seed_of.astype(np.int32),
             keys=keys,
             gradient_scale=scales.gradients,
             feedback_keys=feedback_keys(trace, self.algorithms[0], keys),
@@ -294,7 +294,7 @@ class Simulation:
             model_state=initial_model_states(self.problems),
             position=None if self.positions is None else np.zeros((), self.dtype),
         )
-        return jax.tree.map(jnp.asarray, context)
+        return jax.device_put(context)
 
     def _targets(self) -> Targets:
         # This depends on the cluster and not on the realized rates, so that a seed's metrics do not depend on the other seeds.

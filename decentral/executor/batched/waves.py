@@ -24,6 +24,7 @@ from decentral._internal.cache import KEPT_PROGRAMS
 from decentral._internal.random_keys import Draw
 from decentral.executor.instructions import Inbox, communicate, reduce, step
 from decentral.executor.program import ExecutionContext, Program
+from decentral.problem.base import take
 from decentral.problem.model_state import accumulated_gradients, largest
 from decentral.trace.ops import AVERAGE, Op
 
@@ -45,7 +46,7 @@ def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionCont
             continue
         index = jnp.concatenate(indices)
         # Padding events have indices out of range. They read the last element, and their writes are dropped.
-        gathered[bank] = jax.tree.map(lambda leaf, index=index: leaf.at[index].get(mode="clip"), elements)
+        gathered[bank] = take(elements, index)
         parts = _split(gathered[bank], [len(part) for part in indices])
         inputs[bank] = dict(zip(places, parts, strict=True))
     results = results_of(program, banks, wave, inputs, context)
@@ -103,10 +104,12 @@ def put(elements, index, values, gathered):
     written = []
     for leaf, value, read in zip(leaves, jax.tree.leaves(values), reads, strict=True):
         ordered_index = index if read is None else _after(index, read)
-        written.append(leaf.at[ordered_index].set(value, mode="drop", unique_indices=True))
+        targets = leaf.at[ordered_index]
+        written.append(targets.set(value, mode="drop", unique_indices=True, wrap_negative_indices=False))
     return jax.tree.unflatten(structure, written)
 
 
+@jax.jit(inline=True)
 def _after(index, gathered):
     """Return ``index`` with an artificial dependency on ``gathered``.
 
@@ -200,7 +203,7 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, stal
         # step calls mean_gradient at the current parameters, and reduce at the stale ones.
         if stale_points is None:
             return step(mean_gradient, server)
-        point = jax.tree.map(lambda leaf: leaf.at[slot].get(mode="clip"), stale_points)
+        point = take(stale_points, slot)
         # Padding has no gradients and changes nothing, but differentiating through it must not divide by 0.
         n_gradients = jnp.maximum(jnp.sum(weight > 0), 1)
         return reduce(mean_gradient, server, n_gradients, point)
@@ -279,10 +282,7 @@ class WaveLoops:
 
         def run(banks, waves, groups, ends, n_groups, n_waves, context):
             def group_ops(k, state):
-                group = jax.tree.map(
-                    lambda column: lax.dynamic_index_in_dim(column, k, keepdims=False), groups
-                )
-                return group_step(self.program, state, group, context)
+                return group_step(self.program, state, take(groups, k), context)
 
             def section(k, state):
                 first = jnp.where(k > 0, ends[k - 1], 0)
@@ -300,8 +300,7 @@ class WaveLoops:
             return banks
 
         def step(r, state):
-            wave = jax.tree.map(lambda column: lax.dynamic_index_in_dim(column, r, keepdims=False), waves)
-            return wave_step(self.program, state, wave, context)
+            return wave_step(self.program, state, take(waves, r), context)
 
         return lax.fori_loop(first, last, step, banks)
 
