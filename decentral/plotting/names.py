@@ -54,6 +54,9 @@ _PROPER_NAMES = {
     "asyncsgd": "Async SGD",
     "ringmaster": "Ringmaster",
     "rennala": "Rennala",
+    "fragile": "Fragile SGD",
+    "amelie": "Amelie SGD",
+    "lookahead": "Momentum look-ahead",
 }
 """The spelling of each method in its paper, by its name without punctuation."""
 

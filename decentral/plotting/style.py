@@ -68,7 +68,13 @@ _PREFERRED = {
     for color, name in zip(_PALETTE, names.split(), strict=False)
 }
 """The color and line style of each built-in algorithm, by its name without punctuation."""
-_SYNONYMS = {"allreduce": "sgd", "ddp": "sgd", "backpropagation": "sgd", "1f1b": "onefoneb"}
+_SYNONYMS = {
+    "allreduce": "sgd",
+    "ddp": "sgd",
+    "backpropagation": "sgd",
+    "1f1b": "onefoneb",
+    "lookahead": "momentumlookahead",
+}
 _MOST_SOLID = 4
 """The number of algorithms in a figure above which user-defined algorithms differ in line style as well as in color."""
 

@@ -36,6 +36,11 @@ def series(label: str, color: str, line: str = "-", marker: str = "", **more: An
     return {"label": label, "color": color, "linestyle": line, "marker": marker, **more}
 
 
+def color_of(method: str) -> str:
+    """Return the color that a built-in method has in every figure."""
+    return styles([method])[method]["color"]
+
+
 def curves(
     axes: Axes,
     run: Run,
@@ -63,7 +68,7 @@ def curves(
         if run.diverged and name not in run.algorithms:
             continue
         values = run.metric(name, metric) if isinstance(metric, str) else metric(run, name)
-        curve(axes, run.metric(name, against), values, **{"label": name, **common, **style})
+        curve(axes, run.metric(name, against), values, **{"label": proper_name(name), **common, **style})
     axes.set_xlabel(AXES[against])
 
 

@@ -30,8 +30,8 @@ CASES = {
 }
 EXPERIMENTS = tuple(CASES.values())
 METHODS = {  # Name -> algorithm, exchanges per gradient, label, marker.
-    "gossip": (Gossip, 1.0, "gossip", "o"),
-    "gossip-x2": (Gossip, 2.0, "gossip, twice the exchanges", "^"),
+    "gossip": (Gossip, 1.0, "Gossip", "o"),
+    "gossip-x2": (Gossip, 2.0, "Gossip, twice the exchanges", "^"),
     "a2cid2": (A2CiD2, 1.0, "A2CiD2", "s"),
 }
 

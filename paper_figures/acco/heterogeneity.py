@@ -7,12 +7,13 @@ import numpy as np
 
 from decentral.cluster import Cluster
 from decentral.plotting.canvas import canvas
-from decentral.plotting.style import BLUE, GRAY, ORANGE
+from decentral.plotting.style import BLUE, GRAY
 from decentral.protocol import AllReduce, Overlapped, StopAtGradients
 from paper_figures._lib.claims import Claims, near
 from paper_figures._lib.helpers import (
     all_reduce_trace,
     bars,
+    color_of,
     curves,
     edge_of_tuning,
     final,
@@ -32,9 +33,9 @@ BACKWARD = 2 / 3  # The backward pass's fraction of a micro-batch's time.
 # Name -> line style, whether the batch is split by speed, whether it has ACCO's size (otherwise 8 micro-batches), and the
 # fraction of a micro-batch that overlaps with the all-reduce.
 METHODS = {
-    "ddp": (series("DDP", GRAY), False, False, 0),
-    "overlap": (series("DDP, overlapping", GRAY, "--"), False, False, BACKWARD),
-    "large": (series("DDP, ACCO's batch", GRAY, ":"), False, True, 0),
+    "ddp": (series("DDP", color_of("ddp")), False, False, 0),
+    "overlap": (series("DDP, overlapping", color_of("ddp"), "--"), False, False, BACKWARD),
+    "large": (series("DDP, ACCO's batch", color_of("ddp"), ":"), False, True, 0),
     "balanced": (series("balanced", BLUE), True, False, 0),
     "balanced-large": (series("balanced, ACCO's batch", BLUE, ":"), True, True, 0),
     "balanced-overlap": (
@@ -44,7 +45,9 @@ METHODS = {
         BACKWARD,
     ),
 }
-LINE_STYLES = {name: style for name, (style, *_) in METHODS.items()} | {"acco": series("ACCO", ORANGE)}
+LINE_STYLES = {name: style for name, (style, *_) in METHODS.items()} | {
+    "acco": series("ACCO", color_of("acco"))
+}
 # The methods that are trained in the experiment.
 TRAINED = {"ddp": LINE_STYLES["ddp"], "balanced": LINE_STYLES["balanced-large"], "acco": LINE_STYLES["acco"]}
 

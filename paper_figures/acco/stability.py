@@ -10,10 +10,11 @@ import numpy as np
 
 from decentral import ACCO, DPU, SGD, WP, AllReduce, Overlapped, Record, RunWarning, simulate
 from decentral.plotting.canvas import canvas
-from decentral.plotting.style import BLUE, GRAY, INK, ORANGE, PURPLE
+from decentral.plotting.style import GRAY, INK
 from decentral.problem import Quadratic
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
+from paper_figures._lib.helpers import color_of
 
 
 class Method(NamedTuple):
@@ -40,12 +41,18 @@ class Method(NamedTuple):
 EXPERIMENTS = ()
 SGD_1 = {"kind": "sgd", "learning_rate": 1.0}  # With this optimizer, a equals the curvature.
 METHODS = {
-    "DDP": Method(GRAY, SGD(SGD_1), 2.0, lambda a: [1, a - 1], ((0.5, 5e-3), (0.1, 5e-3))),
+    "DDP": Method(color_of("ddp"), SGD(SGD_1), 2.0, lambda a: [1, a - 1], ((0.5, 5e-3), (0.1, 5e-3))),
     "ACCO": Method(
-        ORANGE, ACCO(SGD_1), 2.0, lambda a: [1, 1.5 * a - 1, a * (a - 1) / 2], ((0.5, 5e-3), (0.45, 5e-3))
+        color_of("acco"),
+        ACCO(SGD_1),
+        2.0,
+        lambda a: [1, 1.5 * a - 1, a * (a - 1) / 2],
+        ((0.5, 5e-3), (0.45, 5e-3)),
     ),
-    "DPU": Method(BLUE, DPU(SGD_1), 1.0, lambda a: [1, -1, a], ((0.707, 5e-4), (0.95, 5e-3))),
-    "WP": Method(PURPLE, WP(SGD_1), 0.618, lambda a: [1, -1, 2 * a, -a], ((0.879, 5e-4), (1.25, 5e-3))),
+    "DPU": Method(color_of("dpu"), DPU(SGD_1), 1.0, lambda a: [1, -1, a], ((0.707, 5e-4), (0.95, 5e-3))),
+    "WP": Method(
+        color_of("wp"), WP(SGD_1), 0.618, lambda a: [1, -1, 2 * a, -a], ((0.879, 5e-4), (1.25, 5e-3))
+    ),
 }
 COARSE = np.round(np.arange(0.1, 2.25, 0.1), 1)
 FINE = np.linspace(0.98, 1.02, 41)  # Multiples of a stability limit.
@@ -140,7 +147,7 @@ def draw(runs):
             left.plot(a, [method.radius(value) for value in a], **style)
             left.plot(COARSE, measured(name), "o", color=method.color, markersize=3.5)
             middle.plot(np.arange(1, 61), path(name)[:60, COARSE == 0.9], color=method.color)
-        right.plot(BINS, lyapunov(), color=ORANGE, marker="o", markersize=4)
+        right.plot(BINS, lyapunov(), color=color_of("acco"), marker="o", markersize=4)
         right.axvspan(0, 0.5, color=GRAY, alpha=0.15, linewidth=0)
         for axes in (left, right):
             axes.axhline(1, color=INK, linewidth=0.8)

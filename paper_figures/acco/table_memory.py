@@ -8,13 +8,13 @@ import numpy as np
 from decentral.cluster import device
 from decentral.cost import MethodCosts, price
 from decentral.plotting.canvas import canvas
-from decentral.plotting.style import BLUE, BROWN, GRAY, INK, ORANGE, PURPLE, SKY
+from decentral.plotting.style import BLUE, BROWN, INK, PURPLE, SKY
 from decentral.workload.models import Measured
 from decentral.workload.step.layout import Layout
 from decentral.workload.step.machine import of_device
 from decentral.workload.step.memory import memory
 from paper_figures._lib.claims import Claims, near
-from paper_figures._lib.helpers import GUIDE, bars, ticks
+from paper_figures._lib.helpers import GUIDE, bars, color_of, ticks
 
 EXPERIMENTS = ()
 PARAMETERS, WORKERS = 7.5e9, 64
@@ -30,7 +30,7 @@ METHODS = {
     "DDP": (120, "all_reduce", "none"),
     "DiLoCo": (150, "diloco", "none"),
 }
-SHOWN = {"DDP": GRAY, "ACCO": ORANGE, "ZeRO-1": BLUE, "ZeRO-2": PURPLE, "ZeRO-3": BROWN}
+SHOWN = {"DDP": color_of("ddp"), "ACCO": color_of("acco"), "ZeRO-1": BLUE, "ZeRO-2": PURPLE, "ZeRO-3": BROWN}
 
 
 @cache

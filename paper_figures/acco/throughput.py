@@ -13,10 +13,10 @@ from decentral.analysis.activity import throughput
 from decentral.cluster import HARDWARE, Cluster, NodeLinks, device
 from decentral.cluster.compute import Constant, LogNormal
 from decentral.plotting.canvas import canvas
-from decentral.plotting.style import BLUE, BROWN, GRAY, GREEN, INK, KHAKI, ORANGE, PURPLE, RED
+from decentral.plotting.style import BLUE, BROWN, GREEN, INK, KHAKI, PURPLE, RED
 from decentral.protocol import AllReduce, Overlapped, StopAtGradients, StopAtTime
 from paper_figures._lib.claims import Claims, near
-from paper_figures._lib.helpers import GUIDE, all_reduce_trace, legend_above, series, ticks
+from paper_figures._lib.helpers import GUIDE, all_reduce_trace, color_of, legend_above, series, ticks
 
 EXPERIMENTS = ()
 # Reference values. All-reduce time T in micro-batch times -> DDP's gradients per worker and micro-batch time, and ACCO's
@@ -33,8 +33,8 @@ LISTED = {
 STEPS = np.arange(1.0, 16.0)  # The times at which ACCO's batch grows by one micro-batch.
 TIMES = np.unique(np.round([*np.geomspace(0.125, 16, 99), *STEPS, *(STEPS + 1e-6)], 9))
 METHODS = {  # Name -> line style, and the arguments of DDP's AllReduce (None for ACCO).
-    "acco": (series("ACCO", ORANGE), None),
-    "ddp": (series("DDP, no_sync", GRAY), {}),
+    "acco": (series("ACCO", color_of("acco")), None),
+    "ddp": (series("DDP, no_sync", color_of("ddp")), {}),
     "overlap": (series("DDP, overlapping the last backward", BLUE, "--"), {"overlap": 2 / 3}),
     "released": (series("DDP as released: all-reduce per micro-batch", BROWN, ":"), {"no_sync": False}),
 }
@@ -123,11 +123,11 @@ def _against_collective():
             if name in ("acco", "ddp"):
                 batch.plot(TIMES, found.per_update, **style)
         T, ddp, per_update = np.array([(T, *each) for T, each in LISTED.items() if T], float).T
-        samples.plot(T, ddp, "o", color=GRAY, markersize=4)
-        batch.plot(T, per_update, "o", color=ORANGE, markersize=4)
+        samples.plot(T, ddp, "o", color=color_of("ddp"), markersize=4)
+        batch.plot(T, per_update, "o", color=color_of("acco"), markersize=4)
         over_ddp = Rates(*np.divide(swept("acco"), swept("ddp")))
-        gain.plot(TIMES, over_ddp.gradients, color=ORANGE, label="samples per second")
-        gain.plot(TIMES, over_ddp.updates, "--", color=ORANGE, label="updates per second")
+        gain.plot(TIMES, over_ddp.gradients, color=color_of("acco"), label="samples per second")
+        gain.plot(TIMES, over_ddp.updates, "--", color=color_of("acco"), label="updates per second")
         # The largest possible gain from overlap with two micro-batches per update.
         gain.plot(TIMES, (2 + TIMES) / np.maximum(2, TIMES), **GUIDE, label="overlap bound, fixed batch")
         gain.axhline(1, color=INK, linewidth=0.8)

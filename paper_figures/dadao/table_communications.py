@@ -7,18 +7,20 @@ from decentral import Environment
 from decentral.algorithm import ADOM, MSDA
 from decentral.analysis.statistics import slopes
 from decentral.plotting.canvas import canvas
-from decentral.plotting.style import GREEN, PURPLE, YELLOW
 from decentral.topology import named
 from paper_figures._lib.claims import Claims, near
-from paper_figures._lib.helpers import legend_above, ticks
+from paper_figures._lib.helpers import color_of, legend_above, ticks
 
 EXPERIMENTS = ()
 SIZES = (64, 144, 256)
 GRAPHS = ("star", "path", "grid", "complete", "ring", "barbell")
 METHODS = {  # Method -> line style, and the expected log-log slope on each graph.
-    "DADAO": ({"color": PURPLE}, (1.01, 2.01, 1.55, 1.01, 2.00, 2.50)),
-    "MSDA": ({"color": GREEN, "linestyle": "--"}, (1.51, 2.02, 1.56, 2.01, 2.01, 3.01)),
-    "ADOM+ multi-consensus": ({"color": YELLOW, "linestyle": ":"}, (2.00, 3.01, 2.05, 2.01, 3.00, 3.95)),
+    "DADAO": ({"color": color_of("dadao")}, (1.01, 2.01, 1.55, 1.01, 2.00, 2.50)),
+    "MSDA": ({"color": color_of("msda"), "linestyle": "--"}, (1.51, 2.02, 1.56, 2.01, 2.01, 3.01)),
+    "ADOM+ multi-consensus": (
+        {"color": color_of("adom"), "linestyle": ":"},
+        (2.00, 3.01, 2.05, 2.01, 3.00, 3.95),
+    ),
 }
 
 

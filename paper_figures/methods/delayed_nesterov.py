@@ -1,20 +1,20 @@
 """Methods of Liu et al. (arXiv:2401.09135) on their own toy problem: delayed Nesterov against DiLoCo."""
 
 from decentral.plotting.canvas import canvas
-from decentral.plotting.style import BLUE, GRAY, RED
+from decentral.plotting.style import BLUE
 from paper_figures._lib.claims import Claims
-from paper_figures._lib.helpers import curves, legend_above, seeds, series
+from paper_figures._lib.helpers import color_of, curves, legend_above, seeds, series
 from paper_figures._lib.runs import Experiment
 from paper_figures.methods._comparisons import compare
 
 TOY = Experiment("methods/delayed_nesterov")
 EXPERIMENTS = (TOY,)
 LINE_STYLES = {
-    "diloco": series("DiLoCo, tuned", GRAY),
+    "diloco": series("DiLoCo, tuned", color_of("diloco")),
     "async-nesterov": series("asynchronous Nesterov, momentum 0.9", BLUE),
-    "dn-dylu": series("DN + DyLU, tuned", RED),
-    "diloco-notebook": series("DiLoCo, notebook's outer step", GRAY, "--"),
-    "dn-dylu-notebook": series("DN + DyLU, notebook's outer step", RED, "--"),
+    "dn-dylu": series("DN + DyLU, tuned", color_of("async-local-sgd")),
+    "diloco-notebook": series("DiLoCo, notebook's outer step", color_of("diloco"), "--"),
+    "dn-dylu-notebook": series("DN + DyLU, notebook's outer step", color_of("async-local-sgd"), "--"),
 }
 MATCHES = 1.02
 """The largest ratio of losses that counts as a match. Training lowers this problem's loss by only a quarter."""

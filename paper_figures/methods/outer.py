@@ -1,9 +1,9 @@
 """Methods of 2025 and 2026: asynchronous, partial, compressed and gossiped outer steps against DiLoCo at equal gradients."""
 
 from decentral.plotting.canvas import canvas
-from decentral.plotting.style import BLUE, GRAY, PURPLE, RED, YELLOW
+from decentral.plotting.style import styles
 from paper_figures._lib.claims import Claims
-from paper_figures._lib.helpers import curves, seeds, series, ticks
+from paper_figures._lib.helpers import curves, seeds, ticks
 from paper_figures._lib.runs import Experiment
 from paper_figures.methods._comparisons import compare
 
@@ -52,9 +52,7 @@ def draw(runs):
     )
     with canvas("DiLoCo and its relatives at equal gradients", columns=3, note=note) as (figure, (row,)):
         for axes, (title, names) in zip(row, PANELS.items(), strict=True):
-            colors = zip(names, (GRAY, BLUE, RED, PURPLE, YELLOW), strict=False)
-            line_styles = {name: series(name, color) for name, color in colors}
-            curves(axes, run, "loss", line_styles, against="gradients", band="interval")
+            curves(axes, run, "loss", styles(names), against="gradients", band="interval")
             axes.set(title=title, ylabel="loss", yscale="log", ylim=(0.65, 2.8))
             ticks(axes, y=(0.7, 1, 1.5, 2))
             axes.legend(loc="upper right")

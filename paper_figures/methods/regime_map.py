@@ -14,6 +14,7 @@ from decentral.analysis.statistics import Paired, in_pairs, missing_and_mean, pa
 from decentral.cluster import read_cluster
 from decentral.cluster.transport import LinkTable
 from decentral.plotting.canvas import canvas
+from decentral.plotting.names import proper_name
 from decentral.plotting.style import INK, KHAKI, colors
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import edge_of_tuning, final, legend_above
@@ -175,7 +176,9 @@ def draw(runs):
             axes.set(ylim=(-0.5, 3.5), yticks=np.log2(SPREADS), yticklabels=SPREADS)
             axes.grid(visible=False)
         for name, color in style.items():
-            row[0].fill([], [], color=color, label=f"{name} ({'A' if name in ASYNCHRONOUS else 'S'})")
+            row[0].fill(
+                [], [], color=color, label=f"{proper_name(name)} ({'A' if name in ASYNCHRONOUS else 'S'})"
+            )
         legend_above(row[0], "The fastest method and its time to the target loss", 5)
     return figure
 

@@ -3,6 +3,7 @@
 import numpy as np
 
 from decentral.plotting.canvas import canvas, curve
+from decentral.plotting.names import proper_name
 from decentral.plotting.style import styles
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import curves, ticks
@@ -72,7 +73,7 @@ def draw(runs):
         run = runs[FAILURES]
         for name, style in styles(run.algorithms).items():
             time_s = run.metric(name, "time_s")[:, 1:]
-            curve(right, time_s, 100 * goodput(run, name), "interval", label=name, **style)
+            curve(right, time_s, 100 * goodput(run, name), "interval", label=proper_name(name), **style)
         right.set(
             title="Failures", xlabel="simulated time (s)", ylabel="cumulative goodput (%)", ylim=(0, 100)
         )

@@ -6,6 +6,7 @@ There is one figure for 64 workers and one for the 37 sites of a European networ
 import numpy as np
 
 from decentral.plotting.canvas import canvas
+from decentral.plotting.names import proper_name
 from decentral.plotting.style import colors
 from paper_figures._lib.helpers import GUIDE, bars, curves, legend_above, seeds
 from paper_figures._lib.runs import Experiment
@@ -54,7 +55,8 @@ def times_to_target(axes, run) -> None:
         else f"{row['seeds'] - row['reached']} of {row['seeds']} seeds missed the target"
         for row in (rows[name] for name in order)
     ]
-    bars(axes, order, means, [colors(order)[name] for name in order], notes, errors=errors, label_space=0.2)
+    labels = [proper_name(name) for name in order]
+    bars(axes, labels, means, [colors(order)[name] for name in order], notes, errors=errors, label_space=0.2)
     axes.set(title=f"Time to suboptimality {target(run):g}", xlabel="simulated time (s)")
 
 
@@ -73,5 +75,5 @@ def compare(runs, name: str):
             left.axhline(target(run), **GUIDE)
             left.set(title=f"Digits {PARTITIONS[partition]}", yscale="log", ylabel=r"$f(\bar{x}) - f(x^{*})$")
             times_to_target(right, run)
-        legend_above(grid[0, 0], TITLES[name], 8)
+        legend_above(grid[0, 0], TITLES[name])
     return figure

@@ -1,9 +1,9 @@
 """MuLO (µLO) as the local optimizer of gossip, local SGD and ACCO, compared with tuned Adam and µAdam by samples and time."""
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.style import BLUE, GRAY, INK, ORANGE, PURPLE, RED, SILVER
+from decentral.plotting.style import GRAY, INK, SILVER
 from paper_figures._lib.claims import Claims
-from paper_figures._lib.helpers import above, curves, dots, final, seeds, series
+from paper_figures._lib.helpers import above, color_of, curves, dots, final, seeds, series
 from paper_figures._lib.runs import Experiment
 
 LEARNED, MUP, STANDARD = (Experiment(f"mulo/local_{name}") for name in ("learned", "mup", "standard"))
@@ -12,14 +12,14 @@ FREE = Experiment("mulo/local_learned", ("cluster.compute.flops=1e12",), folder=
 EXPERIMENTS = (LEARNED, FREE, MUP, STANDARD)
 METHODS = {  # Name -> label, color. A smoke test uses the first two.
     "single": ("one worker", INK),
-    "gossip": ("gossip", BLUE),
-    "local-sgd": ("local SGD, 5 steps", ORANGE),
-    "acco": ("ACCO", PURPLE),
+    "gossip": ("Gossip", color_of("gossip")),
+    "local-sgd": ("Local SGD, 5 steps", color_of("local-sgd")),
+    "acco": ("ACCO", color_of("acco")),
 }
 DASHED = ("local-sgd", "acco")
 """The methods whose curves would otherwise hide another one."""
 OPTIMIZERS = (  # Label, experiment without and with the cost of the optimizer's step, color, marker, line style.
-    ("µLO", FREE, LEARNED, RED, "o", "-"),
+    ("µLO (our weights)", FREE, LEARNED, color_of("mulo"), "o", "-"),
     ("µAdam, tuned", MUP, MUP, GRAY, "s", "--"),
     ("Adam, tuned", STANDARD, STANDARD, SILVER, "^", ":"),
 )

@@ -3,9 +3,9 @@
 import numpy as np
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.style import BLUE, GRAY, INK, PURPLE, RED
+from decentral.plotting.style import BLUE, GRAY, INK, RED
 from paper_figures._lib.claims import Claims
-from paper_figures._lib.helpers import above, curves, legend_above, seeds, series
+from paper_figures._lib.helpers import above, color_of, curves, legend_above, seeds, series
 from paper_figures._lib.runs import Experiment
 
 SPEC, TRAINED_AT = "mulo/stale", 8  # workers
@@ -20,7 +20,7 @@ SMOKE_EXPERIMENTS = (STALE[TRAINED_AT], SYNCHRONOUS)
 OPTIMIZERS = {
     "stale": series("meta-trained on stale gradients", RED, marker="o"),
     "sync": series("meta-trained synchronously", BLUE, marker="D"),
-    "alone": series("µLO meta-trained on one worker", PURPLE, marker="^"),
+    "alone": series("our µLO, meta-trained on one worker", color_of("mulo"), marker="^"),
     "adam": series("µAdam, best of five trials", GRAY, "--", "s"),
 }
 

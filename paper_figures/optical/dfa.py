@@ -5,33 +5,33 @@ from functools import partial
 import numpy as np
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.style import BLUE, GRAY, INK, ORANGE, RED
+from decentral.plotting.style import GRAY, ORANGE, RED
 from paper_figures._lib.claims import Claims
-from paper_figures._lib.helpers import dots, final, seeds, ticks
+from paper_figures._lib.helpers import color_of, dots, final, seeds, ticks
 from paper_figures._lib.runs import Experiment
 
 DIGITS = Experiment("optical/dfa_digits")
 PARITY = Experiment("optical/dfa_parity")
 EXPERIMENTS = (DIGITS, PARITY)
 FEEDBACK = {  # Algorithm -> label, color.
-    "backprop": ("backpropagation", INK),
-    "dfa": ("DFA, Gaussian matrices", BLUE),
-    "shared-slice": ("one slice for all layers", BLUE),
-    "uniform": ("uniform (TinyDFA's)", BLUE),
-    "top-3": ("3 largest errors", BLUE),
-    "top-1": ("largest error", BLUE),
-    "ternary-0.2": ("ternary, threshold 0.2", BLUE),
-    "ternary-0.5": ("ternary, threshold 0.5", BLUE),
+    "backprop": ("Backpropagation", color_of("backpropagation")),
+    "dfa": ("DFA, Gaussian matrices", color_of("dfa")),
+    "shared-slice": ("one slice for all layers", color_of("dfa")),
+    "uniform": ("uniform (TinyDFA's)", color_of("dfa")),
+    "top-3": ("3 largest errors", color_of("dfa")),
+    "top-1": ("largest error", color_of("dfa")),
+    "ternary-0.2": ("ternary, threshold 0.2", color_of("dfa")),
+    "ternary-0.5": ("ternary, threshold 0.5", color_of("dfa")),
     "snr-1": ("noise, amplitude SNR 1", ORANGE),
     "snr-0.3": ("noise, SNR 0.3", ORANGE),
     "snr-0.1": ("noise, SNR 0.1", ORANGE),
-    "optical": ("OPU, ternary 0.2", RED),
+    "optical": ("OPU, ternary 0.2", color_of("optical-dfa")),
     "shallow": ("shallow: last layer only", GRAY),
     "intensity": ("raw intensity |Be|²", GRAY),
 }
 METHODS = {  # Algorithm -> label, color, marker.
-    "backprop": ("backprop", INK, "o"),
-    "dfa": ("DFA", BLUE, "D"),
+    "backprop": ("Backprop.", color_of("backpropagation"), "o"),
+    "dfa": ("DFA", color_of("dfa"), "D"),
     "shallow": ("shallow", GRAY, "s"),
     "intensity": ("|Be|²", ORANGE, "^"),
 }
@@ -68,7 +68,7 @@ def draw(runs):
         left.invert_yaxis()
         left.set(xscale="log", xlabel="test error (%)", title="Digits")
         ticks(left, (1, 2, 5, 10, 20, 50, 90))
-        for name, color in (("dfa", BLUE), ("snr-1", ORANGE), ("snr-0.1", RED)):
+        for name, color in (("dfa", color_of("dfa")), ("snr-1", ORANGE), ("snr-0.1", RED)):
             for layer, line in enumerate(("-", "--") if name in run.algorithms else ()):
                 epochs, cosine = run.metric(name, "gradients") / 78, run.metric(name, f"alignment_{layer}")
                 label = f"{FEEDBACK[name][0]}, layer {layer + 1}"

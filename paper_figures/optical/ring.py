@@ -1,9 +1,9 @@
 """Optical direct feedback alignment (DFA) on a ring of workers, with one shared OPU or one OPU per worker."""
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.style import BLUE, GRAY, INK, RED
+from decentral.plotting.style import GRAY, RED
 from paper_figures._lib.claims import Claims
-from paper_figures._lib.helpers import seeds, series
+from paper_figures._lib.helpers import color_of, seeds, series
 from paper_figures._lib.runs import Experiment
 from paper_figures.optical.dfa import accuracy
 
@@ -11,8 +11,8 @@ RINGS = {kind: Experiment("optical/dfa_ring", (f"problem.partition={kind}",)) fo
 EXPERIMENTS = tuple(RINGS.values())
 SMOKE_EXPERIMENTS = (RINGS["label"],)
 RING = {
-    "backprop": series("backpropagation", INK, marker="o"),
-    "dfa-shared": series("DFA, shared matrices", BLUE, marker="D"),
+    "backprop": series("Backpropagation", color_of("backpropagation"), marker="o"),
+    "dfa-shared": series("DFA, shared matrices", color_of("dfa"), marker="D"),
     "dfa-private": series("DFA, matrices per worker", RED, marker="^"),
     "shallow": series("shallow", GRAY, marker="s"),
 }

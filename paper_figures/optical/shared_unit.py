@@ -10,12 +10,12 @@ from decentral.analysis.activity import throughput
 from decentral.cluster import Cluster, optical_units_from
 from decentral.cluster.compute import LogNormal
 from decentral.plotting.canvas import canvas
-from decentral.plotting.style import BLUE, GRAY, ORANGE, PURPLE
+from decentral.plotting.style import ORANGE, PURPLE
 from decentral.protocol import Mailbox, Requirements, StepCosts, StopAtTime
 from decentral.protocol.service import Service, request_cost
 from decentral.topology import named
 from decentral.workload.step.optical import RandomProjection
-from paper_figures._lib.helpers import ticks
+from paper_figures._lib.helpers import color_of, ticks
 
 EXPERIMENTS = ()
 PARAMETERS, SAMPLES = 2.7e9, 32
@@ -64,8 +64,8 @@ def draw(runs):
         for axes, (text, flops_per_s) in zip(row, WORKERS.items(), strict=True):
             seconds = 6 * PARAMETERS * SAMPLES / flops_per_s  # The time of a gradient with backpropagation.
             cluster, n = Cluster(LogNormal(seconds, 0.2)), np.arange(1, 65)
-            axes.plot(n, n / seconds, color=GRAY, label="backpropagation")
-            axes.plot(n, 1.5 * n / seconds, color=BLUE, label="DFA, local projection")
+            axes.plot(n, n / seconds, color=color_of("backpropagation"), label="Backpropagation")
+            axes.plot(n, 1.5 * n / seconds, color=color_of("dfa"), label="DFA, local projection")
             label = "workers"
             for name, color in OPUS.items():
                 bound = [k * environment_of(k, name, cluster).gradients_per_s for k in n[1:].tolist()]

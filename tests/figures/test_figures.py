@@ -149,7 +149,9 @@ def test_a_committed_table_replaces_the_run_until_the_spec_changes(root, monkeyp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["a2cid2/fashion", "acco/text", "optical/fashion", "petra/fashion"])
+@pytest.mark.parametrize(
+    "name", ["a2cid2/fashion", "acco/text", "mulo/fashion", "optical/fashion", "petra/fashion"]
+)
 def test_the_committed_tables_give_the_recorded_claims(name, tmp_path):
     (script,) = find_scripts(name)
     table = json.loads((ROOT / "docs" / "claims.json").read_text())
@@ -289,7 +291,7 @@ def test_curves_are_those_of_a_run_and_reject_other_names(root):
     ours, twice = axes.lines
     assert (ours.get_label(), twice.get_label(), axes.get_xlabel()) == (
         "ours",
-        "gossip",
+        "Gossip",
         "simulated time (s)",
     )
     assert ours.get_xdata().tolist() == run.metric("gossip", "gradients")[0].tolist()
