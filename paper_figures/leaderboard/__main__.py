@@ -33,9 +33,7 @@ def parser() -> argparse.ArgumentParser:
         default=SPEC,
         help="the spec, whose stored results are in NAME.results.json beside it",
     )
-    parser.add_argument(
-        "--settings", type=Path, default=SETTINGS, help="the file with the tasks and clusters"
-    )
+    parser.add_argument("--settings", type=Path, default=SETTINGS, help="the file with the clusters")
     parser.add_argument(
         "--out",
         metavar="DIR",
@@ -45,7 +43,9 @@ def parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--launcher", default="spawn", help="where to run, as for a sweep (default: spawn)")
     parser.add_argument("--retry", action="store_true", help="repeat the runs that failed")
-    parser.add_argument("--recompute", action="store_true", help="ignore the stored results (takes hours)")
+    parser.add_argument(
+        "--recompute", action="store_true", help="ignore the stored results (takes a CPU hour)"
+    )
     return parser
 
 

@@ -4,7 +4,19 @@ import dataclasses
 import warnings
 from typing import Any
 
-from decentral import Algorithm, Cluster, DiLoCo, Environment, InvalidInput, Protocol, topology
+from decentral import (
+    D2,
+    EXTRA,
+    LTADMM,
+    Algorithm,
+    Cluster,
+    DiLoCo,
+    Environment,
+    InvalidInput,
+    Protocol,
+    QuasiGlobalMomentum,
+    topology,
+)
 from decentral.algorithm import ALGORITHMS
 from decentral.protocol import PROTOCOLS, Requirements
 from paper_figures.leaderboard._specs import Grid, Table, changed, grid_of
@@ -19,6 +31,8 @@ FREQUENCY_KEYS = {
     "rounds": "local_steps",
 }
 """For each protocol, the name of the setting that determines how often workers communicate."""
+WITH_OWN_SCHEDULE = (D2, EXTRA, LTADMM, QuasiGlobalMomentum)
+"""The algorithms that have no optimizer, and take a schedule themselves."""
 
 
 def registered_algorithms() -> dict[str, type[Algorithm]]:
@@ -30,6 +44,8 @@ def with_registered(board: Table) -> Table:
     """Return a board spec with the registered algorithms that it does not list, each with a grid to tune."""
     listed = list(board["algorithm"].values())
     listed_kinds = {table["kind"] for table in listed}
+    optimizer = listed[0].get("optimizer")
+    schedule = optimizer.get("schedule") if isinstance(optimizer, dict) else None
     # The lists for all methods are written out for each, because a registered algorithm may lack those hyperparameters.
     extended = changed(
         board, {"tune.algorithm": {method: grid_of(board, method) for method in board["algorithm"]}}
@@ -43,8 +59,13 @@ def with_registered(board: Table) -> Table:
         protocol = algorithm.default_protocol(n_workers, Cluster())
         requirements = algorithm.requirements(Environment(topology.named("complete", n=n_workers)))
         table: Table = {"kind": kind, "protocol": _protocol_table(protocol)}
-        if hasattr(algorithm, "optimizer") and "optimizer" in listed[0]:
-            table["optimizer"] = listed[0]["optimizer"]
+        if hasattr(algorithm, "optimizer") and optimizer:
+            table["optimizer"] = optimizer
+        elif schedule and isinstance(algorithm, WITH_OWN_SCHEDULE):
+            table["schedule"] = schedule
+        elif schedule:
+            message = f"{kind} has no optimizer, so its learning rate does not decay like those of the other methods."
+            warnings.warn(f"{message} Derive it from WithOptimizer for a fair comparison.", stacklevel=3)
         grid = _grid_of(board, table, algorithm, requirements)
         if not grid:
             warnings.warn(

@@ -141,7 +141,7 @@ class Leaderboard:
             for name, *cells in lines
         )
         return "\n".join(text) + (
-            "\nEntries are final training losses, averaged over the seeds. The rank is the mean over the settings.\n"
+            "\nEntries are mean final losses, on the test set if there is one. The rank is the mean over the settings.\n"
             "*  The best, or not significantly different from the best (paired over seeds, 95% level).\n"
             "!  A tuned value is at the edge of its search range, so a wider range might give a better result.\n"
             "o  A tuned value is at an edge that cannot be extended: no momentum, a count of 1, or full error feedback.\n"
@@ -153,18 +153,12 @@ class Leaderboard:
         from matplotlib.figure import Figure
 
         settings = self.settings
-        width_inches = max(6.0, 1.5 + 1.7 * len(settings))
+        width_inches = max(6.0, 1.8 + 2.2 * len(settings))
         with matplotlib.rc_context(STYLE):
             figure = Figure(figsize=(width_inches, 2 + 0.2 * len(self.ranks)), layout="constrained")
-            panels = figure.subplots(1, len(settings), sharey=True, squeeze=False)[0]
-            first_of_task = {}
+            panels = figure.subplots(1, len(settings), sharex=True, sharey=True, squeeze=False)[0]
             for axes, setting in zip(panels, settings, strict=True):
                 self._draw_setting(axes, setting)
-                # Settings of the same task (their first label) have comparable losses.
-                first_panel = first_of_task.setdefault(setting[:1], axes)
-                if first_panel is not axes:
-                    axes.sharex(first_panel)
-                    axes.autoscale(axis="x")
             panels[0].set_yticks(range(len(self.ranks)), [proper_name(name) for name in self.ranks])
             # The y axis is inverted, so that the best algorithm is at the top.
             panels[0].set_ylim(len(self.ranks) - 0.4, -0.6)

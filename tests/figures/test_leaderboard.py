@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import tomllib
+from pathlib import Path
 
 import jax
 import numpy as np
@@ -42,6 +43,7 @@ class Mine(decentral.DPSGD):
 
 
 PACKAGED = ROOT / "experiments" / "leaderboard.toml"
+FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 
 
 @pytest.fixture(autouse=True)
@@ -168,24 +170,39 @@ def test_the_stored_leaderboard_is_complete_and_is_the_one_in_the_documentation(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["all-reduce", "ad-psgd", "choco", "diloco", "async-local-sgd"])
+@pytest.mark.skipif(not FASHION_MNIST.is_dir(), reason="needs Debian's package dataset-fashion-mnist")
+@pytest.mark.parametrize("name", ["all-reduce", "ad-psgd", "relay-sgd", "diloco", "async-local-sgd"])
 def test_the_packaged_results_are_those_of_the_present_code(name, tmp_path):
     """The tolerance allows for float32 rounding, which differs between processors."""
-    run_name = f"{name}.classification.slow"
+    run_name = f"{name}.slow"
     entry = json.loads(PACKAGED.with_suffix(".results.json").read_text())[run_name]
-    spec = run_specs(*packaged(), [name], [("classification", "slow")])[run_name]
+    spec = run_specs(*packaged(), [name], [("slow",)])[run_name]
     del spec["tune"]
     chosen = {f"algorithm.{key}": value for key, value in entry["chosen"].items()}
     with jax.enable_x64(False):
         run = decentral.run(spec, out=tmp_path / "run", plot=False, **chosen)
-    assert run[name].metrics["loss"][:, -1].mean() == pytest.approx(np.mean(entry["losses"]), rel=0.03)
+    assert run[name].metrics["validation_loss"][:, -1].mean() == pytest.approx(
+        np.mean(entry["losses"]), rel=0.03
+    )
 
 
 @pytest.mark.parametrize("base", [decentral.DiLoCo, decentral.StreamingDiLoCo, decentral.FedBuff])
 def test_a_variant_of_a_listed_method_gets_its_search(base, algorithms):
     algorithms["Variant"] = decentral.pytree(type("Variant", (base,), {"__module__": __name__}))
     board, axes = packaged()
-    (spec,) = run_specs(_registered.with_registered(board), axes, ["Variant"], [("language", "wan")]).values()
+    (spec,) = run_specs(_registered.with_registered(board), axes, ["Variant"], [("wan",)]).values()
     grid = spec["tune"]["algorithm"]
     assert set(grid) == {"optimizer.learning_rate", "outer_learning_rate", "outer_momentum", "local_steps"}
     assert min(grid["local_steps"]) == getattr(base(), "fragments", 1)
+
+
+def test_a_registered_method_gets_the_decaying_rate_or_a_warning(algorithms):
+    for kind, base in {"Adam": decentral.DPSGD, "Own": decentral.EXTRA, "Fixed": decentral.DADAO}.items():
+        algorithms[kind] = decentral.pytree(type(kind, (base,), {"__module__": __name__}))
+    board, _ = packaged()
+    with pytest.warns(UserWarning, match="no optimizer") as issued:
+        tables = _registered.with_registered(board)["algorithm"]
+    decay = {"kind": "linear", "unit": "budget"}
+    assert tables["Adam"]["optimizer"]["schedule"] == tables["Own"]["schedule"] == decay
+    messages = [str(warning.message) for warning in issued]
+    assert [message.split()[0] for message in messages if "does not decay" in message] == ["Fixed"]

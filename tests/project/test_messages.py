@@ -43,7 +43,7 @@ def test_several_problems_take_a_line_each():
 @pytest.mark.parametrize(
     ("call", "wording"),
     [
-        (lambda: decentral.topology.named("rng", n=4), "allowed: one of barbell, complete"),
+        (lambda: decentral.topology.named("rng", n=4), "allowed: one of barbell, binary_tree"),
         (lambda: decentral.topology.named("rng", n=4), ". Did you mean 'ring'?"),
         (lambda: decentral.topology.named("ring", n=0), "allowed: an integer of at least 1."),
         (lambda: decentral.topology.named("hypercube", n=12), "The nearest are 8 and 16."),

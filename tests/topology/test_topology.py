@@ -389,6 +389,7 @@ def test_named_graphs_are_networkx_graphs_on_0_to_n_minus_1_and_repeat(kind):
         ("star", {}, nx.star_graph(15)),
         ("hypercube", {}, nx.hypercube_graph(4)),
         ("barbell", {}, nx.barbell_graph(8, 0)),
+        ("binary_tree", {}, nx.Graph([((child - 1) // 2, child) for child in range(1, 16)])),
         ("grid", {}, nx.grid_2d_graph(4, 4)),
         ("grid", {"rows": 2}, nx.grid_2d_graph(2, 8)),
         ("torus", {}, nx.grid_2d_graph(4, 4, periodic=True)),
