@@ -156,7 +156,7 @@ class Leaderboard:
         width_inches = max(6.0, 1.8 + 2.2 * len(settings))
         with matplotlib.rc_context(STYLE):
             figure = Figure(figsize=(width_inches, 2 + 0.2 * len(self.ranks)), layout="constrained")
-            panels = figure.subplots(1, len(settings), sharex=True, sharey=True, squeeze=False)[0]
+            panels = figure.subplots(1, len(settings), sharey=True, squeeze=False)[0]
             for axes, setting in zip(panels, settings, strict=True):
                 self._draw_setting(axes, setting)
             panels[0].set_yticks(range(len(self.ranks)), [proper_name(name) for name in self.ranks])
