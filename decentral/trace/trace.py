@@ -838,7 +838,8 @@ class PairCounts:
 
         messages = np.concatenate(opened, axis=1)
         keys, pairs = messages
-        is_lost = np.isin(keys, np.concatenate(lost_keys), assume_unique=True)
+        is_lost = np.isin(keys, np.concatenate(lost_keys))
+        # A key repeats only after it was closed, so the faster search is safe here.
         is_delivered = np.isin(keys, np.concatenate(delivered_keys), assume_unique=True)
         self._open = messages[:, ~is_lost & ~is_delivered]
         return pairs[is_lost]

@@ -10,6 +10,7 @@ from pathlib import Path
 import decentral
 from decentral.errors import DecentralError, InvalidInput
 from paper_figures.leaderboard._files import read_scores
+from paper_figures.leaderboard._registered import registered_algorithms
 from paper_figures.leaderboard._run import leaderboard
 from paper_figures.leaderboard._specs import SETTINGS, SPEC, board_spec, read_toml
 
@@ -70,6 +71,9 @@ def main(options: argparse.Namespace) -> int:
         decentral.enable_compilation_cache()
     for target in options.imports:
         import_plugin(target)
+    if options.imports and not registered_algorithms():
+        advice = 'To give one a row, decorate its class with @decentral.register("algorithm").'
+        print(f"warning: --import has registered no algorithm. {advice}", file=sys.stderr)
     board, figure = leaderboard(
         board_spec(read_toml(options.spec, "--spec")),
         read_toml(options.settings, "--settings"),

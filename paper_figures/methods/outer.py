@@ -1,7 +1,7 @@
 """Methods of 2025 and 2026: asynchronous, partial, compressed and gossiped outer steps against DiLoCo at equal gradients."""
 
 from decentral.plotting.canvas import canvas
-from decentral.plotting.style import styles
+from decentral.plotting.style import styles, with_marker
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import curves, seeds, ticks
 from paper_figures._lib.runs import Experiment
@@ -52,7 +52,8 @@ def draw(runs):
     )
     with canvas("DiLoCo and its relatives at equal gradients", columns=3, note=note) as (figure, (row,)):
         for axes, (title, names) in zip(row, PANELS.items(), strict=True):
-            curves(axes, run, "loss", styles(names), against="gradients", band="interval")
+            lines = {name: with_marker(style) for name, style in styles(names).items()}
+            curves(axes, run, "loss", lines, against="gradients", band="interval", markevery=0.15)
             axes.set(title=title, ylabel="loss", yscale="log", ylim=(0.65, 2.8))
             ticks(axes, y=(0.7, 1, 1.5, 2))
             axes.legend(loc="upper right")

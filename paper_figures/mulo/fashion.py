@@ -84,7 +84,7 @@ CAUSES = {}
 
 
 def claims(runs):
-    source = "figure 3 and table 1; the accepted range is ours"
+    source = "figure 3 and table 1, which have the training loss and a wider search for µAdam; the accepted range is ours"
     checked = Claims("µLO", CAUSES, origin="paper", source=source, tag="read", tier="real data")
     learned = final_losses(runs, "mulo")
     statement = "µLO transfers to wider networks: test loss at width 512 over that at 64"

@@ -5,7 +5,7 @@ from functools import partial
 import numpy as np
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.style import GRAY, ORANGE, RED
+from decentral.plotting.style import BLUE, GRAY, RED
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import color_of, dots, final, seeds, ticks
 from paper_figures._lib.runs import Experiment
@@ -22,9 +22,9 @@ FEEDBACK = {  # Algorithm -> label, color.
     "top-1": ("largest error", color_of("dfa")),
     "ternary-0.2": ("ternary, threshold 0.2", color_of("dfa")),
     "ternary-0.5": ("ternary, threshold 0.5", color_of("dfa")),
-    "snr-1": ("noise, amplitude SNR 1", ORANGE),
-    "snr-0.3": ("noise, SNR 0.3", ORANGE),
-    "snr-0.1": ("noise, SNR 0.1", ORANGE),
+    "snr-1": ("noise, amplitude SNR 1", BLUE),
+    "snr-0.3": ("noise, SNR 0.3", BLUE),
+    "snr-0.1": ("noise, SNR 0.1", BLUE),
     "optical": ("OPU, ternary 0.2", color_of("optical-dfa")),
     "shallow": ("shallow: last layer only", GRAY),
     "intensity": ("raw intensity |Be|²", GRAY),
@@ -33,7 +33,7 @@ METHODS = {  # Algorithm -> label, color, marker.
     "backprop": ("Backprop.", color_of("backpropagation"), "o"),
     "dfa": ("DFA", color_of("dfa"), "D"),
     "shallow": ("shallow", GRAY, "s"),
-    "intensity": ("|Be|²", ORANGE, "^"),
+    "intensity": ("|Be|²", BLUE, "^"),
 }
 accuracy = partial(final, metric="validation_accuracy")
 
@@ -68,7 +68,7 @@ def draw(runs):
         left.invert_yaxis()
         left.set(xscale="log", xlabel="test error (%)", title="Digits")
         ticks(left, (1, 2, 5, 10, 20, 50, 90))
-        for name, color in (("dfa", color_of("dfa")), ("snr-1", ORANGE), ("snr-0.1", RED)):
+        for name, color in (("dfa", color_of("dfa")), ("snr-1", BLUE), ("snr-0.1", RED)):
             for layer, line in enumerate(("-", "--") if name in run.algorithms else ()):
                 epochs, cosine = run.metric(name, "gradients") / 78, run.metric(name, f"alignment_{layer}")
                 label = f"{FEEDBACK[name][0]}, layer {layer + 1}"

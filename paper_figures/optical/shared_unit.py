@@ -65,7 +65,7 @@ def draw(runs):
             seconds = 6 * PARAMETERS * SAMPLES / flops_per_s  # The time of a gradient with backpropagation.
             cluster, n = Cluster(LogNormal(seconds, 0.2)), np.arange(1, 65)
             axes.plot(n, n / seconds, color=color_of("backpropagation"), label="Backpropagation")
-            axes.plot(n, 1.5 * n / seconds, color=color_of("dfa"), label="DFA, local projection")
+            axes.plot(n, 1.5 * n / seconds, ":", color=color_of("dfa"), label="DFA, local projection")
             label = "workers"
             for name, color in OPUS.items():
                 bound = [k * environment_of(k, name, cluster).gradients_per_s for k in n[1:].tolist()]
