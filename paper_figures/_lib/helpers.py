@@ -63,7 +63,8 @@ def curves(
         common: Arguments of :func:`curve` that apply to all curves, such as ``band``.
     """
     if line_styles is None:
-        line_styles = styles(run.algorithms)
+        line_styles = method_lines(run)
+        common.setdefault("markevery", 0.15)
     for name, style in line_styles.items():
         if run.diverged and name not in run.algorithms:
             continue
