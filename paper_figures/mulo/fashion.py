@@ -3,7 +3,7 @@
 import numpy as np
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.style import styles, with_marker
+from decentral.plotting.style import GRAY, ORANGE, styles, with_marker
 from paper_figures._lib.claims import Claims, ratio_over_seeds
 from paper_figures._lib.helpers import (
     GUIDE,
@@ -12,6 +12,7 @@ from paper_figures._lib.helpers import (
     final,
     legend_above,
     seeds,
+    series,
     ticks,
     zoom,
 )
@@ -20,8 +21,11 @@ from paper_figures._lib.runs import Experiment
 WIDTHS = (64, 128, 256, 512)
 """The first is the widest network in meta-training."""
 BASELINES = {"muadam": "µAdam", "muadam-cosine": "µAdam with cosine decay"}
-LABELS = {"mulo": "µLO (our weights)", **BASELINES}
-LINES = {name: with_marker(styles(LABELS)[name]) | {"label": label} for name, label in LABELS.items()}
+LINES = {
+    "mulo": with_marker(styles(["mulo"])["mulo"]) | {"label": "µLO (our weights)"},
+    "muadam": series(BASELINES["muadam"], GRAY, marker="s", markersize=4.5),
+    "muadam-cosine": series(BASELINES["muadam-cosine"], ORANGE, ":", "o", markersize=4.5),
+}
 STORED = ("time_s", "updates", "validation_loss", "validation_accuracy")
 
 
@@ -80,7 +84,12 @@ def draw_widths(loss_axes, paired_axes, runs) -> None:
         ticks(axes, WIDTHS)
 
 
-CAUSES = {}
+CAUSES = {
+    "with cosine decay": (
+        "Probably our expectation: the schedule knows when the run ends, whereas µLO is trained for the mean loss of runs of "
+        "100 to 1,000 steps."
+    ),
+}
 
 
 def claims(runs):
