@@ -283,8 +283,8 @@ class Simulation:
         context = ExecutionContext(
             algorithm=algorithm,
             shards=shards,
-            shard_of=shard_of.astype(np.int32),
-            seed_of=seed_of.astype(np.int32),
+            shard_of=jax.device_put(shard_of.astype(np.int32)),
+            seed_of=jax.device_put(seed_of.astype(np.int32)),
             keys=keys,
             gradient_scale=scales.gradients,
             feedback_keys=feedback_keys(trace, self.algorithms[0], keys),
