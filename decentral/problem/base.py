@@ -551,9 +551,9 @@ def to_float64(tree: PyTree) -> PyTree:
     return jax.tree.map(convert, tree)
 
 
-def take(tree: PyTree, worker: jax.Array) -> PyTree:
-    """Select the entries of one or several workers from every leaf. Indices are clipped to the valid range."""
-    return jax.tree.map(lambda leaf: _entry(leaf, worker), tree)
+def take(tree: PyTree, index: jax.Array) -> PyTree:
+    """Index the first axis of every leaf. Indices are clipped, so a negative one selects the first entry."""
+    return jax.tree.map(lambda leaf: _entry(leaf, index), tree)
 
 
 @jax.jit(inline=True)  # A run traces this hundreds of times, for a few shapes.
