@@ -22,6 +22,11 @@ def host_device() -> Any:
         return jax.local_devices()[0]
 
 
+def to_device(value: Any, dtype: Any = None) -> jax.Array:
+    """Copy a concrete array to the device. Unlike ``jnp.array``, this compiles no program for each new shape."""
+    return jax.device_put(np.array(value, dtype))
+
+
 def is_key(leaf: Any) -> bool:
     """Return whether an array or a ``jax.ShapeDtypeStruct`` has the dtype of typed JAX random keys."""
     return hasattr(leaf, "dtype") and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)

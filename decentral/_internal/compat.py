@@ -125,13 +125,21 @@ def linking_compiler(numba: Any) -> type:
     """Return a ``pipeline_class`` for functions that only compiled code calls, which skips their own machine code.
 
     numba would otherwise optimize and compile each one together with all that it calls, and then again in every caller.
+    It would also translate each one anew for callers with other options.
     """
+    translations = {}
 
     class LinkingCompiler(numba.core.compiler.Compiler):
         def __init__(self, typing_context: Any, target_context: Any, _: Any, *arguments: Any) -> None:
             library = target_context.codegen().create_library("subroutine")
             library._optimize_final_module = functools.partial(_keep_for_linking, library)
             super().__init__(typing_context, target_context, library, *arguments)
+
+        def compile_extra(self, function: Any) -> Any:
+            key = function, self.state.args
+            if key not in translations:
+                translations[key] = super().compile_extra(function)
+            return translations[key]._replace(metadata=None)  # Each caller would add its timers there.
 
     return LinkingCompiler
 

@@ -9,6 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.arrays import to_device
+
 
 class EdgeWeights(NamedTuple):
     """The edge weights of all seeds, with one sparse row per worker.
@@ -42,10 +44,10 @@ class EdgeWeights(NamedTuple):
         degrees = np.bincount(worker, minlength=n * len(edges))
         strides = 2 ** np.arange(int(degrees.max() - 1).bit_length())[::-1]
         return cls(
-            jnp.asarray(np.append(0, np.cumsum(degrees)), jnp.int32),
-            jnp.asarray(neighbor[order], jnp.int32),
-            jnp.asarray(np.repeat(np.concatenate(values), 2)[order], dtype),
-            jnp.asarray(strides, jnp.int32),
+            to_device(np.append(0, np.cumsum(degrees)), jnp.int32),
+            to_device(neighbor[order], jnp.int32),
+            to_device(np.repeat(np.concatenate(values), 2)[order], dtype),
+            to_device(strides, jnp.int32),
         )
 
     def between(self, worker, neighbor) -> jax.Array:

@@ -8,10 +8,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
-from decentral._internal.arrays import as_stored
+from decentral._internal.arrays import as_stored, to_device
 from decentral._internal.pytrees import PyTree, of_worker
 from decentral._internal.random_keys import Draw
 from decentral.algorithm import Algorithm
@@ -249,7 +248,7 @@ def as_hyperparameter(value: Any, dtype: Any) -> np.ndarray:
 def of_first_worker(algorithm: Any, dtype: Any) -> Any:
     """Return an algorithm with which shapes can be traced outside of a run. Its arrays have the dtypes of a run."""
     converted = jax.tree.map(
-        lambda leaf: jnp.asarray(as_hyperparameter(leaf, dtype)) if isinstance(leaf, np.ndarray) else leaf,
+        lambda leaf: to_device(as_hyperparameter(leaf, dtype)) if isinstance(leaf, np.ndarray) else leaf,
         algorithm,
     )
     return of_worker(converted, 0)

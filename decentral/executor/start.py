@@ -39,9 +39,8 @@ class Start:
 
     def keys_of(self, roots: Sequence[jax.Array]) -> jax.Array:
         """Return the workers' keys, of shape ``(total_workers,)``."""
-        per_model = self.problems[0].workers_per_model
         # The stages of a pipeline share a key, so that they draw the same mini-batches.
-        return jnp.repeat(worker_keys(roots, self.trace.n_workers // per_model), per_model)
+        return worker_keys(roots, self.trace.n_workers, self.problems[0].workers_per_model)
 
     @cached_property
     def _shapes(self) -> PyTree:
@@ -110,8 +109,7 @@ class Start:
             if problem.initial_per_worker:
                 points = jax.vmap(partial(_drawn_point, problem))(worker_keys([root], n_workers))
             else:
-                point = _drawn_point(problem, root)
-                points = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (n_workers, *leaf.shape)), point)
+                points = _repeated(_drawn_point(problem, root), n_workers)
             points_by_seed.append(points)
         return jax.tree.map(lambda *leaves: jnp.concatenate(leaves), *points_by_seed)
 
@@ -123,6 +121,11 @@ class Start:
         """
         servers = self.trace.persistent["server"] if self.served else 0
         return _starter(self.program, self.models, servers)(params, context)
+
+
+@partial(jax.jit, static_argnums=1)  # One program replaces one for each shape of a tensor.
+def _repeated(point: PyTree, count: int) -> PyTree:
+    return jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (count, *leaf.shape)), point)
 
 
 def _drawn_point(problem: Problem, key: jax.Array) -> PyTree:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.arrays import to_device
 from decentral._internal.pytrees import PyTree
 from decentral.cluster import Purpose, uniforms
 from decentral.problem import Problem
@@ -68,7 +68,7 @@ def targets_of(
         ]
         weighted_optimum = over_seeds(optima, True, dtype)
     return Targets(
-        recorded=jnp.asarray(np.stack(evaluated_models)),
+        recorded=to_device(np.stack(evaluated_models)),
         optimum=over_seeds([problem.optimum for problem in distinct_problems], per_problem, dtype),
         weighted_optimum=weighted_optimum,
     )

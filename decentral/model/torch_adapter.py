@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from decentral._internal import compat
-from decentral._internal.arrays import array_digest, default_device
+from decentral._internal.arrays import array_digest, default_device, to_device
 from decentral._internal.jaxpr.packing import Packed, Packing
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, warn
@@ -154,7 +154,7 @@ class TorchModel(Model):
                     "module", f"The parameter {name} contains NaN or infinity. All values must be finite."
                 )
             self._trainable[name] = parameter
-            self._params[name] = jnp.array(to_numpy(parameter))
+            self._params[name] = to_device(to_numpy(parameter))
             parameter.data = torch.empty(0, dtype=self._float)
 
     def _take_buffers(self) -> None:
@@ -487,7 +487,7 @@ class TorchModel(Model):
         """Give every worker its own copy of these buffers."""
         self._state_names |= buffer_names
         self._state = {
-            name: jnp.array(self._stored(name, self._buffers[name])) for name in sorted(self._state_names)
+            name: to_device(self._stored(name, self._buffers[name])) for name in sorted(self._state_names)
         }
 
     def conventional_layouts(self) -> PyTree:  # noqa: D102

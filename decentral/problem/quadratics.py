@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral._internal.arrays import precise_matmul
+from decentral._internal.arrays import precise_matmul, to_device
 from decentral._internal.pytrees import PyTree
 from decentral.errors import (
     Conflict,
@@ -88,7 +88,7 @@ class Quadratic(Problem):
         centers = np.asarray(centers)
         _check_objectives(matrices, centers)
         n, d = centers.shape
-        shards = {"matrix": jnp.asarray(matrices, dtype), "center": jnp.asarray(centers, dtype)}
+        shards = {"matrix": to_device(matrices, dtype), "center": to_device(centers, dtype)}
         shards |= _noise_shards(noise, noise_table, n, d, dtype)
         start, per_worker = starting_point(initial, (d,), dtype)
         return cls(name, shards, dtype, start, per_worker)

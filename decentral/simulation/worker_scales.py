@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from decentral._internal.arrays import to_device
 from decentral._internal.jaxpr.kernel import Kernel
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
@@ -87,7 +88,7 @@ def worker_scales(
             # Fast workers would dominate a shared momentum, so the correction has to precede the optimizer.
             _check_rescaled_gradients(algorithm, problem)
             gradient_scales = inverse_rates if gradient_scales is None else gradient_scales * inverse_rates
-    arrays = jax.tree.map(lambda factors: jnp.asarray(factors, problem.dtype), (gradient_scales, step_scales))
+    arrays = jax.tree.map(lambda factors: to_device(factors, problem.dtype), (gradient_scales, step_scales))
     return WorkerScales(*arrays)
 
 

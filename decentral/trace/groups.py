@@ -8,7 +8,7 @@ from functools import cached_property
 
 import numpy as np
 
-from decentral._internal.compiling import njit
+from decentral._internal.compiling import kernel
 from decentral.trace.ops import GATHER, MIX, Op
 
 GROUP_COLUMNS = (
@@ -143,9 +143,14 @@ def _offsets(sizes: Sequence[int] | np.ndarray) -> np.ndarray:
 NO_GROUPS = Groups.of([])
 
 
-@njit
-def _digests(start, receiver, sender, value):
+def _digests(start: np.ndarray, *columns: np.ndarray) -> np.ndarray:
     digests = np.empty(start.size - 1, np.uint64)
+    _hash_tables(start, *columns, digests)
+    return digests
+
+
+@kernel
+def _hash_tables(start, receiver, sender, value, digests):
     for table in range(digests.size):
         digest = np.uint64(start[table + 1] - start[table])
         for entry in range(start[table], start[table + 1]):
@@ -153,4 +158,3 @@ def _digests(start, receiver, sender, value):
                 digest = (digest ^ word) * np.uint64(0x9E3779B97F4A7C15)
                 digest ^= digest >> np.uint64(32)
         digests[table] = digest
-    return digests

@@ -208,7 +208,7 @@ class BatchedExecutor(Executor):
         if RESET.name in self.program.occurs:
             self.context = self.context._replace(start=states["worker"] if layout.served else states)
         # Algorithms may put one array in two fields, but donated buffers must be distinct.
-        copies = jax.tree.map(jnp.copy, states)
+        copies = jax.device_put(states, may_alias=False)
         self.banks = self.banks_of(copies)
 
     def banks_of(self, states: PyTree) -> Banks:
