@@ -23,7 +23,7 @@ figures: export XLA_FLAGS += --xla_backend_optimization_level=1
 # Without .pyc files every import of JAX takes one second longer.
 unexport PYTHONDONTWRITEBYTECODE
 # The tests compile the modules that they import. Compiling all the others as well would double the time of the installation.
-test: PIP_FLAGS := --no-compile
+test test-slow lint: PIP_FLAGS := --no-compile
 
 .DEFAULT_GOAL := help
 .PHONY: help install frameworks demo notebooks docs figures test test-slow mutation bench validate-cost lint format hooks clean
@@ -48,7 +48,7 @@ $(VENV)/.installed-%: pyproject.toml | $(BIN)/python
 install: $(VENV)/.installed-test ## create .venv with the package (editable) and what the quick tests need
 
 frameworks: $(VENV)/.installed-test ## add PyTorch, Flax, Equinox and Hugging Face, without which their tests are skipped
-	$(BIN)/python -m pip install --quiet '$(TORCH)' --editable '.[frameworks]'
+	$(BIN)/python -m pip install --quiet $(PIP_FLAGS) '$(TORCH)' --editable '.[frameworks]'
 	$(BIN)/python -c 'import datasets, equinox, flax.linen, flax.nnx, torch, transformers'
 
 demo: $(VENV)/.installed-run ## run the quickstart, and project tokens/s and MFU on 8 H100 with and without an OPU

@@ -79,6 +79,12 @@ def pytest_runtest_makereport(item: pytest.Item):
     return report
 
 
+def pytest_collection_finish() -> None:
+    # The imported frameworks are millions of objects, which every later full collection would scan.
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_sessionfinish() -> None:
     # pytest and Python collect garbage several times before the process ends. Once is enough to find unclosed files.
     gc.collect()

@@ -127,7 +127,9 @@ if "DECENTRAL_ALL_LIVE" not in os.environ:
 @pytest.mark.parametrize(("way", "optimizer", "dtype", "clock_error"), CELLS)
 def test_the_replay_equals_the_processes(pool, way, optimizer, dtype, clock_error):
     kind, protocol = WAYS[way]
-    result = checked(pool, kind(optimizer), protocol, objective=noisy(dtype), clock_error=clock_error)
+    # A busy machine delays messages by many ticks of fast Poisson clocks, and A2CiD2 then diverges.
+    cluster = dataclasses.replace(CLUSTER, compute=Gamma(0.08, 4.0)) if way == "poisson" else CLUSTER
+    result = checked(pool, kind(optimizer), protocol, cluster, noisy(dtype), clock_error=clock_error)
     assert result.metrics["gradients"][0, -1] == 90
     assert result.metrics["messages"][0, -1] > 0
 

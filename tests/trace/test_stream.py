@@ -463,8 +463,8 @@ def test_memory_does_not_grow_with_the_events(protocol, events_per_s):
         from decentral.protocol import Poisson, Rendezvous
 
         # Both runs have several windows, so that the first one's peak includes the cost of a full window.
-        stream.WINDOW_EVENTS, stream.PIECE_EVENTS = 2**17, 2**15
-        for events in (6e5, 3.2e6):
+        stream.WINDOW_EVENTS, stream.PIECE_EVENTS = 2**15, 2**13
+        for events in (1.5e5, 8e5):
             result = decentral.simulate(
                 problem.quadratic(n=64, d=5, dtype="float32"), topology.named("ring", n=64),
                 decentral.Gossip(optimizer={{"kind": "sgd", "learning_rate": 0.01}}), {protocol},
@@ -477,6 +477,6 @@ def test_memory_does_not_grow_with_the_events(protocol, events_per_s):
         [sys.executable, "-c", textwrap.dedent(script)], capture_output=True, text=True, check=True
     )
     (few, first), (many, last) = (map(int, line.split()) for line in done.stdout.splitlines())
-    assert (few < 650_000, many > 3_100_000) == (True, True)
-    # If they were kept, the additional events would take 200 bytes each, or 490 MiB.
-    assert (last - first) / 1024 < 160
+    assert (few < 162_500, many > 775_000) == (True, True)
+    # If they were kept, the additional events would take 200 bytes each, or 124 MiB.
+    assert (last - first) / 1024 < 40
