@@ -600,3 +600,23 @@ def _close_ports(state, offset, step, worker):
             opened = port if seat.has_sent else state.ports[offset, step, port.peer_port]
             opened.is_open = False
             _release(state, offset, step, worker if seat.has_sent else peer, opened)
+
+
+@kernel
+def merge_components(labels, sides, source, target):
+    """Turn ``labels`` from each worker's rank into the lowest rank that it is linked to within its side (union-find)."""
+    for link in range(len(source)):
+        if sides[source[link]] == sides[target[link]]:
+            first = _root(labels, source[link])
+            second = _root(labels, target[link])
+            labels[max(first, second)] = min(first, second)
+    for rank in range(len(labels)):
+        labels[rank] = _root(labels, rank)
+
+
+@subroutine
+def _root(labels, rank):
+    while labels[rank] != rank:
+        labels[rank] = labels[labels[rank]]
+        rank = labels[rank]
+    return rank

@@ -25,7 +25,6 @@ from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
-from scipy.sparse import csgraph, csr_array
 
 from decentral._internal.compiling import NONE, enlarged
 from decentral.cluster.limits import LONGEST_NS
@@ -214,11 +213,8 @@ class DriftingRoundsRun(RoundsRun):
         sides = np.where(self._workers["is_up"], self._workers["side"], -1 - np.arange(self.n))
         if self._steps.links is None:  # Any two workers can form a random pair.
             return sides
-        table = self._steps.links.table
-        is_usable = sides[table.source] == sides[table.target]
-        ends = table.source[is_usable], table.target[is_usable]
-        adjacency = csr_array((np.ones(is_usable.sum()), ends), shape=(self.n, self.n))
-        _, labels = csgraph.connected_components(adjacency, directed=False)
+        labels = np.arange(self.n)
+        events.merge_components(labels, sides, self._steps.links.table.source, self._steps.links.table.target)
         return labels
 
     # -- faults -----------------------------------------------------------------------------------------------------------
