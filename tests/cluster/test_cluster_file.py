@@ -260,6 +260,7 @@ VALUES = (
 )
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FUZZED)
 def test_any_value_of_any_key_is_accepted_or_rejected_with_a_message(name):

@@ -74,6 +74,7 @@ def check_capacities(price, cluster):
         assert gradients_per_s * busy_s < 1.02 * cluster["optical_units"]["count"]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", DRAWS)
 @pytest.mark.parametrize("kind", [kind for kind in ALGORITHMS if kind != "continuized"])

@@ -45,6 +45,7 @@ def error_of_price(algorithm, protocol, topology, cluster, steps):
     return step_s * trace.gradients_of_workers.sum() / (N * trace.horizon_s) - 1
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Identical clients stay in lockstep")
 @pytest.mark.filterwarnings("ignore:protocol.exchanges_per_time_unit is")

@@ -412,6 +412,7 @@ def test_figures_from_nothing_and_again(root, capsys):
     assert lines[-1] == "2 failed: tiny, tiny_figures/tiny/loss.py"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "script",

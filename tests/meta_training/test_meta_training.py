@@ -362,6 +362,7 @@ def test_pairs_on_two_devices_are_those_on_one(finished):
     np.testing.assert_allclose(found, finished.history["losses"], rtol=1e-5)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_fixed_trace_is_a_task(tmp_path):
     history = run_meta_training("mulo_stale", smoke=True, out=tmp_path / "run").history
@@ -370,6 +371,7 @@ def test_a_fixed_trace_is_a_task(tmp_path):
     assert history["gradient_norm"].min() > 0, "the network of random weights moves the models"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_short_meta_training_learns():
     """With one width and short episodes, 150 outer steps bring the loss below ln 8, the initial loss in µP."""

@@ -63,6 +63,7 @@ def equinox_sequential(rate):
 SEQUENTIALS = [nnx_sequential, linen_sequential, equinox_sequential]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", SEQUENTIALS)
 def test_a_sequential_needs_no_list(make):
     assert_stages_equal_model(make(0.0), 3)

@@ -168,6 +168,7 @@ def test_training_equals_a_loop_with_an_explicit_multiplier(kind, reference, fac
         np.testing.assert_allclose(ours[name], value, atol=2e-5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("optimizer", "is_mup"),
     [

@@ -215,6 +215,7 @@ def test_a_hugging_face_classifier_of_images():
     assert sum(operations.flops for operations in stages.operations) == problem.gradient_flops
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", [dc.SGD(0.3, feedback="dfa"), dc.DFA(0.3)])
 def test_feedback_does_not_depend_on_the_order_of_the_axes(method):
     class Tagger(nn.Module):
@@ -298,6 +299,7 @@ def test_a_transformer_learns_in_bfloat16():
     assert last < 0.7 * first
 
 
+@pytest.mark.long
 def test_a_pipeline_without_flushes_needs_untied_embeddings():
     model = decoder("gpt2")
     with pytest.raises(dc.InvalidInput, match="untie"):

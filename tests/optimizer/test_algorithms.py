@@ -52,6 +52,7 @@ def teacher(batch_size=BATCH):
     )
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_distributed_learned_optimizer_matches_a_single_model_at_equal_samples():
     """The loss is at most 0.1 above that of a single global model, with equally many samples and updates (claim U9)."""

@@ -248,6 +248,7 @@ def test_stages_compute_the_objective_and_the_state_of_the_whole_network(kind, o
     jax.tree.map(functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-7), *results)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["petra", "dfa", "mulo"])
 def test_the_language_model_trains_by_stages_and_with_mup(method):

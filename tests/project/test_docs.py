@@ -99,6 +99,7 @@ def test_readme_is_short():
     assert len([line for line in algorithm.splitlines() if line.strip()]) <= 20
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_getting_started_shows_the_output_of_the_demo(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
@@ -145,6 +146,7 @@ def own_registries():
         registry.update(entries)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("own_registries")
 @pytest.mark.slow
 @pytest.mark.parametrize("page", list(pages_with_code()))

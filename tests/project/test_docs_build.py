@@ -25,6 +25,7 @@ def build(source, target, *arguments):
     )
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_build(tmp_path, monkeypatch):
     """Build as `make docs` does, but execute only the first notebook, because the notebooks have their own tests."""

@@ -89,6 +89,7 @@ FIGURES = {1: 2, 2: 3, 3: 5, 4: 2, 5: 5, 6: 5, 7: 1, 8: 1, 9: 1}
 """The number of figures in each notebook, without those that are embedded in the HTML display of a result."""
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.filterwarnings("default")  # Jupyter's own warnings are allowed. Those in the kernel are errors.
 @pytest.mark.parametrize("name", NAMES)

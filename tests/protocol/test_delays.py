@@ -457,6 +457,7 @@ def test_dadao_converges_on_a_ring_with_latency():
     assert reduction(result) < 1e-6
 
 
+@pytest.mark.long
 @slow
 @pytest.mark.parametrize(
     ("kind", "cluster", "condition_number"),
@@ -490,6 +491,7 @@ def test_dadao_converges_at_the_rate_of_its_own_time_unit(kind, cluster, conditi
     assert reduction(d.simulate(quadratic, graph, d.DADAO(), cluster=cluster, stop=stop_s, seeds=2)) < 1e-6
 
 
+@pytest.mark.long
 @slow
 @pytest.mark.parametrize("protocol", [d.Poisson(), d.Rendezvous()])
 @pytest.mark.filterwarnings(

@@ -15,6 +15,7 @@ JAX_CASES = [name for name in CASES if name not in PYTORCH_CASES]
 NEEDS_PYTORCH = pytest.mark.skipif(importlib.util.find_spec("torch") is None, reason="It needs torch.")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("n_ranks", "names"),
     [pytest.param(3, JAX_CASES, id="jax"), pytest.param(2, PYTORCH_CASES, id="pytorch", marks=NEEDS_PYTORCH)],

@@ -104,6 +104,7 @@ def is_neutral(value: Any) -> bool:
     return value is None or bool(np.isin(value, (0, 0.5, 1)).all())
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ALGORITHMS)
 def test_every_parameter_changes_a_golden_result_from_a_value_that_is_not_neutral(kind):

@@ -343,6 +343,7 @@ def test_ten_thousand_workers_on_a_ring_match_the_closed_form():
     assert (topology.chi_2, topology.chi_2_exact) == (pytest.approx(0.9999, rel=1e-12), True)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "n", "chi_1"),
