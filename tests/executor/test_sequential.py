@@ -72,7 +72,6 @@ def assert_same(one, other, tolerance=0.0):
         np.testing.assert_allclose(first, second, rtol=tolerance, atol=tolerance)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("cell", mostly_slow(every_algorithm_and_way(), ["adpsgd | recorded"]))
 def test_it_reproduces_the_golden_results(cell):
     with warnings.catch_warnings(action="ignore"):
@@ -81,7 +80,6 @@ def test_it_reproduces_the_golden_results(cell):
         np.testing.assert_allclose(found[name], values, rtol=1e-8, atol=1e-10, err_msg=name)
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("cell", CELLS_WITH_MODEL_STATE)
 def test_both_executors_agree_on_a_model_with_state(cell):
