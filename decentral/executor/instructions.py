@@ -61,6 +61,7 @@ class Actor(NamedTuple):
         neighbors: The worker's row of ``Environment.neighbors`` if messages are per neighbor, and otherwise None.
         seed_key: A random key that all workers of the seed have, or None to use ``key``.
         periods: The periods of the parts of a message, as in ``Requirements``.
+        is_flowed: Whether the executor has already advanced ``state`` by ``elapsed``.
     """
 
     state: PyTree
@@ -76,6 +77,15 @@ class Actor(NamedTuple):
     neighbors: Any = None
     seed_key: jax.Array | None = None
     periods: tuple[int, ...] = ()
+    is_flowed: bool = False
+
+    def flowed(self) -> PyTree:
+        """Return the state at the time of the event."""
+        return self.state if self.is_flowed else self.algorithm.flow(self.state, self.elapsed)
+
+    def readable(self) -> PyTree:
+        """Return the state from which a gradient or a message is computed."""
+        return self.state if self.algorithm.reads_before_flow else self.flowed()
 
     def port_to(self, neighbor: Any) -> jax.Array | None:
         """Return the port of a neighbor, or None if messages are not per neighbor."""
@@ -191,9 +201,7 @@ class Local:
 def gradient(worker: Actor) -> tuple[PyTree]:
     """Compute a worker's local gradient and apply it at the same instant, and return the worker's new state."""
     algorithm = worker.algorithm
-    state = worker.state
-    if not algorithm.reads_before_flow:
-        state = algorithm.flow(state, worker.elapsed)
+    state = worker.readable()
     grad = worker.oracle(algorithm.query_point(state), worker.stream(Draw.GRADIENT), worker.count)
     if algorithm.reads_before_flow:
         state = algorithm.flow(state, worker.elapsed)
@@ -203,9 +211,7 @@ def gradient(worker: Actor) -> tuple[PyTree]:
 def send_message(actor: Actor, port: Any = None, *, is_collective: bool = False) -> tuple[PyTree, PyTree]:
     """Return the message that a worker sends now, and its state after the flow and the sending."""
     algorithm = actor.algorithm
-    state = actor.state
-    if not algorithm.reads_before_flow:
-        state = algorithm.flow(state, actor.elapsed)
+    state = actor.readable()
     local = Local(actor, port, is_collective=is_collective)
     message, state = algorithm.message(state, local, actor.draw(Draw.MESSAGE))
     if algorithm.reads_before_flow:
@@ -248,11 +254,7 @@ def exchange(first: Actor, second: Actor) -> tuple[PyTree, PyTree]:
 
 def gradient_start(worker: Actor, slot: None) -> tuple[None, PyTree]:
     """Save the parameters at which :func:`gradient_commit` will compute a gradient."""
-    algorithm = worker.algorithm
-    state = worker.state
-    if not algorithm.reads_before_flow:
-        state = algorithm.flow(state, worker.elapsed)
-    point = algorithm.query_point(state)
+    point = worker.algorithm.query_point(worker.readable())
     return None, with_start(point, point)
 
 
@@ -270,8 +272,7 @@ def apply_live_gradient(worker: Actor, grad) -> tuple[PyTree, None]:
 
 def apply_gradient(worker: Actor, grad) -> tuple[PyTree, None]:
     """Advance a worker's state to the current time, and update it with a gradient that has already been computed."""
-    state = worker.algorithm.flow(worker.state, worker.elapsed)
-    return worker.algorithm.update(state, grad, worker.draw(Draw.UPDATE)), None
+    return worker.algorithm.update(worker.flowed(), grad, worker.draw(Draw.UPDATE)), None
 
 
 def exchange_start(first: Actor, second: Actor, a: None, b: None) -> tuple[PyTree, PyTree, PyTree, PyTree]:
@@ -294,8 +295,7 @@ def match(first: Actor, second: Actor, a: Pair, b: Pair) -> tuple[None, None, Pa
 
 def exchange_commit(worker: Actor, pair: Pair) -> tuple[PyTree, None]:
     """Apply the messages from the start of an exchange to one worker's current state."""
-    state = worker.algorithm.flow(worker.state, worker.elapsed)
-    return apply_message(worker, state, pair.theirs, pair.mine), None
+    return apply_message(worker, worker.flowed(), pair.theirs, pair.mine), None
 
 
 def send(worker: Actor, slot: None) -> tuple[PyTree, PyTree]:
@@ -317,7 +317,7 @@ def receive(worker: Actor, message) -> tuple[PyTree, None]:
     message that it would send now is used.
     """
     algorithm = worker.algorithm
-    state = algorithm.flow(worker.state, worker.elapsed)
+    state = worker.flowed()
     unsent = worker.forked(Draw.UNSENT_MESSAGE)
     port = None if worker.neighbors is None else worker.port_to(message.sender)
     mine, _ = algorithm.message(state, Local(unsent, port), unsent.draw(Draw.MESSAGE))
@@ -333,8 +333,7 @@ def nothing(*operands) -> tuple[None, ...]:
 
 def pull(worker: Actor, server: Actor, slot: None) -> tuple[None, None, PyTree]:
     """Read the server's current parameters, at which a worker will later compute a gradient."""
-    algorithm = server.algorithm
-    point = algorithm.query_point(algorithm.flow(server.state, server.elapsed))
+    point = server.algorithm.query_point(server.flowed())
     return None, None, with_start(point, point)
 
 
@@ -348,7 +347,7 @@ def evaluate(worker: Actor, point) -> tuple[None, PyTree]:
 def push(worker: Actor, server: Actor, grad) -> tuple[None, PyTree, None]:
     """Apply a worker's gradient to the server's current state."""
     algorithm = server.algorithm
-    state = algorithm.flow(server.state, server.elapsed)
+    state = server.flowed()
     grad = rebased_on_server(grad, state, algorithm)
     return None, algorithm.update(state, grad, worker.draw(Draw.UPDATE)), None
 
@@ -372,8 +371,7 @@ def answer(worker: Actor, server: Actor, message, slot: None) -> tuple[None, PyT
 def serve_message(worker: Actor, server: Actor, message) -> tuple[PyTree, PyTree]:
     """Return a server's state after it has applied a worker's message, and its reply."""
     decoded = worker.algorithm.decode(message)
-    state = server.algorithm.flow(server.state, server.elapsed)
-    return server.algorithm.serve(state, decoded, worker.draw(Draw.SERVED))
+    return server.algorithm.serve(server.flowed(), decoded, worker.draw(Draw.SERVED))
 
 
 def apply_reply(worker: Actor, state, reply, message):
@@ -384,14 +382,14 @@ def apply_reply(worker: Actor, state, reply, message):
 def collect(worker: Actor, server: Actor, message, slot: None) -> tuple[None, PyTree, None, PyTree]:
     """Add a message to a server that waits for a quorum, and keep it for :func:`respond`."""
     algorithm = server.algorithm
-    state = algorithm.flow(server.state, server.elapsed)
+    state = server.flowed()
     return None, algorithm.collect(state, algorithm.decode(message), worker.draw(Draw.SERVED)), None, message
 
 
 def respond(worker: Actor, server: Actor, message, slot: None) -> tuple[None, PyTree, None, Pair]:
     """Compute a server's reply to a worker's message, which the server received in an earlier event."""
     algorithm = server.algorithm
-    served, reply = algorithm.respond(algorithm.flow(server.state, server.elapsed), algorithm.decode(message))
+    served, reply = algorithm.respond(server.flowed(), algorithm.decode(message))
     return None, served, None, Pair(reply, message)
 
 
@@ -409,16 +407,14 @@ def download(worker: Actor, server: Actor, slot: None) -> tuple[None, None, Pair
     """
     algorithm = server.algorithm
     message, _ = send_message(worker)
-    state = algorithm.without_pending(algorithm.flow(server.state, server.elapsed))
+    state = algorithm.without_pending(server.flowed())
     _, reply = algorithm.respond(state, algorithm.decode(message))
     return None, None, Pair(reply, message)
 
 
 def accept(worker: Actor, pair: Pair) -> tuple[PyTree, None]:
     """Apply a server's reply to the worker's current state."""
-    algorithm = worker.algorithm
-    state = algorithm.flow(worker.state, worker.elapsed)
-    return apply_reply(worker, state, pair.theirs, pair.mine), None
+    return apply_reply(worker, worker.flowed(), pair.theirs, pair.mine), None
 
 
 def relay(worker: Actor, server: Actor, slot: None) -> tuple[None, PyTree, PyTree]:
@@ -433,7 +429,7 @@ def adopt(worker: Actor, server: Actor, pair: Pair) -> tuple[None, PyTree, None]
 
 def copy(worker: Actor, source: Actor) -> tuple[PyTree, None]:
     """Replace the state of a worker that rejoins after a failure with the current state of its neighbor ``source``."""
-    return source.algorithm.flow(source.state, source.elapsed), None
+    return source.flowed(), None
 
 
 def reset(worker: Actor) -> tuple[PyTree]:
@@ -570,14 +566,14 @@ INSTRUCTIONS: dict[str, Callable] = {
 def step(mean_gradient: Callable, server: Actor):
     """Update the global model with ``mean_gradient(params)``, the workers' weighted mean."""
     algorithm = server.algorithm
-    state = algorithm.flow(server.state, server.elapsed)
+    state = server.flowed()
     return algorithm.update(state, mean_gradient(algorithm.query_point(state)), server.draw(Draw.UPDATE))
 
 
 def reduce(mean_gradient: Callable, server: Actor, count: jax.Array, point):
     """Update the global model with the mean of ``count`` stale gradients, computed at ``point``."""
     algorithm = server.algorithm
-    state = algorithm.flow(server.state, server.elapsed)
+    state = server.flowed()
     mean = mean_gradient(with_current_model_state(point, state))
     return algorithm.reduce(state, mean, count, server.draw(Draw.UPDATE))
 
@@ -634,11 +630,6 @@ def _due_parts(actor: Actor, mean, mine):
     return jax.tree.structure(mean).unflatten(jax.tree.leaves(parts))
 
 
-def idle(actor: Actor):
-    """Return the current state of a worker that takes no part in a group op."""
-    return actor.algorithm.flow(actor.state, actor.elapsed)
-
-
 def communicate(workers: Callable, combine: Callable, receives: jax.Array):
     """Execute an all-reduce or a mixing step, and return the new states of all workers.
 
@@ -648,7 +639,7 @@ def communicate(workers: Callable, combine: Callable, receives: jax.Array):
 
     def take(actor, receives):
         message, state = contribute(actor)
-        return message, choose(receives, state, idle(actor))
+        return message, choose(receives, state, actor.flowed())
 
     messages, states = workers(take, receives)
     sums = combine(messages)

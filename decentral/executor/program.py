@@ -101,6 +101,13 @@ class Program:
     periods: tuple[int, ...] = ()
     gradients_per_batch: int = 1
 
+    @property
+    def reads_whole_shards(self) -> bool:
+        """Whether each worker has a shard of its own, and uses all of it for every gradient."""
+        return (
+            not self.problem.is_stochastic and len(jax.tree.leaves(self.problem.shards)[0]) == self.n_workers
+        )
+
     def algorithm_of(self, context: ExecutionContext, seed_index, worker, kind: str = "") -> Any:
         """Return the algorithm of a seed's worker, for whole models or one ``kind`` of stage, with any model state."""
         algorithm = context.algorithm
@@ -191,17 +198,20 @@ class Program:
         operands,
         elapsed,
         count,
+        flowed_bank: str | None = None,
     ) -> tuple:
         """Compute one event, and return each operand's new value, or None if it is not written.
 
-        The last four arguments have one item per operand. Results are cast to the dtypes of their bank in ``shapes``.
+        The arguments from ``states`` to ``count`` have one item per operand. The states of ``flowed_bank`` have already been
+        advanced by ``elapsed``. Results are cast to the dtypes of their bank in ``shapes``.
         """
         arguments = []
         for k, (operand, state) in enumerate(zip(op.operands, states, strict=True)):
             if operand.bank in self.persistent:
                 # A server or a stage has no data or random key of its own, and uses those of the event's worker.
                 worker = operands[k] if operand.bank == "worker" else operands[0]
-                arguments.append(self.actor(context, state, worker, elapsed[k], count[k], op.kind))
+                actor = self.actor(context, state, worker, elapsed[k], count[k], op.kind)
+                arguments.append(actor._replace(is_flowed=operand.bank == flowed_bank))
             else:
                 arguments.append(state)
         instruction = STAGE_INSTRUCTIONS[op.instruction] if op.is_of_pipeline else INSTRUCTIONS[op.name]

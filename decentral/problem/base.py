@@ -558,6 +558,8 @@ def take(tree: PyTree, index: jax.Array) -> PyTree:
 
 @jax.jit(inline=True)  # A run traces this hundreds of times, for a few shapes.
 def _entry(array: jax.Array, index: jax.Array) -> jax.Array:
+    if len(array) == 1 and not index.ndim:  # Under vmap, a gather would copy the entry for every index.
+        return array[0]
     return array.at[index].get(mode="clip", wrap_negative_indices=False)
 
 

@@ -24,14 +24,15 @@ Arrays = np.ndarray | list
 
 @jax.custom_jvp
 def logistic_of(margin: jax.Array) -> jax.Array:
-    """Return the logistic loss ``log(1 + exp(-margin))``, with an absolute error of about one machine epsilon.
-
-    Two choices make this function fast:
-
-    - It calls ``log`` instead of ``log1p``. This costs half as much, and is accurate enough for a mean over samples.
-    - It has a custom derivative rule, which reduces the number of exponentials per sample from three to one.
-    """
-    return jnp.maximum(-margin, 0.0) + jnp.log(1.0 + jnp.exp(-jnp.abs(margin)))
+    """Return the logistic loss ``log(1 + exp(-margin))``. Its derivative rule needs one exponential instead of three."""
+    odds = jnp.exp(-jnp.abs(margin))
+    # XLA does not vectorize the logarithm in float64, so this sums the series of log(1 + odds) = 2 artanh(ratio).
+    # The ratio is at most 1/3, for which 16 terms are exact to rounding.
+    ratio = odds / (2 + odds)
+    series = 0.0
+    for power in range(31, 0, -2):
+        series = 2 / power + ratio**2 * series
+    return jnp.maximum(-margin, 0.0) + ratio * series
 
 
 @logistic_of.defjvp

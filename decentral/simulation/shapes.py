@@ -131,7 +131,7 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
         server = jax.eval_shape(executed_algorithm.init_server, params, key)
         reply = jax.eval_shape(partial(_first_reply, executed_algorithm), server, message, key)
         return shapes._replace(message=message, server=server, reply=reply)
-    if isinstance(algorithm, ServerAlgorithm):
+    if hasattr(algorithm, "serve"):
         name = type(algorithm).__name__
         raise Conflict(
             "algorithm",

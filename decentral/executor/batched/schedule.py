@@ -31,7 +31,7 @@ import scipy.sparse as sp
 
 from decentral._internal.compiling import kernel
 from decentral.errors import InvalidInput
-from decentral.trace.ops import closed_position, group_position
+from decentral.trace.ops import Op, closed_position, group_position
 from decentral.trace.slots import (
     SlotBook,
     assign_slots,
@@ -158,117 +158,91 @@ class BatchPlan:
         active = (event >= 0) & (trace.op[event] == code)
         group_number = self._group_number[event]  # The index among the group events only.
 
-        # `groups` concatenates the entries of all tables. Each term of each active event is copied from its
-        # entry there to the position (section, seed, term).
-        table = trace.operands[event[active], group_position(op)]
-        n_terms = groups.sizes[table]
-        term = _concatenated_ranges(n_terms)
-        entry = np.repeat(groups.start[table], n_terms) + term
-        section, seed_index = np.nonzero(active)
-        position = (np.repeat(section, n_terms), np.repeat(seed_index, n_terms), term)
+        # Rounds mostly repeat a few tables, so each distinct one is padded only once.
+        tables, table_index = np.unique(
+            trace.operands[event[active], group_position(op)], return_inverse=True
+        )
+        term = np.arange(self.group_entries[name])
+        is_term = term < groups.sizes[tables, None]
+        entry = np.where(is_term, groups.start[tables, None] + term, 0)
 
         def padded(values, padding, dtype) -> np.ndarray:
-            array = np.full((*event.shape, self.group_entries[name]), padding, dtype)
-            array[position] = values
+            array = np.full((*event.shape, len(term)), padding, dtype)
+            array[active] = np.where(is_term, values, padding)[table_index]
             return array
 
-        receiver = groups.receiver[entry]
-        entry_count = 0
-        if op.is_reduction:
-            # self.entry_count lists the gradients of all reductions, one event after the other.
-            first_gradient = self._first_entry[group_number[active]]
-            entry_count = self.entry_count[np.repeat(first_gradient, n_terms) + term]
-        position_input = {} if self.position is None else {"position": self.position[event].astype(dtype)}
-        return position_input | {
+        inputs = {
             "active": active,
             "elapsed": np.where(active[..., None], self.group_elapsed[group_number], 0.0).astype(dtype),
             # A group event is counted at its first operand.
             "count": self.count[event, 0],
-            # Only an overlapped all-reduce uses this slot, which holds its stale parameters.
-            "slot": self.operands[event, closed_position(op)],
-            # Terms without a receiver get an index out of range, like padding.
-            "receiver": padded(np.where(receiver < 0, trace.n_workers, receiver), trace.n_workers, np.int32),
             "sender": padded(groups.sender[entry], 0, np.int32),
             "weight": padded(groups.weight[entry], 0, dtype),
-            "entry_count": padded(entry_count, 0, np.uint32),
         }
+        if self.position is not None:
+            inputs["position"] = self.position[event].astype(dtype)
+        if op.is_reduction:
+            # Only an overlapped all-reduce uses this slot, which holds its stale parameters.
+            inputs["slot"] = self.operands[event, closed_position(op)]
+            # self.entry_count lists the gradients of all reductions, one event after the other.
+            gradient = self._first_entry[group_number[active], None] + term
+            inputs["entry_count"] = np.zeros_like(inputs["sender"], np.uint32)
+            inputs["entry_count"][active] = (
+                self.entry_count.take(gradient, mode="clip") * is_term[table_index]
+            )
+        else:
+            # Terms without a receiver get an index out of range, like padding.
+            receiver = groups.receiver[entry]
+            inputs["receiver"] = padded(
+                np.where(receiver < 0, trace.n_workers, receiver), trace.n_workers, np.int32
+            )
+        return inputs
 
     def waves(
         self, first: int, last: int, capacity: int, dtype: np.dtype
     ) -> dict[str, dict[str, np.ndarray]]:
-        """Return each op's :class:`_Columns` in the waves ``first:last``, as ``(capacity, width, arity)``.
+        """Return the inputs of each op in the waves ``first:last``, as arrays ``(capacity, width, arity)``.
 
-        Padding has indices out of range, which a scatter drops. They are distinct within a wave, as the scatter assumes.
+        They are the fields ``operands``, ``elapsed``, ``count`` and any ``position``. Padding has indices out of range, which
+        a scatter drops. They are distinct within a wave, as the scatter assumes.
         """
+        starts = self.wave_start[first : last + 1]
+        events = self.event[starts[0] : starts[-1]]
+        wave_of_event = np.repeat(np.arange(last - first), np.diff(starts))
+        op_of_event = self.trace.op[events]
+        next_padding = self.bank_sizes
         inputs_by_op = {}
-        padding_used = dict.fromkeys(self.bank_sizes, 0)
-        event_positions = _Places(self.trace.op, self.event, self.wave_start, self.column)
-        event_inputs = _Columns(self.operands, self.elapsed, self.count)
-        for code, op in enumerate(self.trace.ops):
-            width = self.widths[code]
-            arity = len(op.operands)
+        for code, (op, width) in enumerate(zip(self.trace.ops, self.widths, strict=True)):
             if not width:
                 continue
-            # Each operand gets its own range of `width` padding indices past the end of its bank.
-            first_padding = np.empty(arity, np.int32)
-            for position, operand in enumerate(op.operands):
-                first_padding[position] = self.bank_sizes[operand.bank] + padding_used[operand.bank]
-                padding_used[operand.bank] += width
-            shape = (capacity, width, arity)
-            wave_inputs = _Columns(
-                np.empty(shape, np.int32), np.zeros(shape, dtype), np.zeros(shape, np.uint32)
-            )
-            # All positions start as padding, and _fill overwrites those that hold an event.
-            wave_inputs.operands[:] = first_padding + np.arange(width, dtype=np.int32)[:, None]
-            _fill(event_positions, event_inputs, code, first, last, wave_inputs)
-            inputs_by_op[op.name] = wave_inputs._asdict()
+            selected = np.flatnonzero(op_of_event == code)
+            event = events[selected]
+            is_by_worker = has_column_per_worker(op, width, self.trace.total_workers)
+            column = self.operands[event, 0] if is_by_worker else self.column[event]
+            cell = width * wave_of_event[selected] + column
+            shape = (capacity, width, len(op.operands))
+            inputs = {
+                "operands": np.empty(shape, np.int32),
+                "elapsed": np.zeros(shape, dtype),
+                "count": np.zeros(shape, np.uint32),
+            }
+            for k, operand in enumerate(op.operands):
+                # Each operand gets its own range of padding indices past the end of its bank.
+                inputs["operands"][..., k] = next_padding[operand.bank] + np.arange(width)
+                next_padding[operand.bank] += width
+                for field, values in inputs.items():
+                    values.reshape(capacity * width, -1)[:, k][cell] = getattr(self, field)[:, k][event]
             if self.position is not None:
-                inputs_by_op[op.name]["position"] = self._wave_positions(code, first, last, capacity).astype(
-                    dtype
-                )
+                inputs["position"] = np.zeros(shape, dtype)
+                inputs["position"].reshape(capacity * width, -1)[cell] = self.position[event, None]
+            inputs_by_op[op.name] = inputs
         return inputs_by_op
 
-    def _wave_positions(self, code: int, first: int, last: int, capacity: int) -> np.ndarray:
-        """Return ``position`` for the op ``code`` in the waves ``first:last``, as ``(capacity, width)``."""
-        assert self.position is not None
-        starts = self.wave_start[first : last + 1]
-        event = self.event[starts[0] : starts[-1]]
-        wave = np.repeat(np.arange(last - first), np.diff(starts))
-        is_of_op = self.trace.op[event] == code
-        positions = np.zeros((capacity, self.widths[code]))
-        positions[wave[is_of_op], self.column[event[is_of_op]]] = self.position[event[is_of_op]]
-        return positions
 
-
-class _Places(NamedTuple):
-    """The fields of a plan that locate its events, in a form that numba accepts."""
-
-    op: np.ndarray
-    event: np.ndarray
-    wave_start: np.ndarray
-    column: np.ndarray
-
-
-class _Columns(NamedTuple):
-    """The fields of a plan that are the inputs of events, with the operands on the last axis."""
-
-    operands: np.ndarray
-    elapsed: np.ndarray
-    count: np.ndarray
-
-
-@kernel
-def _fill(places, of_events, code, first, last, of_waves):
-    """Copy the inputs of the op ``code`` from the order of the trace into the waves ``first:last``."""
-    for wave in range(first, last):
-        for k in range(places.wave_start[wave], places.wave_start[wave + 1]):
-            event = places.event[k]
-            if places.op[event] == code:
-                for position in range(of_waves.operands.shape[2]):
-                    place = wave - first, places.column[event], position
-                    of_waves.operands[place] = of_events.operands[event, position]
-                    of_waves.elapsed[place] = of_events.elapsed[event, position]
-                    of_waves.count[place] = of_events.count[event, position]
+def has_column_per_worker(op: Op, width: int, total_workers: int) -> bool:
+    """Return whether an op is a gradient step whose column in a wave is the index of its worker."""
+    # A wave writes each worker at most once, so no two events get the same column.
+    return width == total_workers and op.ends_computation and op.operands[0].writes
 
 
 @dataclass(eq=False)

@@ -11,7 +11,7 @@ A group op computes weighted sums over a seed. Its inputs, ``group``, have a lea
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property, lru_cache, partial
 from typing import Any
 
@@ -22,6 +22,7 @@ from jax import lax
 from decentral._internal.arrays import as_stored, element_of, unwrap_keys
 from decentral._internal.cache import KEPT_PROGRAMS
 from decentral._internal.random_keys import Draw
+from decentral.executor.batched.schedule import has_column_per_worker
 from decentral.executor.instructions import Inbox, communicate, reduce, step
 from decentral.executor.program import ExecutionContext, Program
 from decentral.problem.base import take
@@ -30,6 +31,7 @@ from decentral.trace.ops import AVERAGE, Op
 
 Banks = dict[str, Any]
 """The state arrays (banks) by name. Each is a pytree whose leaves have one element per index of their first axis."""
+Place = tuple[str, int]
 
 
 def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionContext) -> Banks:
@@ -37,54 +39,71 @@ def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionCont
 
     All ops share one gather and one scatter per leaf, because separate scatters would make XLA copy the whole bank.
     """
-    # inputs[bank][place] has the states that the events read, and gathered[bank] has them before the split.
-    inputs: dict[str, dict[tuple[str, int], Any]] = {}
+    # inputs[place] has the states that the events read, and gathered[bank] has them before the split.
+    inputs: dict[Place, Any] = {}
     gathered: dict[str, Any] = {}
+    # One flow for all workers of the wave compiles and runs faster than one for each place.
+    flowed_bank = None if context.algorithm.reads_before_flow else "worker"
     for bank, elements in banks.items():
-        places, indices = indices_of(program, wave, bank, "reads")
+        places = _places(program, bank, "reads")
         if not places:
             continue
-        index = jnp.concatenate(indices)
+        index = _joined(wave, places, "operands")
         # Padding events have indices out of range. They read the last element, and their writes are dropped.
-        gathered[bank] = take(elements, index)
-        parts = _split(gathered[bank], [len(part) for part in indices])
-        inputs[bank] = dict(zip(places, parts, strict=True))
-    results = results_of(program, banks, wave, inputs, context)
-    new_banks = {}
+        states = gathered[bank] = take(elements, index)
+        if bank == flowed_bank:
+            elapsed = _joined(wave, places, "elapsed")
+            position = None if context.position is None else _joined(wave, places, "position")
+            states = jax.vmap(partial(_flow, program, context))(states, index, elapsed, position)
+        parts = _split(states, [len(wave[name]["operands"]) for name, _ in places])
+        inputs.update(zip(places, parts, strict=True))
+    shapes = {name: element_of(bank) for name, bank in banks.items()}
+
+    def apply(op, states, event, shards):
+        at_event = context._replace(shards=shards, position=take(event.get("position"), 0))
+        return program.apply(
+            op, shapes, at_event, states, event["operands"], event["elapsed"], event["count"], flowed_bank
+        )
+
+    results = {}
+    for op in program.active():
+        events = wave[op.name]
+        states = tuple(inputs.get((op.name, k)) for k in range(len(op.operands)))
+        is_by_worker = has_column_per_worker(op, len(events["operands"]), len(context.seed_of))
+        if is_by_worker and program.reads_whole_shards:
+            results[op.name] = _map_over_shards(partial(apply, op), states, events, context.shards)
+        else:
+            results[op.name] = jax.vmap(partial(apply, op), (0, 0, None))(states, events, context.shards)
+    new_banks = dict(banks)
     for bank, elements in banks.items():
-        places, indices = indices_of(program, wave, bank, "writes")
+        places = _places(program, bank, "writes")
         if not places:
-            new_banks[bank] = elements
             continue
-        index = jnp.concatenate(indices)
-        updates = jax.tree.map(lambda *parts: jnp.concatenate(parts), *(results[place] for place in places))
+        index = _joined(wave, places, "operands")
+        updates = jax.tree.map(
+            lambda *parts: jnp.concatenate(parts), *(results[name][k] for name, k in places)
+        )
         # Passing the gathered values orders the write after the read, so that XLA can write in place.
         new_banks[bank] = put(elements, index, updates, gathered.get(bank))
     return new_banks
 
 
-def results_of(
-    program: Program, banks: Banks, wave: dict, inputs: dict, context: ExecutionContext
-) -> dict[tuple[str, int], Any]:
-    """Return the new values of each place, given ``inputs[bank][place]``, with one ``vmap`` per op."""
-    results: dict[tuple[str, int], Any] = {}
-    shapes = {name: element_of(bank) for name, bank in banks.items()}
-    for op in program.active():
-        events = wave[op.name]
-        states = tuple(
-            inputs[operand.bank][op.name, position] if operand.reads else None
-            for position, operand in enumerate(op.operands)
-        )
+def _flow(program: Program, context: ExecutionContext, state, worker, elapsed, position):
+    return program.actor(context._replace(position=position), state, worker, elapsed, count=None).flowed()
 
-        def apply(states, event, op=op):
-            at_event = context._replace(position=event.get("position"))
-            return program.apply(
-                op, shapes, at_event, states, event["operands"], event["elapsed"], event["count"]
-            )
 
-        outputs = jax.vmap(apply)(states, events)
-        results |= {(op.name, position): output for position, output in enumerate(outputs)}
-    return results
+def _map_over_shards(apply: Callable, states, events, shards):
+    """Map ``apply`` over events that are ordered by worker, so that each reads its data without a copy."""
+    n_shards = len(jax.tree.leaves(shards)[0])
+
+    def by_shard(leaf):
+        return leaf.reshape(len(leaf) // n_shards, n_shards, *leaf.shape[1:])
+
+    # Each event gets data with a single entry, which a problem uses for any worker.
+    own_shards = jax.tree.map(lambda leaf: leaf[:, None], shards)
+    # The outer map is over the seeds that have the same data.
+    outputs = jax.vmap(jax.vmap(apply), (0, 0, None))(*jax.tree.map(by_shard, (states, events)), own_shards)
+    return jax.tree.map(lambda leaf: lax.collapse(leaf, 0, 2), outputs)
 
 
 def _split(tree: Any, lengths: Sequence[int]) -> list:
@@ -126,18 +145,19 @@ def _after(index, gathered):
     return index + (jnp.isnan(first) & jnp.isinf(first)).astype(index.dtype)
 
 
-def indices_of(
-    program: Program, wave: dict, bank: str, access: str
-) -> tuple[list[tuple[str, int]], list[jax.Array]]:
-    """Return the places at which a wave ``"reads"`` or ``"writes"`` a bank, and their indices."""
-    places = []
-    indices = []
-    for op in program.active():
-        for k, operand in enumerate(op.operands):
-            if operand.bank == bank and getattr(operand, access):
-                places.append((op.name, k))
-                indices.append(wave[op.name]["operands"][:, k])
-    return places, indices
+def _places(program: Program, bank: str, access: str) -> list[Place]:
+    """Return the places at which a wave ``"reads"`` or ``"writes"`` a bank."""
+    return [
+        (op.name, k)
+        for op in program.active()
+        for k, operand in enumerate(op.operands)
+        if operand.bank == bank and getattr(operand, access)
+    ]
+
+
+def _joined(wave: dict, places: Sequence[Place], field: str) -> jax.Array:
+    """Concatenate one input of a wave's events over the given places."""
+    return jnp.concatenate([wave[name][field][:, k] for name, k in places])
 
 
 def scan_waves(program: Program, banks: Banks, waves: dict, context: ExecutionContext) -> Banks:

@@ -158,7 +158,7 @@ def _advance_idle_workers(workspace: Workspace, op: Op, group: GroupEvent) -> No
     """Advance the workers that receive nothing to the current time."""
 
     def idle(actor):
-        return (as_stored(instructions.idle(actor), workspace.shapes["worker"], op.name, "worker"),)
+        return (as_stored(actor.flowed(), workspace.shapes["worker"], op.name, "worker"),)
 
     elements = workspace.store.elements
     n_workers = workspace.program.n_workers
