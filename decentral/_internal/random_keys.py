@@ -33,17 +33,16 @@ class Draw(IntEnum):
     SHARED = 15
 
 
+@partial(jax.jit, static_argnums=(1, 2))
 def worker_keys(roots: Sequence[jax.Array], n: int, workers_per_key: int = 1) -> jax.Array:
     """Derive the keys of ``n`` workers from each seed's root, shape ``(len(roots) * n,)``."""
-    # Folding in 1 separates the workers' keys from the draws that all workers share.
-    # Outside of the compiled function, this reuses a program that every run has.
-    return _fold_in_workers([jax.random.fold_in(root, 1) for root in roots], n, workers_per_key)
 
+    def of_seed(root: jax.Array) -> jax.Array:
+        # Folding in 1 separates the workers' keys from the draws that all workers share.
+        seed_key = jax.random.fold_in(root, 1)
+        return jax.vmap(partial(jax.random.fold_in, seed_key))(jnp.arange(n) // workers_per_key)
 
-@partial(jax.jit, static_argnums=(1, 2))
-def _fold_in_workers(seed_keys: Sequence[jax.Array], n: int, workers_per_key: int) -> jax.Array:
-    of_workers = jax.vmap(jax.random.fold_in, (None, 0))
-    return jax.vmap(of_workers, (0, None))(jnp.stack(seed_keys), jnp.arange(n) // workers_per_key).reshape(-1)
+    return jax.lax.map(of_seed, jnp.stack(roots)).reshape(-1)  # This compiles faster than a second vmap.
 
 
 def micro_batch_key(key: jax.Array, index: Any) -> jax.Array:

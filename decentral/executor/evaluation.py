@@ -116,7 +116,7 @@ def state_recorder(program: Program, holder: str, state_bank: str | None, per_pr
     def measure(banks, elapsed, context: ExecutionContext, targets: Targets) -> tuple[Metrics, Models | None]:
         n_models = elapsed.shape[0]
         states = held(program, context, banks, holder, n_models)
-        n_seeds = context.seed_of.shape[0] // program.n_workers
+        n_seeds = len(context.keys) // program.n_workers
 
         def estimates(state, elapsed, seed_index, model):
             return model_view(program.algorithm_of(context, seed_index, model), state, elapsed)

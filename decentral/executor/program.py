@@ -32,10 +32,9 @@ class ExecutionContext(NamedTuple):
     of workers in all seeds together.
 
     Attributes:
-        algorithm: The algorithm. Its leaves have a leading seed axis if ``Program.per_seed`` is true.
+        algorithm: The algorithm. The leaves that ``Program.per_seed`` lists have a leading seed axis.
         shards: The problem's data, with one shard per index of the first axis.
         shard_of: The shard of each worker, int32 of shape ``(total_workers,)``.
-        seed_of: The seed of each worker, int32 of shape ``(total_workers,)``.
         keys: The JAX random key of each worker, shape ``(total_workers,)``.
         gradient_scale: The factor by which each worker's gradients are multiplied, shape ``(total_workers,)``, or None.
         start: The initial states of the workers, to which they are reset after a failure, or None if no worker is ever reset.
@@ -54,7 +53,6 @@ class ExecutionContext(NamedTuple):
     algorithm: Any
     shards: PyTree
     shard_of: jax.Array
-    seed_of: jax.Array
     keys: jax.Array
     gradient_scale: jax.Array | None = None
     start: PyTree = None
@@ -79,7 +77,7 @@ class Program:
         problem: The problem, which supplies ``gradient(params, shards, shard, key, count)``.
         ops: The event types (ops) of the trace.
         occurs: The names of the ops that occur in the trace. The other ops are not compiled.
-        per_seed: Whether the hyperparameters differ between seeds, and are therefore gathered for each event.
+        per_seed: The indices of the algorithm's leaves that differ between seeds, and are therefore gathered for each event.
         n_workers: The number of workers in one seed.
         persistent: The names of the state arrays that last for the whole run (workers, servers and pipeline stages), as opposed
             to those for gradients and messages in transit.
@@ -93,7 +91,7 @@ class Program:
     problem: Any
     ops: tuple[Op, ...]
     occurs: tuple[str, ...]
-    per_seed: bool
+    per_seed: tuple[int, ...]
     n_workers: int
     persistent: tuple[str, ...] = ("worker", "server")
     model_state: StateRule | None = None
@@ -110,10 +108,10 @@ class Program:
 
     def algorithm_of(self, context: ExecutionContext, seed_index, worker, kind: str = "") -> Any:
         """Return the algorithm of a seed's worker, for whole models or one ``kind`` of stage, with any model state."""
-        algorithm = context.algorithm
-        if self.per_seed:
-            algorithm = take(algorithm, seed_index)
-        algorithm = of_worker(algorithm, worker)
+        leaves, structure = jax.tree.flatten(context.algorithm)
+        for k in self.per_seed:
+            leaves[k] = take(leaves[k], seed_index)
+        algorithm = of_worker(structure.unflatten(leaves), worker)
         if context.step_scale is not None:
             algorithm = with_step_scale(algorithm, context.step_scale[seed_index * self.n_workers + worker])
         if context.position is not None:
@@ -131,7 +129,7 @@ class Program:
         ``elapsed`` is the time since the state's last write, and ``count`` the number of earlier such events on it. ``kind``
         is that of a pipeline stage, or empty. The hyperparameters are those of ``seed_index``, by default the worker's.
         """
-        own_seed_index = take(context.seed_of, worker)
+        own_seed_index = worker // self.n_workers
         if seed_index is None:
             seed_index = own_seed_index
         worker_in_seed = worker - own_seed_index * self.n_workers
@@ -229,8 +227,8 @@ class Program:
         return [op for op in self.ops if op.name in self.occurs and op.is_group]
 
 
-def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm, bool]:
-    """Return one pytree for all seeds, and whether they differ so that its leaves have a seed axis."""
+def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm, tuple[int, ...]]:
+    """Return one pytree for all seeds, and the indices of the leaves that differ and thus have a seed axis."""
     structure = jax.tree.structure(algorithms[0])
     for other in map(jax.tree.structure, algorithms):
         if other != structure:
@@ -244,9 +242,9 @@ def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm,
     for values in zip(*map(jax.tree.leaves, algorithms), strict=True):
         arrays = [as_hyperparameter(value, dtype) for value in values]
         stacked_leaves.append(np.stack(np.broadcast_arrays(*arrays)))
-    varies = any((by_seed != by_seed[:1]).any() for by_seed in stacked_leaves)
-    leaves = [jax.device_put(by_seed if varies else by_seed[0]) for by_seed in stacked_leaves]
-    return jax.tree.unflatten(structure, leaves), varies
+    per_seed = tuple(k for k, by_seed in enumerate(stacked_leaves) if (by_seed != by_seed[:1]).any())
+    leaves = [by_seed if k in per_seed else by_seed[0] for k, by_seed in enumerate(stacked_leaves)]
+    return jax.tree.unflatten(structure, jax.device_put(leaves)), per_seed
 
 
 def as_hyperparameter(value: Any, dtype: Any) -> np.ndarray:

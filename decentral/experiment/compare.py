@@ -179,7 +179,6 @@ def _labeled(algorithms: Any) -> dict[str, Any]:
         )
     if isinstance(algorithms, Mapping):
         return {str(label): entry for label, entry in algorithms.items()}
-    kind_of_class = {cls: kind for kind, cls in ALGORITHMS.items()}
     occurrences = Counter[str]()
     entries = {}
     for entry in algorithms:
@@ -187,7 +186,8 @@ def _labeled(algorithms: Any) -> dict[str, Any]:
         with collected_warnings():  # The comparison builds the algorithm again.
             cls = type(as_algorithm(algorithm, "algorithms"))
         # A method that was selected by name keeps that name, instead of the kind of its class.
-        kind = method_name(algorithm) or kind_of_class.get(cls, cls.__name__)
+        kinds = (kind for kind in ALGORITHMS if ALGORITHMS[kind] is cls)  # Each lookup imports a module.
+        kind = method_name(algorithm) or next(kinds, cls.__name__)
         occurrences[kind] += 1
         label = kind if occurrences[kind] == 1 else f"{kind} ({occurrences[kind]})"
         entries[label] = entry

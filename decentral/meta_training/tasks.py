@@ -188,8 +188,8 @@ class TraceTask:
 
         # Select one worker per model: every worker, or the first of each seed if they share a model.
         workers_per_model = n_workers // simulation.models
-        model_owners = slice(None, None, workers_per_model)
-        losses = jax.vmap(evaluate)(models, run_state.keys[model_owners], context.seed_of[model_owners])
+        model_owners = jnp.arange(0, len(context.keys), workers_per_model, jnp.int32)
+        losses = jax.vmap(evaluate)(models, run_state.keys[model_owners], model_owners // n_workers)
         is_up = None if chunk.members is None else chunk.members.ravel()
         return (run_state, step + 1), losses.mean(where=is_up)
 

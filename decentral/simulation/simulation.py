@@ -123,8 +123,8 @@ class Simulation:
         trace = self.trace
         self.per_problem = len(set(map(id, self.problems))) > 1
         # Hyperparameters that differ between the seeds get a leading seed axis.
-        algorithm, hyperparameters_differ = stack_algorithms(self.algorithms, self.dtype)
-        self.program = self._program(hyperparameters_differ, is_batched)
+        algorithm, per_seed = stack_algorithms(self.algorithms, self.dtype)
+        self.program = self._program(per_seed, is_batched)
         self.served = any(op.pattern == SYNC.pattern for op in trace.ops)
         used_banks = {
             operand.bank for op in trace.ops if op.name in self.program.occurs for operand in op.operands
@@ -182,7 +182,7 @@ class Simulation:
             return None
         return partial(schedule_positions, unit, self.problems, self.program.gradients_per_batch)
 
-    def _program(self, hyperparameters_differ: bool, is_batched: bool) -> Program:
+    def _program(self, per_seed: tuple[int, ...], is_batched: bool) -> Program:
         """Return the static configuration that determines the compiled code."""
         trace = self.trace
         problem = self.problems[0]
@@ -201,7 +201,7 @@ class Simulation:
             problem,
             trace.ops,
             executed_ops,
-            hyperparameters_differ,
+            per_seed,
             trace.n_workers,
             state_banks,
             state_rule,
@@ -284,7 +284,6 @@ class Simulation:
             algorithm=algorithm,
             shards=shards,
             shard_of=jax.device_put(shard_of.astype(np.int32)),
-            seed_of=jax.device_put(seed_of.astype(np.int32)),
             keys=keys,
             gradient_scale=scales.gradients,
             feedback_keys=feedback_keys(trace, self.algorithms[0], keys),

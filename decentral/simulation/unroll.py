@@ -82,7 +82,7 @@ class Unroll:
         simulation: A simulation that was prepared for the batched executor. Its own state is not modified.
 
     Attributes:
-        algorithm: The algorithm with its hyperparameters as arrays. If they differ between seeds, they have a leading seed axis.
+        algorithm: The algorithm with its hyperparameters as arrays. Those that differ between seeds have a leading seed axis.
         chunks: A :class:`Chunk` whose arrays have a leading axis over all chunks.
         times_s: The time of the evaluation that ends each chunk, in seconds, as a float64 array of shape ``(seeds, chunks)``.
 

@@ -69,7 +69,7 @@ def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionCont
     for op in program.active():
         events = wave[op.name]
         states = tuple(inputs.get((op.name, k)) for k in range(len(op.operands)))
-        is_by_worker = has_column_per_worker(op, len(events["operands"]), len(context.seed_of))
+        is_by_worker = has_column_per_worker(op, len(events["operands"]), len(context.keys))
         if is_by_worker and program.reads_whole_shards:
             results[op.name] = _map_over_shards(partial(apply, op), states, events, context.shards)
         else:
@@ -118,14 +118,13 @@ def put(elements, index, values, gathered):
 
     ``gathered`` is what was read from the bank before, if anything. It only lets XLA write in place.
     """
-    leaves, structure = jax.tree.flatten(elements)
-    reads = [None] * len(leaves) if gathered is None else jax.tree.leaves(gathered)
-    written = []
-    for leaf, value, read in zip(leaves, jax.tree.leaves(values), reads, strict=True):
-        ordered_index = index if read is None else _after(index, read)
-        targets = leaf.at[ordered_index]
-        written.append(targets.set(value, mode="drop", unique_indices=True, wrap_negative_indices=False))
-    return jax.tree.unflatten(structure, written)
+    for read in jax.tree.leaves(gathered):
+        index = _after(index, read)
+
+    def overwrite(leaf, value):
+        return leaf.at[index].set(value, mode="drop", unique_indices=True, wrap_negative_indices=False)
+
+    return jax.tree.map(overwrite, elements, values)
 
 
 @jax.jit(inline=True)
