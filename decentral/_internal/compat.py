@@ -156,13 +156,14 @@ def tolerate_cache_faults(dispatcher: Any) -> None:
     """Let a function of ``numba.njit(cache=True)`` be compiled again if its cache is damaged or cannot be written."""
     cache = dispatcher._cache
     entries = cache._cache_file
-    load_overload = cache.load_overload
     save_overload = cache.save_overload
     save_data = entries._save_data
 
-    def load(*arguments: Any) -> Any:
+    def load(signature: Any, context: Any) -> Any:
+        # numba's own method imports its whole compiler, but compiled code needs only the runtime.
+        importlib.import_module("numba.core.runtime").rtsys.initialize(context)
         try:
-            return load_overload(*arguments)
+            return cache._load_overload(signature, context)
         except Exception:  # Damaged bytes can raise any exception.
             with contextlib.suppress(OSError):
                 cache.flush()  # A damaged index would also keep the new code from being saved.

@@ -97,7 +97,13 @@ class BatchedExecutor(Executor):
                 # The carry passes the counters and the occupied slots from one window to the next.
                 self._carry = Carry.start(self._stream.sample, self._stream.slots, self._stream.group_entries)
         self.plan = make_plan(
-            trace, window.evaluations, self._widths, self._event_bytes(), self.layout.unit_s, self._carry
+            trace,
+            window.evaluations,
+            self._widths,
+            self._event_bytes(),
+            self.layout.unit_s,
+            self._carry,
+            self.program.reads_whole_shards,
         )
         if self.layout.positions is not None:
             self.plan = dataclasses.replace(self.plan, position=self.layout.positions(trace))
@@ -118,14 +124,16 @@ class BatchedExecutor(Executor):
         # so they are chosen for the evaluations that an uninterrupted run would have.
         horizons_s = np.array([seed_run.horizon_s for seed_run in layout.trace.seed_runs])
         evaluation_points = layout.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
+        choose = partial(
+            choose_widths, event_bytes=self._event_bytes(), reads_in_place=self.program.reads_whole_shards
+        )
         if self._stream is not None:
             # All windows need the same widths, which are estimated from the beginning of the stream.
             first_events = self._stream.sample
-            return choose_widths(
+            return choose(
                 first_events,
-                self._event_bytes(),
-                evaluation_points.before(first_events, first=0),
-                self._stream.counts,
+                evaluations=evaluation_points.before(first_events, first=0),
+                counts=self._stream.counts,
             )
         earlier = self._earlier_shapes()
         if earlier is not None and earlier.widths:
@@ -133,7 +141,7 @@ class BatchedExecutor(Executor):
         uninterrupted_evaluations = evaluation_points.before(layout.trace, first=0)
         if np.array_equal(uninterrupted_evaluations, actual_evaluations):
             return None
-        return choose_widths(trace, self._event_bytes(), uninterrupted_evaluations)
+        return choose(trace, evaluations=uninterrupted_evaluations)
 
     def _adopt_earlier_sizes(self) -> None:
         """Take an earlier run's capacities and numbers of slots, or leave room for later runs, to reuse compiled code."""

@@ -44,6 +44,8 @@ COMMON_WIDTH = 16
 """The number of events that a wave holds at least, if they are tiny."""
 WAVE_BYTES = 2**21
 """The target limit on the bytes that one batch of events accesses. Batches that exceed the CPU cache are no faster."""
+ROUND_BYTES = 2**25
+"""The same limit for a wave with one gradient of every worker, which reads the data in place instead of copying them."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -201,42 +203,70 @@ class BatchPlan:
     def waves(
         self, first: int, last: int, capacity: int, dtype: np.dtype
     ) -> dict[str, dict[str, np.ndarray]]:
-        """Return the inputs of each op in the waves ``first:last``, as arrays ``(capacity, width, arity)``.
+        """Return each op's :class:`_Columns` in the waves ``first:last``, as ``(capacity, width, arity)``.
 
-        They are the fields ``operands``, ``elapsed``, ``count`` and any ``position``. Padding has indices out of range, which
-        a scatter drops. They are distinct within a wave, as the scatter assumes.
+        Padding has indices out of range, which a scatter drops. They are distinct within a wave, as the scatter assumes.
         """
-        starts = self.wave_start[first : last + 1]
-        events = self.event[starts[0] : starts[-1]]
-        wave_of_event = np.repeat(np.arange(last - first), np.diff(starts))
-        op_of_event = self.trace.op[events]
-        next_padding = self.bank_sizes
         inputs_by_op = {}
-        for code, (op, width) in enumerate(zip(self.trace.ops, self.widths, strict=True)):
+        padding_used = dict.fromkeys(self.bank_sizes, 0)
+        event_positions = _Places(self.trace.op, self.event, self.wave_start, self.column)
+        event_inputs = _Columns(self.operands, self.elapsed, self.count)
+        for code, op in enumerate(self.trace.ops):
+            width = self.widths[code]
+            arity = len(op.operands)
             if not width:
                 continue
-            selected = np.flatnonzero(op_of_event == code)
-            event = events[selected]
-            is_by_worker = has_column_per_worker(op, width, self.trace.total_workers)
-            column = self.operands[event, 0] if is_by_worker else self.column[event]
-            cell = width * wave_of_event[selected] + column
-            shape = (capacity, width, len(op.operands))
-            inputs = {
-                "operands": np.empty(shape, np.int32),
-                "elapsed": np.zeros(shape, dtype),
-                "count": np.zeros(shape, np.uint32),
-            }
-            for k, operand in enumerate(op.operands):
-                # Each operand gets its own range of padding indices past the end of its bank.
-                inputs["operands"][..., k] = next_padding[operand.bank] + np.arange(width)
-                next_padding[operand.bank] += width
-                for field, values in inputs.items():
-                    values.reshape(capacity * width, -1)[:, k][cell] = getattr(self, field)[:, k][event]
+            # Each operand gets its own range of `width` padding indices past the end of its bank.
+            first_padding = np.empty(arity, np.int32)
+            for position, operand in enumerate(op.operands):
+                first_padding[position] = self.bank_sizes[operand.bank] + padding_used[operand.bank]
+                padding_used[operand.bank] += width
+            shape = (capacity, width, arity)
+            wave_inputs = _Columns(
+                np.empty(shape, np.int32), np.zeros(shape, dtype), np.zeros(shape, np.uint32)
+            )
+            # All positions start as padding, and _fill overwrites those that hold an event.
+            wave_inputs.operands[:] = first_padding + np.arange(width, dtype=np.int32)[:, None]
+            _fill(event_positions, event_inputs, code, first, last, wave_inputs)
+            inputs_by_op[op.name] = wave_inputs._asdict()
             if self.position is not None:
-                inputs["position"] = np.zeros(shape, dtype)
-                inputs["position"].reshape(capacity * width, -1)[cell] = self.position[event, None]
-            inputs_by_op[op.name] = inputs
+                # The positions are copied like the elapsed times, with one value for all operands.
+                positions = np.broadcast_to(self.position[:, None], self.elapsed.shape)
+                placed = wave_inputs._replace(elapsed=np.zeros(shape, dtype))
+                _fill(event_positions, event_inputs._replace(elapsed=positions), code, first, last, placed)
+                inputs_by_op[op.name]["position"] = placed.elapsed
         return inputs_by_op
+
+
+class _Places(NamedTuple):
+    """The fields of a plan that locate its events, in a form that numba accepts."""
+
+    op: np.ndarray
+    event: np.ndarray
+    wave_start: np.ndarray
+    column: np.ndarray
+
+
+class _Columns(NamedTuple):
+    """The fields of a plan that are the inputs of events, with the operands on the last axis."""
+
+    operands: np.ndarray
+    elapsed: np.ndarray
+    count: np.ndarray
+
+
+@kernel
+def _fill(places, of_events, code, first, last, of_waves):
+    """Copy the inputs of the op ``code`` from the order of the trace into the waves ``first:last``."""
+    for wave in range(first, last):
+        for k in range(places.wave_start[wave], places.wave_start[wave + 1]):
+            event = places.event[k]
+            if places.op[event] == code:
+                for position in range(of_waves.operands.shape[2]):
+                    place = wave - first, places.column[event], position
+                    of_waves.operands[place] = of_events.operands[event, position]
+                    of_waves.elapsed[place] = of_events.elapsed[event, position]
+                    of_waves.count[place] = of_events.count[event, position]
 
 
 def has_column_per_worker(op: Op, width: int, total_workers: int) -> bool:
@@ -281,6 +311,7 @@ def make_plan(
     event_bytes: float | Sequence[float] = 0,
     unit_s: float = 1.0,
     carry: Carry | None = None,
+    reads_in_place: bool = False,
 ) -> BatchPlan:
     """Schedule the events of a trace into waves.
 
@@ -297,12 +328,15 @@ def make_plan(
         slots = carry.slots
     accesses = _accesses(trace, operands, slots)
     if widths is None:
-        wave_widths = _choose(trace, trace.counts, accesses, evaluations_array, event_bytes)
+        wave_widths = _choose(trace, trace.counts, accesses, evaluations_array, event_bytes, reads_in_place)
     else:
         wave_widths = tuple(int(width) for width in widths)
         _check_widths(trace, wave_widths)
     sections = _sections(trace, evaluations_array)
     waves = _pack(accesses, sections, wave_widths)
+    for code, op in enumerate(trace.ops):
+        if has_column_per_worker(op, wave_widths[code], trace.total_workers):
+            np.copyto(waves.column, operands[:, 0], where=trace.op == code)
     clocks = _clocks(trace, accesses, evaluations_array, carry)
     # Tabulate the group event that ends each section in each seed, with -1 for none.
     group_indices = np.flatnonzero(_is_group(trace))
@@ -464,18 +498,32 @@ def choose_widths(
     event_bytes: float | Sequence[float] = 0,
     evaluations: Sequence[int] | np.ndarray = (),
     counts: dict[str, int] | None = None,
+    reads_in_place: bool = False,
 ) -> tuple[int, ...]:
     """Choose how many events of each op a wave holds, so that waves are nearly full and fit the cache.
 
     ``event_bytes`` is one value or one per op. ``counts`` has the whole run's events if ``trace`` is only its beginning.
+    ``reads_in_place`` is ``Program.reads_whole_shards``.
     """
     operands, slots = assign_slots(trace)
     accesses = _accesses(trace, operands, slots)
-    return _choose(trace, counts or trace.counts, accesses, np.asarray(evaluations, np.int64), event_bytes)
+    return _choose(
+        trace,
+        counts or trace.counts,
+        accesses,
+        np.asarray(evaluations, np.int64),
+        event_bytes,
+        reads_in_place,
+    )
 
 
 def _choose(
-    trace: Trace, counts_by_op: dict[str, int], accesses: _Accesses, evaluations: np.ndarray, event_bytes
+    trace: Trace,
+    counts_by_op: dict[str, int],
+    accesses: _Accesses,
+    evaluations: np.ndarray,
+    event_bytes,
+    reads_in_place: bool,
 ) -> tuple[int, ...]:
     """Choose the number of events per wave, and divide it among the ops in proportion to their counts."""
     in_waves = _in_waves(trace)
@@ -487,7 +535,10 @@ def _choose(
     arity = np.array([len(op.operands) for op in trace.ops], float)
     bytes_by_op = np.broadcast_to(np.asarray(event_bytes, float), counts.shape)
     mean_event_bytes = float((op_share * bytes_by_op).sum())
-    events_in_cache = WAVE_BYTES / mean_event_bytes if mean_event_bytes else np.inf
+    is_whole_round = independent_events == trace.total_workers and op_share.max() == 1
+    is_in_place = reads_in_place and is_whole_round and independent_events * mean_event_bytes <= ROUND_BYTES
+    wave_bytes = ROUND_BYTES if is_in_place else WAVE_BYTES
+    events_in_cache = wave_bytes / mean_event_bytes if mean_event_bytes else np.inf
     # Use at least two operands per wave. Exceeding the cache costs far less than a wave with a single operand.
     mean_arity = float((op_share * arity).sum())
     events_per_wave = max(min(independent_events, events_in_cache), 2.0 / mean_arity, 1.0)
