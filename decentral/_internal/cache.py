@@ -255,8 +255,6 @@ def _trim_cache(root: Path) -> None:
                 status = os.stat(path)
                 entries.append((status.st_mtime, status.st_size, path))
     excess_bytes = sum(size for _, size, _ in entries) - LARGEST_BYTES
-    if excess_bytes <= 0:
-        return
     for _, size, path in sorted(entries):
         if excess_bytes <= 0:
             break

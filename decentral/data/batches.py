@@ -18,6 +18,7 @@ from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
 from decentral._internal.pytrees import PyTree
 from decentral.data.prefetch import BatchRequest, Prefetcher
 from decentral.data.shards import Shard
+from decentral.problem.base import take
 from decentral.problem.sampling import batch_indices
 
 # These tags are larger than any step that batch_indices folds into a stream.
@@ -71,18 +72,14 @@ class BatchReader:
 
         ``shards`` holds each worker's padded ``"samples"`` and their ``"count"``.
         """
-
-        def worker_entry(leaf: jax.Array) -> jax.Array:
-            # Clipping selects the only shard if all workers share it.
-            return leaf.at[worker].get(mode="clip")
-
-        shard_size = worker_entry(shards["count"])
+        # Clipping selects the only shard if all workers share it.
+        shard_size = take(shards["count"], worker)
         # A full batch needs only the key, and ignores the drawn indices.
         sampling = "replacement" if self.is_full_batch else self.sampling
         indices, _, key = _draws(sampling, self.batch_size, self.accumulate, stream, step, shard_size)
         if self.is_full_batch:
             # The whole padded shard is the only micro-batch.
-            return jax.tree.map(lambda leaf: worker_entry(leaf)[None], shards["samples"]), key
+            return jax.tree.map(lambda leaf: take(leaf, worker)[None], shards["samples"]), key
         return jax.tree.map(lambda leaf: leaf.at[worker, indices].get(mode="clip"), shards["samples"]), key
 
 

@@ -52,7 +52,7 @@ class ExecutionContext(NamedTuple):
 
     algorithm: Any
     shards: PyTree
-    shard_of: jax.Array
+    shard_of: Any
     keys: jax.Array
     gradient_scale: jax.Array | None = None
     start: PyTree = None

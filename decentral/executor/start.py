@@ -96,17 +96,15 @@ class Start:
     def starting_points(self, roots: Sequence[jax.Array]) -> PyTree:
         """Return the initial parameters of all workers, with leaves of shape ``(total_workers, ...)``."""
         n_workers = self.trace.n_workers
-        if self.initial is not None:
-
-            def for_all_workers(array, leaf):
-                one_per_worker = np.broadcast_to(array, (n_workers, *leaf.shape))
-                n_seeds = len(self.trace.seed_runs)
-                return np.tile(one_per_worker, (n_seeds,) + (1,) * leaf.ndim)
-
-            return jax.tree.map(for_all_workers, self._user_params, self._shapes)
         points_by_seed = []
         for root, problem in zip(roots, self.problems, strict=True):
-            if problem.initial_per_worker:
+            if self.initial is not None:
+                points = jax.tree.map(
+                    lambda array, leaf: np.broadcast_to(array, (n_workers, *leaf.shape)),
+                    self._user_params,
+                    self._shapes,
+                )
+            elif problem.initial_per_worker:
                 points = jax.vmap(partial(_drawn_point, problem))(worker_keys([root], n_workers))
             else:
                 points = _repeated(_drawn_point(problem, root), n_workers)

@@ -12,7 +12,6 @@ from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 from decentral.model import conventions
 from decentral.model.losses import IGNORED_LABEL, WeightedMean
-from decentral.model.torch_losses import unwatched
 from decentral.model.torch_modules import is_hugging_face
 
 
@@ -48,8 +47,7 @@ def default_output(module: Any, batch: Any) -> tuple[Any, Any, Any]:
             logits = None
         return loss, logits, labels
     # The labels are not passed to a Hugging Face model, because it would shift them a second time.
-    with unwatched():
-        logits = module(inputs)
+    logits = module(inputs)
     if isinstance(logits, Mapping):
         if logits.get("aux_loss") is not None:
             message = "The module returns an auxiliary loss (aux_loss), which the default loss would ignore."

@@ -98,22 +98,17 @@ class _CrossEntropies(TorchFunctionMode):
         }
 
 
-def unwatched() -> contextlib.AbstractContextManager:
-    """Return a context that does not watch for cross-entropies, because that slows down every operator."""
-    is_watching = isinstance(compat.current_function_mode(), _CrossEntropies)
-    return compat.paused_function_mode() if is_watching else contextlib.nullcontext()
-
-
 @contextlib.contextmanager
 def skipping(backbone: torch.nn.Module | None) -> Iterator[None]:
-    """Do not watch for cross-entropies inside a submodule that has none."""
+    """Do not watch for cross-entropies inside a submodule that has none, because that slows down every operator."""
     if backbone is None:
         yield
         return
     pause = contextlib.ExitStack()
 
     def before(*_: Any) -> None:
-        pause.enter_context(unwatched())
+        if isinstance(compat.current_function_mode(), _CrossEntropies):
+            pause.enter_context(compat.paused_function_mode())
 
     with (
         pause,  # Ctrl-C skips the hooks.

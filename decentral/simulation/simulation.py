@@ -283,7 +283,7 @@ class Simulation:
         context = ExecutionContext(
             algorithm=algorithm,
             shards=shards,
-            shard_of=jax.device_put(shard_of.astype(np.int32)),
+            shard_of=shard_of.astype(np.int32),
             keys=keys,
             gradient_scale=scales.gradients,
             feedback_keys=feedback_keys(trace, self.algorithms[0], keys),

@@ -23,7 +23,7 @@ from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 from decentral.executor.batched.executor import BatchedExecutor
 from decentral.executor.batched.schedule import BatchPlan
-from decentral.executor.batched.waves import Banks, group_step, scan_waves, wave_step
+from decentral.executor.batched.waves import Banks, group_step, scan_waves
 from decentral.executor.evaluation import held
 from decentral.executor.program import ExecutionContext
 from decentral.simulation.simulation import Simulation
@@ -173,9 +173,7 @@ class Unroll:
         def frame(banks, step):
             # Both map event types to their inputs, and are empty if the run has no such events.
             waves, groups = step
-            if waves and jax.tree.leaves(waves)[0].shape[0] == 1:  # A single wave needs no loop.
-                banks = wave_step(self.program, banks, jax.tree.map(lambda column: column[0], waves), context)
-            elif waves:
+            if waves:
                 banks = scan_waves(self.program, banks, waves, context)
             if groups:
                 banks = group_step(self.program, banks, groups, context)

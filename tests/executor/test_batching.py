@@ -165,18 +165,3 @@ def test_a_wave_never_has_a_single_operand():
         for trace in (gradients, mixed):
             widths = choose_widths(trace, size)
             assert sum(w * len(op.operands) for w, op in zip(widths, trace.ops, strict=True)) >= 2
-
-
-@pytest.mark.parametrize(
-    ("arguments", "rejected"),
-    [
-        ({"evaluations": [3]}, raises_invalid("evaluations")),
-        ({"evaluations": [2, 1]}, raises_invalid("evaluations")),
-        ({"widths": [1]}, raises_invalid("widths", got=(1,))),
-        ({"widths": [0, 1]}, raises_invalid("widths", got=(0, 1))),
-    ],
-)
-def test_bad_plans(arguments, rejected):
-    trace = Trace.from_arrays([0.0, 1.0], [0, 1], [[0, -1], [1, 2]], n_workers=4)
-    with rejected:
-        make_plan(trace, **arguments)

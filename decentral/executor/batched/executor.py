@@ -188,8 +188,7 @@ class BatchedExecutor(Executor):
         """Return the bytes of states, slots and training data that one event accesses."""
         banks = [operand.bank for operand in op.operands if operand.reads or operand.writes]
         total = sum(self.layout.element_bytes.get(bank, 0) for bank in banks)
-        is_executed = not op.is_mark
-        computes_whole_gradient = is_executed and op.ends_computation and not op.is_of_pipeline
+        computes_whole_gradient = op.ends_computation and not op.is_of_pipeline
         if computes_whole_gradient:
             total += max(problem.gradient_bytes for problem in self.layout.problems)
         return total

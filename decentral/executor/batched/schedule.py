@@ -30,7 +30,6 @@ import numpy as np
 import scipy.sparse as sp
 
 from decentral._internal.compiling import kernel
-from decentral.errors import InvalidInput
 from decentral.trace.ops import Op, closed_position, group_position
 from decentral.trace.slots import (
     SlotBook,
@@ -60,7 +59,8 @@ class BatchPlan:
         event: The event indices, ordered by wave, int64 of shape ``(events,)``.
         wave_start: The offset of each wave, int64 of shape ``(waves + 1,)``. Wave r holds
             ``event[wave_start[r] : wave_start[r + 1]]``.
-        column: The position of each event among the events of the same op in its wave, int32 of shape ``(events,)``.
+        column: The position of each event among the events of the same op in its wave, int32 of shape ``(events,)``. See
+            also :func:`has_column_per_worker`.
         elapsed: The time since each operand of each event was last written, in the time unit of ``Algorithm.flow``, float64 of
             shape ``(events, arity)``. It is 0 for buffer slots.
         count: The number of earlier events of the same op on the same operand, uint32 of shape ``(events, arity)``.
@@ -141,7 +141,7 @@ class BatchPlan:
 
         The arrays have the leading axes ``(capacity, seeds)``. A third axis lists the models for ``elapsed``, and the terms
         of the sums for ``sender``, ``receiver``, ``weight`` and ``entry_count``. Padding terms have the weight 0 and a receiver
-        out of range.
+        out of range. Only reductions have ``entry_count`` and ``slot``, and only the other ops have ``receiver``.
         """
         event = np.full((capacity, len(self.trace.seed_runs)), -1, np.int64)
         event[: last - first] = self.group_event[first:last]
@@ -315,10 +315,10 @@ def make_plan(
 ) -> BatchPlan:
     """Schedule the events of a trace into waves.
 
-    ``evaluations`` has the number of events before each evaluation. ``widths`` defaults to :func:`choose_widths`. A ``carry``
-    from the previous window needs explicit widths, and is updated in place.
+    ``evaluations`` has the number of events before each evaluation. ``widths`` defaults to :func:`choose_widths`, and is
+    positive for each op that occurs. A ``carry`` from the previous window needs explicit widths, and is updated in place.
     """
-    evaluations_array = _checked_evaluations(trace, evaluations)
+    evaluations = np.asarray(evaluations, np.int64)
     # In `operands`, the IDs of gradients and messages are replaced by the indices of their slots.
     if carry is None:
         operands, slots = assign_slots(trace)
@@ -328,16 +328,13 @@ def make_plan(
         slots = carry.slots
     accesses = _accesses(trace, operands, slots)
     if widths is None:
-        wave_widths = _choose(trace, trace.counts, accesses, evaluations_array, event_bytes, reads_in_place)
-    else:
-        wave_widths = tuple(int(width) for width in widths)
-        _check_widths(trace, wave_widths)
-    sections = _sections(trace, evaluations_array)
-    waves = _pack(accesses, sections, wave_widths)
+        widths = _choose(trace, trace.counts, accesses, evaluations, event_bytes, reads_in_place)
+    sections = _sections(trace, evaluations)
+    waves = _pack(accesses, sections, widths)
     for code, op in enumerate(trace.ops):
-        if has_column_per_worker(op, wave_widths[code], trace.total_workers):
+        if has_column_per_worker(op, widths[code], trace.total_workers):
             np.copyto(waves.column, operands[:, 0], where=trace.op == code)
-    clocks = _clocks(trace, accesses, evaluations_array, carry)
+    clocks = _clocks(trace, accesses, evaluations, carry)
     # Tabulate the group event that ends each section in each seed, with -1 for none.
     group_indices = np.flatnonzero(_is_group(trace))
     group_event = np.full((sections.first[-1], len(trace.seed_runs)), -1, np.int64)
@@ -346,7 +343,7 @@ def make_plan(
     n_permanent = clocks.last_write_s.shape[1]
     return BatchPlan(
         trace=trace,
-        widths=wave_widths,
+        widths=tuple(widths),
         event=events_by_wave,
         wave_start=wave_start,
         column=waves.column,
@@ -359,34 +356,11 @@ def make_plan(
         group_event=group_event,
         group_elapsed=clocks.group_elapsed_s / unit_s,
         entry_count=_entry_count(trace, carry.gradients),
-        evaluations=evaluations_array,
+        evaluations=evaluations,
         last_write_s=clocks.last_write_s,
         final_write_s=carry.last_write_s[:n_permanent].copy(),
         group_entries=carry.group_entries,
     )
-
-
-def _checked_evaluations(trace: Trace, evaluations: Sequence[int] | np.ndarray) -> np.ndarray:
-    array = np.asarray(evaluations, np.int64)
-    if (np.diff(array, prepend=0, append=len(trace)) < 0).any():
-        raise InvalidInput(
-            "evaluations",
-            list(evaluations)[:5],
-            f"a non-decreasing list of integers from 0 to {len(trace)}",
-            "Each entry is the number of events that precede one evaluation of the metrics.",
-        )
-    return array
-
-
-def _check_widths(trace: Trace, widths: tuple[int, ...]) -> None:
-    least = _in_waves(trace) & np.array([trace.counts[op.name] > 0 for op in trace.ops])
-    if len(widths) != len(least) or np.less(widths, least).any():
-        raise InvalidInput(
-            "widths",
-            widths,
-            f"{len(trace.ops)} integers, one per event type, with at least 1 for each type that occurs",
-            "Each entry is the number of events of one type that are executed together in a batch.",
-        )
 
 
 class _Sections(NamedTuple):
@@ -462,20 +436,14 @@ def _gradients(trace: Trace) -> np.ndarray:
 def _entry_count(trace: Trace, gradients: np.ndarray) -> np.ndarray:
     """Number each summed gradient among those of its worker, updating the totals ``gradients``."""
     size = _gradients(trace)
-    sender = trace.groups.sender[
-        np.repeat(trace.groups.start[_tables(trace)], size) + _concatenated_ranges(size)
-    ]
+    sender = trace.groups.sender[trace.groups.entries_of(_tables(trace)[size > 0])]
     worker = np.repeat(trace.seed_of_event[_is_group(trace)], size) * trace.n_workers + sender
     earlier = gradients[worker]
     contributed = np.bincount(worker, minlength=len(gradients))
-    earlier[np.argsort(worker, kind="stable")] += _concatenated_ranges(contributed).astype(np.uint32)
+    rank_in_worker = np.arange(len(worker)) - np.repeat(np.cumsum(contributed) - contributed, contributed)
+    earlier[np.argsort(worker, kind="stable")] += rank_in_worker.astype(np.uint32)
     gradients += contributed.astype(np.uint32)
     return earlier
-
-
-def _concatenated_ranges(sizes: np.ndarray) -> np.ndarray:
-    """Return the concatenation of ``arange(size)`` for each size in ``sizes``."""
-    return np.arange(sizes.sum()) - np.repeat(np.cumsum(sizes) - sizes, sizes)
 
 
 class BatchShapes(NamedTuple):
@@ -533,8 +501,7 @@ def _choose(
     op_share = counts / counts.sum()
     independent_events = _parallelism(trace, accesses, evaluations)
     arity = np.array([len(op.operands) for op in trace.ops], float)
-    bytes_by_op = np.broadcast_to(np.asarray(event_bytes, float), counts.shape)
-    mean_event_bytes = float((op_share * bytes_by_op).sum())
+    mean_event_bytes = float((op_share * event_bytes).sum())
     is_whole_round = independent_events == trace.total_workers and op_share.max() == 1
     is_in_place = reads_in_place and is_whole_round and independent_events * mean_event_bytes <= ROUND_BYTES
     wave_bytes = ROUND_BYTES if is_in_place else WAVE_BYTES
@@ -550,7 +517,7 @@ def _choose(
     widths = np.where(counts > 0, np.maximum(1, np.rint(ideal_widths)), 0).astype(int)
     # XLA would copy a whole bank if a wave accessed only one of its elements.
     _widen_single_accesses(trace, counts, widths)
-    return tuple(int(width) for width in widths)
+    return tuple(widths.tolist())
 
 
 def _parallelism(trace: Trace, accesses: _Accesses, evaluations: np.ndarray) -> float:
