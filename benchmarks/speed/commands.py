@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -65,12 +66,13 @@ def against_baseline(table: Table, baseline: Path) -> None:
     table.section(f"CPU time of whole commands, here / in {baseline}")
     for command in COMMANDS:
         with tempfile.TemporaryDirectory() as folder:
-            timers = {
-                "here": partial(_cpu_s, command, CHECKOUT, Path(folder, "here")),
-                "baseline": partial(_cpu_s, command, baseline.resolve(), Path(folder, "baseline")),
-            }
-            for caches, rounds in (("empty", 1), ("warm", 2)):
-                best_s = best_times(timers, rounds)
+            for caches in ("empty", "warm"):
+                timers = {
+                    name: partial(_cpu_s, command, checkout, Path(folder, name), is_cold=caches == "empty")
+                    for name, checkout in (("here", CHECKOUT), ("baseline", baseline.resolve()))
+                }
+                # Single times vary by a fifth on a shared machine, which is too much to judge a limit.
+                best_s = best_times(timers, 3 if caches in command.at_most else 1)
                 label = (
                     f"{command.title}, {caches} caches ({best_s['here']:.1f} s / {best_s['baseline']:.1f} s)"
                 )
@@ -79,8 +81,10 @@ def against_baseline(table: Table, baseline: Path) -> None:
                 )
 
 
-def _cpu_s(command: Command, checkout: Path, cache: Path) -> float:
+def _cpu_s(command: Command, checkout: Path, cache: Path, *, is_cold: bool) -> float:
     """Time a command, which runs in the folder that contains ``cache``."""
+    if is_cold:
+        shutil.rmtree(cache, ignore_errors=True)
     variables = os.environ | {"PYTHONPATH": str(checkout), "XDG_CACHE_HOME": str(cache)}
     before = os.times()
     subprocess.run(

@@ -248,8 +248,8 @@ def _initial_values(name: str, unroll: Unroll) -> np.ndarray:
     """Return the value of a real-valued hyperparameter, shape ``()`` or ``(seeds,)``."""
     hyperparameters = {
         _dotted_name(path): leaf
-        for path, leaf in tree_leaves_with_path(unroll.algorithm)
-        if leaf.ndim <= unroll.program.per_seed
+        for index, (path, leaf) in enumerate(tree_leaves_with_path(unroll.algorithm))
+        if leaf.ndim == int(index in unroll.program.per_seed)
         and "multipliers" not in _dotted_name(path)  # The µP multipliers are not tuned.
     }
     if name not in hyperparameters:

@@ -156,6 +156,15 @@ def test_each_synchronous_step_is_one_wave_unless_an_evaluation_splits_it():
     assert choose_widths(trace, evaluations=[100])[0] == 48
 
 
+@pytest.mark.parametrize(
+    ("event_bytes", "reads_in_place", "width"), [(2**17, False, 16), (2**17, True, 48), (2**20, True, 2)]
+)
+def test_a_round_that_reads_its_data_in_place_may_exceed_the_cache(event_bytes, reads_in_place, width):
+    workers = np.tile(np.arange(48), 20)
+    trace = Trace.from_arrays(np.arange(960.0), [0] * 960, np.stack([workers, workers], 1), n_workers=48)
+    assert choose_widths(trace, event_bytes, reads_in_place=reads_in_place)[0] == width
+
+
 def test_a_wave_never_has_a_single_operand():
     """XLA copies the whole state array for a scatter with a single index."""
     for n, size in [(2, 0), (4, 10**9), (64, 400_000)]:

@@ -119,6 +119,39 @@ def test_wave_widths_do_not_matter():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("data_seeds", [(0, 0), (0, 1)], ids=["same_data", "own_data"])
+def test_workers_of_a_whole_round_read_their_own_data(data_seeds):
+    """Unequal speeds put the gradients of a round in another order than the workers."""
+    by_seed = {seed: quadratic(N, d=3, heterogeneity=1.0, seed=seed, dtype="float64") for seed in data_seeds}
+    batched, sequential = (
+        decentral.simulate(
+            [by_seed[seed] for seed in data_seeds],
+            "ring",
+            decentral.EXTRA(0.05),
+            Rounds(barrier=True),
+            cluster=Cluster(speed_sigma=0.5),
+            stop=decentral.StopAtGradients(5 * N),
+            seeds=2,
+            record=Record(count=1, evaluate=False),
+            executor=executor,
+        )
+        for executor in ("batched", "sequential")
+    )
+    assert batched.info["waves"]["widths"][0] == 2 * N
+    assert_close(batched.final, sequential.final, 1e-12)
+
+
+def test_an_algorithm_that_serves_must_be_a_server_algorithm():
+    @decentral.pytree
+    class Serving(Gossip):
+        def serve(self, state, message, key):
+            return state, message
+
+    with raises_invalid("algorithm", "ServerAlgorithm"):
+        decentral.simulate(noisy(), "ring", Serving(0.1), stop=1.0)
+
+
+@pytest.mark.slow
 def test_recording_changes_nothing():
     """An evaluation point only starts a new wave in the execution schedule."""
     algorithm = A2CiD2(optimizer=MOMENTUM)

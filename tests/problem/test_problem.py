@@ -951,3 +951,12 @@ def test_a_mini_batch_gathers_only_its_rows():
 def test_a_misspelled_oracle_is_rejected():
     with raises_invalid("algorithm.oracle", got="gradients"):
         quadratic(n=2, d=2).oracle("gradients")
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_the_logistic_loss_is_exact_to_rounding_for_any_margin(dtype):
+    problem = logistic_from_arrays(np.ones((1, 1, 1)), np.ones((1, 1)), l2=0.0, dtype=dtype)
+    shard = jax.tree.map(lambda leaf: leaf[0], problem.shards)
+    margins = np.append(np.linspace(-60, 60, 1201), [-1e4, 1e4]).astype(dtype)
+    losses = jax.jit(jax.vmap(problem.loss, (0, None)))(margins[:, None], shard)
+    np.testing.assert_allclose(losses, np.logaddexp(0, -margins.astype(float)), rtol=6 * np.finfo(dtype).eps)

@@ -20,7 +20,6 @@ A *reduction* is a group op that sums gradients and updates the server.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -523,14 +522,7 @@ def _choose(
 def _parallelism(trace: Trace, accesses: _Accesses, evaluations: np.ndarray) -> float:
     """Return how many events a wave should hold, by scheduling the first ones without a limit."""
     stop = min(len(trace), sampled_events(trace.total_workers))
-    beginning = dataclasses.replace(
-        trace,
-        time_s=trace.time_s[:stop],
-        op=trace.op[:stop],
-        operands=trace.operands[:stop],
-        duration_s=None,
-        lag_s=None,
-    )
+    beginning = trace.part(0, stop)
     sections = _sections(beginning, evaluations[evaluations <= stop])
     waves = _pack(accesses.until(stop), sections, (stop,) * len(trace.ops))
     filled = np.bincount(waves.of_event[waves.of_event >= 0], minlength=1)
