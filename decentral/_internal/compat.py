@@ -153,7 +153,10 @@ def _keep_for_linking(library: Any) -> None:
 
 
 def tolerate_cache_faults(dispatcher: Any) -> None:
-    """Let a function of ``numba.njit(cache=True)`` be compiled again if its cache is damaged or cannot be written."""
+    """Let a function of ``numba.njit(cache=True)`` be compiled again if its cache is damaged or cannot be written.
+
+    Loading it from the cache also skips the imports that only compilation needs.
+    """
     cache = dispatcher._cache
     entries = cache._cache_file
     save_overload = cache.save_overload

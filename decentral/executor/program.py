@@ -99,14 +99,6 @@ class Program:
     periods: tuple[int, ...] = ()
     gradients_per_batch: int = 1
 
-    @property
-    def reads_whole_shards(self) -> bool:
-        """Whether each worker has a shard of its own, and uses all of it for every gradient."""
-        problem = self.problem
-        if problem.is_stochastic or problem.model is not None:  # A model's activations outweigh its data.
-            return False
-        return len(jax.tree.leaves(problem.shards)[0]) == self.n_workers
-
     def algorithm_of(self, context: ExecutionContext, seed_index, worker, kind: str = "") -> Any:
         """Return the algorithm of a seed's worker, for whole models or one ``kind`` of stage, with any model state."""
         leaves, structure = jax.tree.flatten(context.algorithm)

@@ -32,10 +32,10 @@ def dense_gradient(parameter: torch.Tensor) -> torch.Tensor:
 
 
 def to_torch(array: Any) -> torch.Tensor:
-    """Return a tensor that shares the memory of a JAX array. DLPack orders its use after the array's computation."""
+    """Return a tensor that shares the memory of a JAX or NumPy array. DLPack orders its use after the array's computation."""
     if isinstance(array, torch.Tensor):
         return array
-    if isinstance(getattr(array, "base", None), torch.Tensor):  # The array comes from to_buffer.
+    if isinstance(getattr(array, "base", None), torch.Tensor):  # The array is a view of a tensor.
         return torch.from_numpy(array)
     return torch.from_dlpack(array if isinstance(array, jax.Array) else jnp.asarray(array))
 

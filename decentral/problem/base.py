@@ -254,6 +254,14 @@ class Problem(abc.ABC):
         return None
 
     @property
+    def reads_in_place(self) -> bool:
+        """Whether each worker has its own shard, and its gradient reads all of that shard and no other.
+
+        In synchronous rounds, :meth:`gradient` then receives ``shards`` with only that entry, which saves a copy of the data.
+        """
+        return False
+
+    @property
     def gradient_bytes(self) -> float:
         """The number of bytes of training data that one gradient reads. The default is the size of one worker's data.
 
@@ -551,14 +559,14 @@ def to_float64(tree: PyTree) -> PyTree:
     return jax.tree.map(convert, tree)
 
 
-def take(tree: PyTree, index: jax.Array) -> PyTree:
+def take(tree: PyTree, index: jax.Array | int) -> PyTree:
     """Index the first axis of every leaf. Indices are clipped, so a negative one selects the first entry."""
     return jax.tree.map(lambda leaf: _entry(leaf, index), tree)
 
 
 @jax.jit(inline=True)  # A run traces this hundreds of times, for a few shapes.
 def _entry(array: jax.Array, index: jax.Array) -> jax.Array:
-    if len(array) == 1 and not index.ndim:  # Under vmap, a gather would copy the entry for every index.
+    if len(array) == 1 and not np.ndim(index):  # Under vmap, a gather would copy the entry for every index.
         return array[0]
     return array.at[index].get(mode="clip", wrap_negative_indices=False)
 

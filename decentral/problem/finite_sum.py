@@ -134,6 +134,10 @@ class FiniteSum(Problem):
         return count / count.mean()
 
     @property
+    def reads_in_place(self) -> bool:
+        return not self.is_stochastic and self.sharing is None
+
+    @property
     def gradient_bytes(self) -> float:
         """The number of bytes of training data that one gradient reads.
 

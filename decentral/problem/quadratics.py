@@ -102,6 +102,10 @@ class Quadratic(Problem):
         return "noise_scale" in self.shards or "noise_table" in self.shards
 
     @property
+    def reads_in_place(self) -> bool:
+        return not self.is_stochastic
+
+    @property
     def gradient_bytes(self) -> float:
         """The number of bytes that are read to compute one gradient.
 

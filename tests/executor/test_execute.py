@@ -141,6 +141,33 @@ def test_workers_of_a_whole_round_read_their_own_data(data_seeds):
     assert_close(batched.final, sequential.final, 1e-12)
 
 
+class Centered(decentral.Problem):
+    """The objectives ``(x - c_i + mean(c))^2 / 2``, whose gradients read the data of all workers."""
+
+    name = "centered"
+    dtype = np.dtype("float64")
+    shards = np.arange(4.0)
+    n_workers = 4
+    validation = mu = L = optimum = None
+    initial_per_worker = is_stochastic = False
+
+    def initial(self, key):
+        return jnp.zeros(())
+
+    def loss(self, params, shard):
+        return (params - shard + 1.5) ** 2 / 2
+
+    def gradient(self, params, shards, worker, key, count):
+        return params - shards[worker] + shards.mean()
+
+
+def test_a_custom_gradient_sees_the_data_of_all_workers():
+    trace = Trace.from_arrays(np.arange(4.0), [0] * 4, [[worker, -1] for worker in range(4)], n_workers=4)
+    result = decentral.replay(trace, Centered(), Gossip(1.0), record=Record(events=(4,)))
+    assert result.info["waves"]["widths"][0] == 4
+    np.testing.assert_allclose(result.final.x, [-1.5, -0.5, 0.5, 1.5])
+
+
 def test_an_algorithm_that_serves_must_be_a_server_algorithm():
     @decentral.pytree
     class Serving(Gossip):

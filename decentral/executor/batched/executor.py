@@ -103,7 +103,7 @@ class BatchedExecutor(Executor):
             self._event_bytes(),
             self.layout.unit_s,
             self._carry,
-            self.program.reads_whole_shards,
+            self.program.problem.reads_in_place,
         )
         if self.layout.positions is not None:
             self.plan = dataclasses.replace(self.plan, position=self.layout.positions(trace))
@@ -125,7 +125,7 @@ class BatchedExecutor(Executor):
         horizons_s = np.array([seed_run.horizon_s for seed_run in layout.trace.seed_runs])
         evaluation_points = layout.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
         choose = partial(
-            choose_widths, event_bytes=self._event_bytes(), reads_in_place=self.program.reads_whole_shards
+            choose_widths, event_bytes=self._event_bytes(), reads_in_place=self.program.problem.reads_in_place
         )
         if self._stream is not None:
             # All windows need the same widths, which are estimated from the beginning of the stream.

@@ -470,7 +470,7 @@ def choose_widths(
     """Choose how many events of each op a wave holds, so that waves are nearly full and fit the cache.
 
     ``event_bytes`` is one value or one per op. ``counts`` has the whole run's events if ``trace`` is only its beginning.
-    ``reads_in_place`` is ``Program.reads_whole_shards``.
+    ``reads_in_place`` is the problem's property of that name.
     """
     operands, slots = assign_slots(trace)
     accesses = _accesses(trace, operands, slots)

@@ -31,7 +31,7 @@ from decentral.trace.ops import AVERAGE, Op
 
 Banks = dict[str, Any]
 """The state arrays (banks) by name. Each is a pytree whose leaves have one element per index of their first axis."""
-Place = tuple[str, int]
+OperandPlace = tuple[str, int]
 
 
 def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionContext) -> Banks:
@@ -40,7 +40,7 @@ def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionCont
     All ops share one gather and one scatter per leaf, because separate scatters would make XLA copy the whole bank.
     """
     # inputs[place] has the states that the events read, and gathered[bank] has them before the split.
-    inputs: dict[Place, Any] = {}
+    inputs: dict[OperandPlace, Any] = {}
     gathered: dict[str, Any] = {}
     # One flow for all workers of the wave compiles and runs faster than one for each place.
     flowed_bank = None if context.algorithm.reads_before_flow else "worker"
@@ -60,6 +60,7 @@ def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionCont
     shapes = {name: element_of(bank) for name, bank in banks.items()}
 
     def apply(op, states, event, shards):
+        # All operands have the same position, if there is one.
         at_event = context._replace(shards=shards, position=take(event.get("position"), 0))
         return program.apply(
             op, shapes, at_event, states, event["operands"], event["elapsed"], event["count"], flowed_bank
@@ -70,7 +71,7 @@ def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionCont
         events = wave[op.name]
         states = tuple(inputs.get((op.name, k)) for k in range(len(op.operands)))
         is_by_worker = has_column_per_worker(op, len(events["operands"]), len(context.keys))
-        if is_by_worker and program.reads_whole_shards:
+        if is_by_worker and program.problem.reads_in_place:
             results[op.name] = _map_over_shards(partial(apply, op), states, events, context.shards)
         else:
             results[op.name] = jax.vmap(partial(apply, op), (0, 0, None))(states, events, context.shards)
@@ -144,7 +145,7 @@ def _after(index, gathered):
     return index + (jnp.isnan(first) & jnp.isinf(first)).astype(index.dtype)
 
 
-def _places(program: Program, bank: str, access: str) -> list[Place]:
+def _places(program: Program, bank: str, access: str) -> list[OperandPlace]:
     """Return the places at which a wave ``"reads"`` or ``"writes"`` a bank."""
     return [
         (op.name, k)
@@ -154,7 +155,7 @@ def _places(program: Program, bank: str, access: str) -> list[Place]:
     ]
 
 
-def _joined(wave: dict, places: Sequence[Place], field: str) -> jax.Array:
+def _joined(wave: dict, places: Sequence[OperandPlace], field: str) -> jax.Array:
     """Concatenate one input of a wave's events over the given places."""
     return jnp.concatenate([wave[name][field][:, k] for name, k in places])
 
