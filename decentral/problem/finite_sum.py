@@ -135,7 +135,8 @@ class FiniteSum(Problem):
 
     @property
     def reads_in_place(self) -> bool:
-        return not self.is_stochastic and self.sharing is None
+        # The gradient of a subclass may read other workers' data.
+        return type(self) is FiniteSum and not self.is_stochastic and self.sharing is None
 
     @property
     def gradient_bytes(self) -> float:

@@ -103,7 +103,8 @@ class Quadratic(Problem):
 
     @property
     def reads_in_place(self) -> bool:
-        return not self.is_stochastic
+        # The gradient of a subclass may read other workers' data.
+        return type(self) is Quadratic and not self.is_stochastic
 
     @property
     def gradient_bytes(self) -> float:

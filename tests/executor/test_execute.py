@@ -161,11 +161,18 @@ class Centered(decentral.Problem):
         return params - shards[worker] + shards.mean()
 
 
-def test_a_custom_gradient_sees_the_data_of_all_workers():
+class CenteredQuadratic(Quadratic):
+    def gradient(self, params, shards, worker, key, count):
+        return params - shards["center"][worker] + shards["center"].mean()
+
+
+@pytest.mark.parametrize("is_subclass", [False, True])
+def test_a_custom_gradient_sees_the_data_of_all_workers(is_subclass):
+    problem = CenteredQuadratic.of(np.ones(4), np.arange(4.0)[:, None]) if is_subclass else Centered()
     trace = Trace.from_arrays(np.arange(4.0), [0] * 4, [[worker, -1] for worker in range(4)], n_workers=4)
-    result = decentral.replay(trace, Centered(), Gossip(1.0), record=Record(events=(4,)))
+    result = decentral.replay(trace, problem, Gossip(1.0), record=Record(events=(4,)))
     assert result.info["waves"]["widths"][0] == 4
-    np.testing.assert_allclose(result.final.x, [-1.5, -0.5, 0.5, 1.5])
+    np.testing.assert_allclose(result.final.x.ravel(), [-1.5, -0.5, 0.5, 1.5])
 
 
 def test_an_algorithm_that_serves_must_be_a_server_algorithm():
