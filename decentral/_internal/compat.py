@@ -1,5 +1,8 @@
 """Every use of another package's private API. ``tests/project/test_compat.py`` has a test for each.
 
+Any release may remove such a name. A patch is then left out, and a lookup finds nothing. Where that would give wrong
+results, the error names the package and its version.
+
 Importing this module imports none of these packages.
 """
 
@@ -11,23 +14,71 @@ import functools
 import importlib
 import multiprocessing.util
 import pickle
+import platform
 import sys
 import zlib
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+from decentral.errors import Conflict
+
+_Parameters = ParamSpec("_Parameters")
+_Returned = TypeVar("_Returned")
+_MISSING_NAME = (AttributeError, ImportError)
+
+
+def _optional(patch: Callable[_Parameters, None]) -> Callable[_Parameters, None]:
+    """Let a patch do nothing if a private name is missing. It must read all its names before it changes anything."""
+
+    @functools.wraps(patch)
+    def guarded(*arguments: _Parameters.args, **keywords: _Parameters.kwargs) -> None:
+        with contextlib.suppress(*_MISSING_NAME):
+            patch(*arguments, **keywords)
+
+    return guarded
+
+
+def _required(package: str) -> Callable[[Callable[_Parameters, _Returned]], Callable[_Parameters, _Returned]]:
+    """Return a decorator that blames a missing private name on the installed version of a package."""
+
+    def decorate(function: Callable[_Parameters, _Returned]) -> Callable[_Parameters, _Returned]:
+        @functools.wraps(function)
+        def guarded(*arguments: _Parameters.args, **keywords: _Parameters.kwargs) -> _Returned:
+            try:
+                return function(*arguments, **keywords)
+            except _MISSING_NAME as error:
+                raise _unsupported(package, importlib.import_module(package).__version__, error) from error
+
+        return guarded
+
+    return decorate
+
+
+def _unsupported(package: str, version: str, error: Exception) -> Conflict:
+    message = (
+        f"decentral needs a private name that {package} {version} does not have ({error}). "
+        f"Install an earlier version of {package}, and please report this error."
+    )
+    return Conflict(package, message, version)
+
 
 # -- the standard library and Dask -------------------------------------------------------------------------------------
 
-Subparsers = argparse._SubParsersAction
-"""The type that ``ArgumentParser.add_subparsers`` returns."""
+if TYPE_CHECKING:
+    Subparsers = argparse._SubParsersAction
+    """The type that ``ArgumentParser.add_subparsers`` returns."""
+else:
+    Subparsers = argparse.Action
 
 
 @contextlib.contextmanager
 def interpreter_flag(flag: str) -> Iterator[None]:
     """Add a flag to the Python processes that ``multiprocessing`` starts inside this context."""
     util: Any = multiprocessing.util
-    original_flags = util._args_from_interpreter_flags
+    try:
+        original_flags = util._args_from_interpreter_flags
+    except AttributeError as error:
+        raise _unsupported("Python", platform.python_version(), error) from error
     util._args_from_interpreter_flags = lambda: [*original_flags(), flag]
     try:
         yield
@@ -50,20 +101,26 @@ def is_dask_worker() -> bool:
 # -- JAX ---------------------------------------------------------------------------------------------------------------
 
 
+@_required("jax")
 def distributed_state() -> Any:
     """Return the state of ``jax.distributed`` if it is connected, and otherwise None.
 
     The state has ``process_id``, ``num_processes``, ``coordinator_address`` and the ``client`` of the key-value store.
     """
-    state = getattr(sys.modules.get("jax._src.distributed"), "global_state", None)
-    return None if state is None or state.client is None else state
+    # The module may be absent, or still be loading in another thread.
+    is_initialized = getattr(sys.modules.get("jax.distributed"), "is_initialized", None)
+    if is_initialized is None or not is_initialized():
+        return None
+    return importlib.import_module("jax._src.distributed").global_state
 
 
+@_required("jax")
 def has_started_devices() -> bool:
     """Return whether JAX has started its devices, without starting them."""
     return importlib.import_module("jax._src.xla_bridge").backends_are_initialized()
 
 
+@_optional
 def set_xla_log_level(level: int) -> None:
     """Set the least severity that XLA's C++ code logs, from 0 for information to 3 for fatal errors."""
     importlib.import_module("jax._src.lib").utils.absl_set_min_log_level(level)
@@ -82,6 +139,7 @@ def confuses_precisions() -> bool:
         return convert(array).dtype == narrow.dtype
 
 
+@_optional
 def separate_conversions_by_precision() -> None:
     """Give JAX one cache of converted NumPy arrays for each value of ``jax_enable_x64``, if it has only one.
 
@@ -111,6 +169,16 @@ def separate_conversions_by_precision() -> None:
 
 # -- numba -------------------------------------------------------------------------------------------------------------
 
+
+def known_options(**options: Any) -> dict[str, Any]:
+    """Return the undocumented options of ``numba.njit`` that this version of numba accepts."""
+    try:
+        accepted = importlib.import_module("numba.core.cpu").CPUTargetOptions
+    except _MISSING_NAME:
+        return {}
+    return {name: value for name, value in options.items() if hasattr(accepted, name)}
+
+
 WITHOUT_REFERENCE_COUNTS = {"_nrt": False}
 """The option of ``numba.njit`` for code that allocates no arrays."""
 
@@ -120,74 +188,56 @@ def ignore_configuration_file(numba: Any) -> None:
     numba.config._config_fname = ""
 
 
-@functools.cache
-def linking_compiler(numba: Any) -> type:
-    """Return a ``pipeline_class`` for functions that only compiled code calls, which skips their own machine code.
-
-    numba would otherwise optimize and compile each one together with all that it calls, and then again in every caller.
-    It would also translate each one anew for callers with other options.
-    """
-    translations = {}
-
-    class LinkingCompiler(numba.core.compiler.Compiler):
-        def __init__(self, typing_context: Any, target_context: Any, _: Any, *arguments: Any) -> None:
-            library = target_context.codegen().create_library("subroutine")
-            library._optimize_final_module = functools.partial(_keep_for_linking, library)
-            super().__init__(typing_context, target_context, library, *arguments)
-
-        def compile_extra(self, function: Any) -> Any:
-            key = function, self.state.args
-            if key not in translations:
-                translations[key] = super().compile_extra(function)
-            return translations[key]._replace(metadata=None)  # Each caller would add its timers there.
-
-    return LinkingCompiler
-
-
-def _keep_for_linking(library: Any) -> None:
-    library._finalized = True
-    library._get_module_for_linking()  # This stores a copy of the module for the callers.
-    for function in library._final_module.functions:
-        if not function.is_declaration:
-            function.linkage = "available_externally"
-
-
 def tolerate_cache_faults(dispatcher: Any) -> None:
-    """Let a function of ``numba.njit(cache=True)`` be compiled again if its cache is damaged or cannot be written.
+    """Let a function of ``numba.njit(cache=True)`` be compiled again if its cache is damaged or cannot be written."""
+    _ignore_cache_errors(dispatcher)
+    _save_with_checksums(dispatcher)
 
-    Loading it from the cache also skips the imports that only compilation needs.
-    """
+
+@_optional
+def _ignore_cache_errors(dispatcher: Any) -> None:
     cache = dispatcher._cache
-    entries = cache._cache_file
+    load_overload = cache.load_overload
     save_overload = cache.save_overload
-    save_data = entries._save_data
+    flush = cache.flush
 
-    def load(signature: Any, context: Any) -> Any:
-        # numba's own method imports its whole compiler, but compiled code needs only the runtime.
-        importlib.import_module("numba.core.runtime").rtsys.initialize(context)
+    def load(*arguments: Any, **keywords: Any) -> Any:
         try:
-            return cache._load_overload(signature, context)
+            return load_overload(*arguments, **keywords)
         except Exception:  # Damaged bytes can raise any exception.
             with contextlib.suppress(OSError):
-                cache.flush()  # A damaged index would also keep the new code from being saved.
+                flush()  # A damaged index would also keep the new code from being saved.
             return None
 
-    def save(*arguments: Any) -> None:
+    def save(*arguments: Any, **keywords: Any) -> None:
         with contextlib.suppress(Exception):
-            save_overload(*arguments)
-
-    # Damaged machine code would crash the process, so it is stored with zlib's checksum.
-    def save_checked(name: str, data: Any) -> None:
-        save_data(name, zlib.compress(entries._dump(data), level=1))
-
-    def load_checked(name: str) -> Any:
-        compressed = pickle.loads(Path(entries._data_path(name)).read_bytes())
-        return pickle.loads(zlib.decompress(compressed))
+            save_overload(*arguments, **keywords)
 
     cache.load_overload = load
     cache.save_overload = save
-    entries._save_data = save_checked
-    entries._load_data = load_checked
+
+
+@_optional
+def _save_with_checksums(dispatcher: Any) -> None:
+    """Store machine code with zlib's checksum, because damaged code would crash the process."""
+    entries = dispatcher._cache._cache_file
+    save = entries.save
+    dump = entries._dump
+    entries.save = lambda key, data: save(key, _Compressed(dump(data)))
+
+
+class _Compressed:
+    """Pickled data that decompresses itself when it is unpickled, so numba's loader needs no patch."""
+
+    def __init__(self, pickled: bytes) -> None:
+        self.compressed = zlib.compress(pickled, level=1)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _decompressed, (self.compressed,)
+
+
+def _decompressed(compressed: bytes) -> Any:
+    return pickle.loads(zlib.decompress(compressed))
 
 
 # -- PyTorch and transformers ------------------------------------------------------------------------------------------
@@ -202,26 +252,31 @@ CONVERSION = "_to_copy"
 """The name of the operator that changes a tensor's dtype or device."""
 
 
+@_required("torch")
 def dispatch_mode_class() -> Any:
     """Return ``TorchDispatchMode``, the base class of contexts that see every operator."""
     return importlib.import_module("torch.utils._python_dispatch").TorchDispatchMode
 
 
+@_required("torch")
 def current_function_mode() -> Any:
     """Return the innermost active ``TorchFunctionMode``, or None."""
     return sys.modules["torch.overrides"]._get_current_function_mode()
 
 
+@_required("torch")
 def paused_function_mode() -> contextlib.AbstractContextManager:
     """Return a context without the innermost ``TorchFunctionMode``."""
     return sys.modules["torch.overrides"]._pop_mode_temporarily()
 
 
+@_required("torch")
 def operator_arguments(operator: Any) -> list[Any]:
     """Return the descriptions of an operator's arguments, each with a ``name`` and an ``alias_info``."""
     return operator._schema.arguments
 
 
+@_required("torch")
 def fused_cpu_attention() -> dict[Any, Any]:
     """Map the forward and backward operators of fused attention on the CPU to their counterparts on a GPU."""
     aten = sys.modules["torch"].ops.aten
@@ -231,26 +286,31 @@ def fused_cpu_attention() -> dict[Any, Any]:
     }
 
 
+@_required("torch")
 def in_place_changes(tensor: Any) -> int:
     """Return how often a tensor has been changed in place."""
     return tensor._version
 
 
+@_required("torch")
 def own_buffers(layer: Any) -> dict[str, Any]:
     """Return the dictionary in which a module stores its buffers. Writing to it runs none of the module's code."""
     return layer._buffers
 
 
+@_required("torch")
 def is_persistent(layer: Any, buffer_name: str) -> bool:
     """Return whether a module's buffer belongs to its ``state_dict``."""
     return buffer_name not in layer._non_persistent_buffers_set
 
 
+@_required("torch")
 def is_compiled(layer: Any) -> bool:
     """Return whether a module is the wrapper that ``torch.compile`` returns."""
     return _COMPILED_CHILD in layer._modules
 
 
+@_required("torch")
 def uncompiled(module: Any) -> Any:
     """Return a module without the wrappers of ``torch.compile``. Those of its submodules are removed in place."""
     module = module._modules.get(_COMPILED_CHILD, module)
@@ -265,11 +325,13 @@ def uncompiled_name(name: str) -> str:
     return ".".join(step for step in name.split(".") if step != _COMPILED_CHILD)
 
 
+@_required("torch")
 def has_gradient_hooks(tensor: Any) -> bool:
     """Return whether ``register_hook`` or ``register_post_accumulate_grad_hook`` has added a hook to a tensor."""
     return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
 
 
+@_required("torch")
 def call_hooks(layer: Any) -> list[Any]:
     """Return the hooks that run before or after a module's forward or backward pass."""
     tables = (
@@ -281,6 +343,7 @@ def call_hooks(layer: Any) -> list[Any]:
     return [hook for table in tables for hook in table.values()]
 
 
+@_required("torch")
 def has_step_hooks(optimizer: Any) -> bool:
     """Return whether an optimizer's step would run hooks, including those registered for all optimizers."""
     module = sys.modules["torch.optim.optimizer"]

@@ -23,7 +23,7 @@ NONE = -1
 """The index that refers to no element of an array."""
 
 # Counting the references to arrays would take most of the time of an event loop, and is needed only to allocate them.
-_IN_PLACE = compat.WITHOUT_REFERENCE_COUNTS | {"error_model": "numpy", "no_cfunc_wrapper": True}
+_IN_PLACE = compat.WITHOUT_REFERENCE_COUNTS | {"no_cfunc_wrapper": True}
 _module_digests: dict[str, str] = {}
 
 
@@ -48,15 +48,20 @@ def njit(function: Callable, **options: Any) -> Any:
 
 def kernel(function: Callable) -> Any:
     """Compile a function that Python calls to update arrays in place. It can neither create nor return arrays."""
-    return njit(function, **_IN_PLACE)
+    return njit(function, **_in_place_options())
 
 
 def subroutine(function: Callable, *, is_inlined: bool = True) -> Any:
     """Let kernels call a function, under the same restrictions. It is compiled and cached as a part of them."""
     _register_module(function)
-    numba = import_numba()
-    options = _IN_PLACE | {"forceinline": is_inlined, "pipeline_class": compat.linking_compiler(numba)}
-    return numba.extending.register_jitable(**options)(function)
+    options = _in_place_options(forceinline=is_inlined)
+    return import_numba().extending.register_jitable(**options)(function)
+
+
+def _in_place_options(**hints: Any) -> dict[str, Any]:
+    """Return numba's options for kernels and subroutines. Those that only save time are left out if numba lacks them."""
+    import_numba()
+    return {"error_model": "numpy"} | compat.known_options(**_IN_PLACE, **hints)
 
 
 def record_type(**fields: Any) -> np.dtype:
@@ -80,7 +85,7 @@ def _register_module(function: Callable) -> str:
         namespace = function.__globals__
         module_source = namespace["__loader__"].get_data(namespace["__file__"])
         digest = hashlib.sha256(module_source)
-        digest.update(repr(_IN_PLACE).encode())  # These options of numba affect the compiled code.
+        digest.update(repr(_in_place_options()).encode())  # These options affect the compiled code.
         for value in namespace.values():
             if isinstance(value, int | float | np.number):
                 # numba compiles global numbers in as constants, and they may come from another module.

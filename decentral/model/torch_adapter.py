@@ -33,7 +33,7 @@ from decentral.model.torch_arrays import (
     seed_of,
     seeded,
     tensors_by_name,
-    to_buffer,
+    to_jax,
     to_numpy,
     to_torch,
 )
@@ -183,8 +183,7 @@ class TorchModel(Model):
         loss, gradient, new_state = self.packed_gradient(
             Packed.of(params), Packed.of(state), batches, key, device
         )
-        gradient, new_state = jax.device_put((gradient.unpack(), new_state.unpack()), device)
-        return loss, gradient, new_state
+        return loss, gradient.unpack(), new_state.unpack()
 
     def packed_gradient(  # noqa: D102
         self,
@@ -204,7 +203,7 @@ class TorchModel(Model):
         return self.dtype.type(float(loss)), gradient, new_state
 
     def _gradients(self, packing: Packing, device: Any) -> Packed:
-        """Move the gradients of a backward pass from the parameters into buffers.
+        """Move the gradients of a backward pass from the parameters into JAX arrays.
 
         ``packing`` tells which tensors are concatenated into each buffer. The parameters with and without a
         gradient are added to ``used_parameters`` and ``unused_parameters``.
@@ -222,7 +221,7 @@ class TorchModel(Model):
             parameter.grad = None
             return gradient
 
-        buffers = [to_buffer(buffer, device) for buffer in joined(packing, pop_gradient)]
+        buffers = [to_jax(buffer, device) for buffer in joined(packing, pop_gradient)]
         if used:  # A batch without weight has no backward pass.
             self.used_parameters = self.used_parameters.union(used)
             self.unused_parameters = self.unused_parameters.union(unused)
@@ -234,7 +233,7 @@ class TorchModel(Model):
         for tensor in joined(packing, lambda name: self._checked_buffer(name, self._buffer(name))):
             if _exceeds_int32(tensor):
                 raise _overflow(next(name for name in self._state if _exceeds_int32(self._buffer(name))))
-            arrays.append(to_buffer(tensor.to(self._stored_dtype(tensor), copy=True), device))
+            arrays.append(to_jax(tensor.to(self._stored_dtype(tensor), copy=True), device))
         return Packed(arrays, packing)
 
     def _accumulate(self, batches: Sequence[PyTree], device: torch.device) -> torch.Tensor | float:

@@ -17,7 +17,6 @@ from decentral._internal.jaxpr.packing import Packed, Packing, Segment
 from decentral.data.datasets import seeded_globally
 
 _XLA_ALIGNMENT = 64
-_SMALL_BYTES = 2**19
 
 
 def to_numpy(tensor: torch.Tensor) -> np.ndarray:
@@ -32,11 +31,9 @@ def dense_gradient(parameter: torch.Tensor) -> torch.Tensor:
 
 
 def to_torch(array: Any) -> torch.Tensor:
-    """Return a tensor that shares the memory of a JAX or NumPy array. DLPack orders its use after the array's computation."""
+    """Return a tensor that shares the memory of a JAX array. DLPack orders its use after the array's computation."""
     if isinstance(array, torch.Tensor):
         return array
-    if isinstance(getattr(array, "base", None), torch.Tensor):  # The array is a view of a tensor.
-        return torch.from_numpy(array)
     return torch.from_dlpack(array if isinstance(array, jax.Array) else jnp.asarray(array))
 
 
@@ -45,11 +42,6 @@ def to_jax(tensor: torch.Tensor, device: Any) -> jax.Array:
     flat = tensor.detach().contiguous().view(-1)
     flat = flat.clone() if flat.data_ptr() % _XLA_ALIGNMENT else flat
     return jax.dlpack.from_dlpack(flat.view(tensor.shape), device=device)
-
-
-def to_buffer(tensor: torch.Tensor, device: Any) -> jax.Array | np.ndarray:
-    """Convert a tensor to an input of compiled programs, which import a small NumPy array far faster than DLPack does."""
-    return to_numpy(tensor) if tensor.is_cpu and tensor.nbytes < _SMALL_BYTES else to_jax(tensor, device)
 
 
 def tensors_by_name(arrays: Packed | Mapping[str, Any], *, copy: bool = False) -> dict[str, torch.Tensor]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import abc
-import contextlib
 import hashlib
 import importlib
 from collections.abc import Callable, Mapping, Sequence
@@ -23,9 +22,7 @@ from decentral.problem.evaluation import Evaluator, ObjectiveEvaluator
 from decentral.problem.model_state import StateRule
 from decentral.problem.stacked import pad
 
-# A later JAX that lacks these private names must still be usable.
-with contextlib.suppress(ImportError, AttributeError):
-    separate_conversions_by_precision()
+separate_conversions_by_precision()
 
 INITIAL = ("zeros", "common", "per_worker")
 WEIGHTS = ("workers", "samples")

@@ -1,9 +1,14 @@
-"""Each private API of another package is used only in ``decentral/_internal/compat.py``, and still does what we rely on."""
+"""Each private API of another package is used only in ``decentral/_internal/compat.py``, and still does what we rely on.
 
-import argparse
+If a release removes one, we do without it, or the error names that release.
+"""
+
 import ast
+import inspect
 import multiprocessing
 import multiprocessing.spawn
+import multiprocessing.util
+import platform
 import re
 import subprocess
 import sys
@@ -14,8 +19,9 @@ import numpy as np
 import pytest
 
 import decentral.problem  # noqa: F401  # This import installs the repair of JAX's conversions.
-from decentral._internal import compat
+from decentral._internal import compat, compiling
 from decentral._internal.untrusted import import_numba
+from decentral.errors import InvalidInput
 from tests.helpers.paths import ROOT
 
 PUBLIC_DESPITE_UNDERSCORE = {"_asdict", "_exit", "_fields", "_make", "_replace", "_thread"}
@@ -49,14 +55,16 @@ def test_no_other_module_uses_a_private_name_of_another_package():
     assert not [(file, name) for file, name in uses if is_private(name) and name not in own_names]
 
 
-def test_argparse_subparsers_action():
-    assert isinstance(argparse.ArgumentParser().add_subparsers(), compat.Subparsers)
-
-
 def test_multiprocessing_args_from_interpreter_flags():
     with compat.interpreter_flag("-P"):
         command_line = multiprocessing.spawn.get_command_line()
     assert command_line.count("-P") == multiprocessing.spawn.get_command_line().count("-P") + 1
+
+
+def test_a_missing_name_of_python_is_blamed_on_its_version(monkeypatch):
+    monkeypatch.delattr(multiprocessing.util, "_args_from_interpreter_flags")
+    with pytest.raises(InvalidInput, match=f"Python {platform.python_version()}"), compat.interpreter_flag("-P"):
+        pass
 
 
 @pytest.mark.parametrize("method", multiprocessing.get_all_start_methods())
@@ -127,6 +135,18 @@ def test_jax_canonicalize_value_handlers():
         assert programs[dtype].out_avals[0].dtype == dtype
 
 
+def test_missing_names_of_jax_are_done_without_or_blamed_on_its_version(monkeypatch):
+    for module in ("distributed", "dtypes", "lib", "xla_bridge"):
+        monkeypatch.setitem(sys.modules, f"jax._src.{module}", None)
+    compat.separate_conversions_by_precision()
+    compat.set_xla_log_level(0)
+    assert compat.distributed_state() is None
+    monkeypatch.setattr(jax.distributed, "is_initialized", lambda: True)
+    for lookup in (compat.distributed_state, compat.has_started_devices):
+        with pytest.raises(InvalidInput, match=f"jax {jax.__version__} does not have"):
+            lookup()
+
+
 def test_numba_config_fname():
     numba = import_numba()
     assert "_config_fname" in numba.config._EnvReloader.update.__code__.co_names
@@ -136,7 +156,7 @@ def test_numba_config_fname():
 def test_numba_nrt_option():
     numba = import_numba()
     with pytest.raises(Exception, match="NRT"):
-        numba.njit(**compat.WITHOUT_REFERENCE_COUNTS)(lambda: np.empty(2))()
+        numba.njit(**compat.known_options(**compat.WITHOUT_REFERENCE_COUNTS))(lambda: np.empty(2))()
 
 
 def increment(x):
@@ -159,6 +179,47 @@ def test_numba_dispatcher_cache(tmp_path, monkeypatch):
         content = entry.read_bytes()
         entry.write_bytes(content[:40] + bytes(100) + content[140:])
         assert [cache_hits(), cache_hits()] == [0, 1]
+
+
+def rename_attribute(monkeypatch, module, name):
+    """Rename an attribute in all the classes of a module, as a new release would."""
+    for _, owner in inspect.getmembers(module, inspect.isclass):
+        for member_name, member in list(vars(owner).items()):
+            function = member.fget if isinstance(member, property) else member
+            if inspect.isfunction(function) and name in function.__code__.co_names:
+                names = tuple(f"{name}_renamed" if used == name else used for used in function.__code__.co_names)
+                monkeypatch.setattr(function, "__code__", function.__code__.replace(co_names=names))
+            if member_name == name:
+                monkeypatch.setattr(owner, f"{name}_renamed", member, raising=False)
+                monkeypatch.delattr(owner, name)
+
+
+def add_one(values):
+    values[0] += 1
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("dispatcher", "_cache"),
+        ("caching", "_cache_file"),
+        ("caching", "_dump"),
+        ("caching", "_save_data"),
+        ("caching", "_load_overload"),
+        ("cpu", "_nrt"),
+        ("cpu", "no_cfunc_wrapper"),
+    ],
+)
+def test_kernels_are_compiled_and_cached_after_numba_renames_a_private_name(module, name, tmp_path, monkeypatch):
+    import_numba()
+    monkeypatch.setattr(compiling, "cache_root", lambda: tmp_path)
+    rename_attribute(monkeypatch, sys.modules[f"numba.core.{module}"], name)
+    values = np.zeros(1)
+    compiling.kernel(add_one)(values)
+    loaded = compiling.kernel(add_one)
+    loaded(values)
+    assert values[0] == 2
+    assert sum(loaded.stats.cache_hits.values()) == 1
 
 
 @pytest.fixture
@@ -200,6 +261,14 @@ def test_torch_function_mode_stack(torch):
 @pytest.mark.slow
 def test_torch_tensor_version(torch):
     assert compat.in_place_changes(torch.tensor([1.0]).add_(1).add_(1)) == 2
+
+
+@pytest.mark.slow
+def test_a_missing_name_of_torch_is_blamed_on_its_version(torch):
+    layer = torch.nn.Linear(1, 1)
+    del layer._forward_hooks
+    with pytest.raises(InvalidInput, match=re.escape(f"torch {torch.__version__} does not have")):
+        compat.call_hooks(layer)
 
 
 @pytest.mark.slow
